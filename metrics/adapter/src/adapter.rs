@@ -37,6 +37,15 @@ pub enum QueryError {
     TooLarge,
 }
 
+/// Why the list of the series in Prometheus is not available.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum ListError {
+    #[error("Prometheus has not been queried yet")]
+    NotYet,
+    #[error(transparent)]
+    Prometheus(Arc<PrometheusError>),
+}
+
 pub struct Adapter {
     pub rules: Rules,
     source: From,
@@ -51,7 +60,7 @@ enum From {
 }
 
 /// The series in Prometheus, or the error of listing them.
-type FamilyList = Result<Vec<Family>, String>;
+type FamilyList = Result<Vec<Family>, ListError>;
 
 /// The series that were gathered from the nodes, and the means to request more.
 pub struct Nodes {
@@ -79,7 +88,7 @@ impl Adapter {
     }
 
     pub fn of_prometheus(rules: Rules, prometheus: Prometheus) -> Self {
-        let listed = Err("Prometheus has not been queried yet".to_owned());
+        let listed = Err(ListError::NotYet);
         Self::new(rules, From::Prometheus(prometheus, RwLock::new(listed)))
     }
 
@@ -110,7 +119,7 @@ impl Adapter {
     ///
     /// # Errors
     /// Prometheus has not returned its list of series yet.
-    pub fn catalogue(&self) -> Result<Arc<Catalogue>, String> {
+    pub fn catalogue(&self) -> Result<Arc<Catalogue>, ListError> {
         let mut cached = self.catalogue.lock();
         let fresh = match &self.source {
             From::Nodes(nodes) => {
@@ -213,7 +222,7 @@ impl Adapter {
                     // Keep an older list if there is one.
                     let mut families = families.write();
                     if families.is_err() {
-                        *families = Err(error.to_string());
+                        *families = Err(ListError::Prometheus(Arc::new(error)));
                     }
                 }
             }

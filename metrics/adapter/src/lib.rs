@@ -13,9 +13,9 @@ pub mod promql;
 mod reading;
 mod rules;
 
-pub use adapter::{Adapter, QueryError};
+pub use adapter::{Adapter, ListError, QueryError};
 pub use catalogue::{Catalogue, Entry};
 pub use gathered::{Gathered, Inventory, Question, TooMany};
 pub use prometheus::{Prometheus, PrometheusConfig, PrometheusError};
 pub use reading::PodSeries;
-pub use rules::{BadRules, Rule, Rules, Source, resource};
+pub use rules::{BadRules, Rule, Rules, Source, TemplateError, resource};

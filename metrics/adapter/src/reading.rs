@@ -71,7 +71,8 @@ impl Reading for PodSeries {
     }
 
     fn take(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
-        let response = Told::decode_bounded(answer.body).map_err(Unreadable)?;
+        let response =
+            Told::decode_bounded(answer.body).map_err(|error| Unreadable(error.to_string()))?;
         let (ask, heard) = (self.asked(node), self.adapter.at(answer.heard));
         if let Some((nodes, _)) = self.nodes() {
             nodes

@@ -19,6 +19,7 @@ use regex::Regex;
 pub use file::BadRules;
 use resources::Resources;
 pub use resources::resource;
+pub use template::TemplateError;
 use template::{Template, matchers};
 
 /// The rules that apply without a file. `<rate>` is a placeholder for the range of rates.
@@ -157,7 +158,7 @@ impl Rule {
         namespace: &str,
         names: &[&str],
         selector: &LabelSelector,
-    ) -> Result<String, String> {
+    ) -> Result<String, TemplateError> {
         let mut conditions = matchers(selector)?;
         if !namespace.is_empty() {
             let label = &self.resources.namespace_label;
@@ -176,7 +177,7 @@ impl Rule {
         series: &str,
         namespace: &str,
         selector: &LabelSelector,
-    ) -> Result<String, String> {
+    ) -> Result<String, TemplateError> {
         let mut conditions = matchers(selector)?;
         if self.resources.namespaced && !namespace.is_empty() {
             let label = &self.resources.namespace_label;

@@ -20,11 +20,13 @@ mod listener;
 mod progress;
 mod schedule;
 mod scrapers;
+mod unreadable;
 
 pub use caravel_tunnel::{Dialer, Node};
 pub use listener::{AfterRound, Listener};
 pub use progress::Progress;
 pub use schedule::PERIOD;
+pub use unreadable::Unreadable;
 
 /// The timeout of a round, from connecting to reading the last response.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -75,11 +77,6 @@ pub trait Reading: Send + Sync + 'static {
     /// Called when the node is deleted, or this server stops gathering.
     fn forget(&self, node: &str);
 }
-
-/// Why a response is invalid.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct Unreadable(pub String);
 
 /// The gatherer's configuration.
 pub struct Gatherer {

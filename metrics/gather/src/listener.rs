@@ -8,6 +8,8 @@ use caravel_host::Backoff;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{sleep, timeout};
 
+use crate::unreadable::Unreadable;
+
 /// The pause between two polls of a node, which grows with the size of its response. This bounds
 /// the work that a node can cause the leader.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -37,7 +39,7 @@ pub trait Listener: Send + Sync + 'static {
     ///
     /// # Errors
     /// The response is invalid.
-    fn take(&self, node: &str, response: &[u8]) -> Result<Option<AfterRound>, String>;
+    fn take(&self, node: &str, response: &[u8]) -> Result<Option<AfterRound>, Unreadable>;
 }
 
 /// Sends one poll, and returns the body of the response.
@@ -70,7 +72,7 @@ pub(crate) async fn listen(
         let response = timeout(listener.limits().1, transport.post(request, permits)).await;
         let response = response.unwrap_or_else(|elapsed| Err(elapsed.to_string()));
         let taken = response.and_then(|body| {
-            let take = || listener.take(node, &body);
+            let take = || listener.take(node, &body).map_err(|Unreadable(why)| why);
             Ok((body.len(), caravel_host::blocking(take)?))
         });
         is_first = taken.is_err();
@@ -133,7 +135,7 @@ mod tests {
             Vec::new()
         }
 
-        fn take(&self, _: &str, _: &[u8]) -> Result<Option<AfterRound>, String> {
+        fn take(&self, _: &str, _: &[u8]) -> Result<Option<AfterRound>, Unreadable> {
             Ok(None)
         }
     }

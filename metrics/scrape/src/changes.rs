@@ -103,8 +103,8 @@ impl Poll {
 impl Changes {
     /// # Errors
     /// The bytes are not a valid message.
-    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let mut changes = Self::decode(bytes).map_err(|error| error.to_string())?;
+    pub fn parse(bytes: &[u8]) -> Result<Self, prost::DecodeError> {
+        let mut changes = Self::decode(bytes)?;
         changes.truncate();
         Ok(changes)
     }

@@ -47,10 +47,25 @@ pub struct Relabeler {
     pub size: usize,
 }
 
+/// Why a rule is invalid. The message starts with the name of the field.
+#[derive(Debug, thiserror::Error)]
+pub enum RuleError {
+    #[error("{0}: Required value")]
+    Required(&'static str),
+    #[error("action: {0:?} is not supported")]
+    Action(String),
+    #[error("{0}: longer than {1}")]
+    TooLong(&'static str, usize),
+    #[error("regex: ignores case in more than {MOST_FOLDED_CLASSES} Unicode classes")]
+    TooManyClasses,
+    #[error("regex: {0}")]
+    Regex(#[source] regex::Error),
+}
+
 impl Relabeler {
     /// # Errors
     /// A field is invalid or not supported. The message names it.
-    pub fn new(written: Relabeling) -> Result<Self, String> {
+    pub fn new(written: Relabeling) -> Result<Self, RuleError> {
         let (action, needs_target) = match written.action.to_lowercase().as_str() {
             "replace" => (Action::Replace, true),
             "keep" => (Action::Keep, false),
@@ -59,15 +74,15 @@ impl Relabeler {
             "dropequal" => (Action::DropEqual, true),
             "lowercase" => (Action::Lowercase, true),
             "uppercase" => (Action::Uppercase, true),
-            "hashmod" if written.modulus == 0 => return Err("modulus: Required value".into()),
+            "hashmod" if written.modulus == 0 => return Err(RuleError::Required("modulus")),
             "hashmod" => (Action::HashMod, true),
             "labelmap" => (Action::LabelMap, false),
             "labelkeep" => (Action::LabelKeep, false),
             "labeldrop" => (Action::LabelDrop, false),
-            other => return Err(format!("action: {other:?} is not supported")),
+            other => return Err(RuleError::Action(other.to_owned())),
         };
         if needs_target && written.target_label.is_empty() {
-            return Err("targetLabel: Required value".into());
+            return Err(RuleError::Required("targetLabel"));
         }
         for (field, length, most) in [
             ("sourceLabels", written.source_labels.len(), 16),
@@ -77,15 +92,13 @@ impl Relabeler {
             ("regex", written.regex.len(), 4096),
         ] {
             if length > most {
-                return Err(format!("{field}: longer than {most}"));
+                return Err(RuleError::TooLong(field, most));
             }
         }
         let expression = go_regex::translate(&written.regex);
         let folded = caravel_cel::folded_classes(&expression, &["[^"]);
         if folded > MOST_FOLDED_CLASSES {
-            return Err(format!(
-                "regex: ignores case in more than {MOST_FOLDED_CLASSES} Unicode classes"
-            ));
+            return Err(RuleError::TooManyClasses);
         }
         let compile = |size| {
             (
@@ -99,7 +112,7 @@ impl Relabeler {
             (_, Err(_)) => compile(512 << 10),
             small => small,
         };
-        let regex = regex.map_err(|error| format!("regex: {error}"))?;
+        let regex = regex.map_err(RuleError::Regex)?;
         Ok(Self {
             action,
             regex,
@@ -207,6 +220,15 @@ fn bytes(labels: &Labels) -> usize {
         .sum()
 }
 
+/// Why the labels that the rules produce are rejected.
+#[derive(Debug, thiserror::Error)]
+pub enum RelabelError {
+    #[error("labels of more than {MOST_BYTES} bytes")]
+    TooLarge,
+    #[error("changing the label {0} is not supported")]
+    TargetLabel(&'static str),
+}
+
 /// Applies all rules, and returns the resulting labels, or `None` if a rule drops them. The rules
 /// see `owner` as the values of [`TARGET_LABELS`], which are removed from the result. The bytes
 /// that the rules read and leave are added to `work`.
@@ -218,7 +240,7 @@ pub fn apply(
     owner: &[String; 3],
     mut labels: Labels,
     work: &mut usize,
-) -> Result<Option<Labels>, String> {
+) -> Result<Option<Labels>, RelabelError> {
     labels.extend(
         TARGET_LABELS
             .map(String::from)
@@ -240,11 +262,11 @@ pub fn apply(
         *work += size.saturating_sub(before);
     }
     if size > MOST_BYTES && !rules.is_empty() {
-        return Err(format!("labels of more than {MOST_BYTES} bytes"));
+        return Err(RelabelError::TooLarge);
     }
     for (name, own) in TARGET_LABELS.iter().zip(owner) {
         if labels.remove(*name).is_some_and(|value| value != *own) {
-            return Err(format!("changing the label {name} is not supported"));
+            return Err(RelabelError::TargetLabel(name));
         }
     }
     Ok(Some(labels))
@@ -266,6 +288,6 @@ mod tests {
             Relabeler::new(written).map(|relabeler| relabeler.size)
         };
         assert!(size(2).unwrap() > 2 * FOLDED_CLASS_BYTES);
-        assert!(size(100).unwrap_err().contains("ignores case"));
+        assert!(size(100).unwrap_err().to_string().contains("ignores case"));
     }
 }

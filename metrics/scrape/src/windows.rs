@@ -20,6 +20,7 @@ use std::collections::{HashMap, VecDeque};
 
 use crate::wire::Family;
 use crate::{MetricType, Samples, Series};
+pub use quota::QuotaError;
 
 /// Marks a scrape in which a series was absent. It is Prometheus' staleness marker, a NaN that no
 /// calculation produces.
@@ -99,7 +100,12 @@ impl Windows {
     ///
     /// # Errors
     /// The pod or its namespace would exceed its quota of series.
-    pub fn record(&mut self, mut of: Recorded, now: u64, mut page: Samples) -> Result<(), String> {
+    pub fn record(
+        &mut self,
+        mut of: Recorded,
+        now: u64,
+        mut page: Samples,
+    ) -> Result<(), QuotaError> {
         of.services.truncate(MAX_SERVICES);
         let room = self.make_room(&of, &page)?;
         let window = self.pods.entry(of.key.clone()).or_default();

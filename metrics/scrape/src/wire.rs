@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message;
 
+use crate::exposition::BadPage;
 use crate::exposition::protobuf::fields;
 use crate::{BadMatcher, Matcher, Operator, Selector};
 
@@ -220,23 +221,34 @@ const STRING: usize = 32;
 /// half of it.
 const MAX_OVERHEAD: usize = 64 << 20;
 
+/// Why a node's response is rejected.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum BadResponse {
+    #[error(transparent)]
+    Framing(#[from] BadPage),
+    #[error("the response has too many parts")]
+    TooManyParts,
+    #[error(transparent)]
+    Decode(#[from] prost::DecodeError),
+}
+
 impl Answer {
     /// Decodes a response unless it has too many parts: two bytes on the wire can become a hundred
     /// in memory.
     ///
     /// # Errors
     /// The response is invalid or has too many parts.
-    pub fn decode_bounded(body: Bytes) -> Result<Self, String> {
+    pub fn decode_bounded(body: Bytes) -> Result<Self, BadResponse> {
         let mut overhead = 0;
         // Reject what cannot be counted, since the decoder would skip it and continue.
         for field in fields(&body) {
-            let (outer, message) = field.map_err(|error| error.to_string())?;
+            let (outer, message) = field?;
             if !(2..=4).contains(&outer) {
                 continue;
             }
             overhead += MESSAGE;
             for field in fields(message.bytes()) {
-                let (inner, part) = field.map_err(|error| error.to_string())?;
+                let (inner, part) = field?;
                 overhead += match (outer, inner) {
                     // The pairs are field tags. These are a pod's series, then the packed selectors
                     // and ages, then strings.
@@ -247,10 +259,10 @@ impl Answer {
                 };
             }
             if overhead > MAX_OVERHEAD {
-                return Err("the response has too many parts".into());
+                return Err(BadResponse::TooManyParts);
             }
         }
-        Self::decode(body).map_err(|error| error.to_string())
+        Ok(Self::decode(body)?)
     }
 }
 

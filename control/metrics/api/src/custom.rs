@@ -243,7 +243,7 @@ impl CustomMetrics {
         let query = entry
             .rule
             .of_objects(&entry.series, label, wanted.namespace, &names, of_metric)
-            .map_err(ApiError::bad_request)?;
+            .map_err(|error| ApiError::bad_request(error.to_string()))?;
         match self
             .adapter
             .query(wanted.tenant(), &query)

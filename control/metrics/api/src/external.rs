@@ -68,7 +68,7 @@ impl ComputedApi for ExternalMetrics {
             .external(namespace, metric)
             .ok_or_else(|| not_found(metric, &of))?;
         let query = entry.rule.of_namespace(&entry.series, namespace, &selector);
-        let query = query.map_err(ApiError::bad_request)?;
+        let query = query.map_err(|error| ApiError::bad_request(error.to_string()))?;
         let samples = match self
             .adapter
             .query(namespace, &query)

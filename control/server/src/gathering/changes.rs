@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use caravel_api::{Kind as _, ObjectName};
 use caravel_controllers::autoscaling::Signals;
-use caravel_gather::{AfterRound, Listener};
+use caravel_gather::{AfterRound, Listener, Unreadable};
 use caravel_scrape::changes::{Changes, LONGEST_POLL, MAX_BYTES, MAX_ITEMS, PATH, Poll};
 use caravel_store::Store;
 use caravel_usage::Usages;
@@ -51,8 +51,9 @@ impl Listener for LoadChanges {
         poll.to_bytes()
     }
 
-    fn take(&self, node: &str, response: &[u8]) -> Result<Option<AfterRound>, String> {
-        let (changes, snapshot) = (Changes::parse(response)?, self.store.snapshot());
+    fn take(&self, node: &str, response: &[u8]) -> Result<Option<AfterRound>, Unreadable> {
+        let changes = Changes::parse(response).map_err(|error| Unreadable(error.to_string()))?;
+        let snapshot = self.store.snapshot();
         for service in changes.in_use {
             let name = ObjectName::new(service.namespace, service.name);
             self.signals.in_use(&snapshot, &name, service.is_waiting);

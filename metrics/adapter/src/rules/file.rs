@@ -202,7 +202,10 @@ impl FromText for OwnQuery {
     fn from_text(text: &str) -> Result<Self, String> {
         let AnyQuery(template) = AnyQuery::from_text(text)?;
         // Fill the template with placeholder values, to check that the query is supported.
-        let query = Query::parse(&template.fill("series", &[], "label")?).map_err(|error| {
+        let filled = template
+            .fill("series", &[], "label")
+            .map_err(|error| error.to_string())?;
+        let query = Query::parse(&filled).map_err(|error| {
             format!("{error} (with --prometheus-url, Prometheus evaluates any query)")
         })?;
         Ok(Self(template, query.range_ms()))

@@ -34,6 +34,19 @@ pub(super) struct Condition {
     values: Vec<String>,
 }
 
+/// Why a request cannot be expressed in a rule's query.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum TemplateError {
+    #[error("{0:?} is not a valid metric name")]
+    MetricName(String),
+    #[error("{0:?} is not a valid Prometheus label name")]
+    LabelName(String),
+    #[error("the name {0:?} cannot be used in this metric's query")]
+    Value(String),
+    #[error("operator not supported by prometheus")]
+    Operator,
+}
+
 impl Template {
     /// Parses the template of a `metricsQuery`.
     pub fn of_query(text: &str) -> Result<Self, String> {
@@ -84,15 +97,12 @@ impl Template {
         series: &str,
         conditions: &[Condition],
         group_by: &str,
-    ) -> Result<String, String> {
+    ) -> Result<String, TemplateError> {
         if !is_metric_name(series) {
-            return Err(format!("{series:?} is not a valid metric name"));
+            return Err(TemplateError::MetricName(series.to_owned()));
         }
         if let Some(bad) = conditions.iter().find(|one| !is_label_name(&one.label)) {
-            return Err(format!(
-                "{:?} is not a valid Prometheus label name",
-                bad.label
-            ));
+            return Err(TemplateError::LabelName(bad.label.clone()));
         }
         let matchers: Vec<String> = conditions.iter().map(Condition::text).collect();
         let matchers = matchers.join(",");
@@ -188,23 +198,21 @@ impl Condition {
 
     /// Formats the values for `.LabelValuesByName`. The rule supplies the quotes, so nothing can be
     /// escaped, and only plain values are accepted.
-    fn bare(&self) -> Result<String, String> {
+    fn bare(&self) -> Result<String, TemplateError> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
         match self
             .values
             .iter()
             .find(|value| !value.chars().all(is_plain))
         {
-            Some(bad) => Err(format!(
-                "the name {bad:?} cannot be used in this metric's query"
-            )),
+            Some(bad) => Err(TemplateError::Value(bad.clone())),
             None => Ok(self.values.join("|")),
         }
     }
 }
 
 /// Translates a Kubernetes label selector into PromQL matchers.
-pub(super) fn matchers(selector: &Selector) -> Result<Vec<Condition>, String> {
+pub(super) fn matchers(selector: &Selector) -> Result<Vec<Condition>, TemplateError> {
     let conditions = selector.requirements.iter().map(|one| {
         let values: Vec<&str> = one.values.iter().map(String::as_str).collect();
         let operator = match one.operator {
@@ -213,7 +221,7 @@ pub(super) fn matchers(selector: &Selector) -> Result<Vec<Condition>, String> {
             Operator::In => "=~",
             Operator::NotIn => "!~",
             Operator::GreaterThan | Operator::LessThan => {
-                return Err("operator not supported by prometheus".to_owned());
+                return Err(TemplateError::Operator);
             }
         };
         Ok(Condition::new(&one.key, operator, &values))
@@ -246,7 +254,7 @@ mod tests {
             ("a <<.Series", "! << without >>"),
         ] {
             let filled =
-                Template::of_query(text).and_then(|query| query.fill("s", &conditions, "pod"));
+                Template::of_query(text).map(|query| query.fill("s", &conditions, "pod").unwrap());
             assert_eq!(
                 filled.unwrap_or_else(|error| format!("! {error}")),
                 expected

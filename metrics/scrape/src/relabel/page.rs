@@ -23,7 +23,9 @@ impl<'a> PageRelabeler<'a> {
         Ok(Self {
             monitored,
             owner,
-            rules: rules.collect::<Result<_, _>>()?,
+            rules: rules
+                .collect::<Result<_, _>>()
+                .map_err(|error| error.to_string())?,
         })
     }
 

@@ -17,6 +17,19 @@ const BYTES: usize = 512;
 /// The fixed cost of a page, which also bounds the number of pages.
 const PAGE: usize = 50;
 
+/// The quota that a page would exceed.
+#[derive(Debug, thiserror::Error)]
+pub enum QuotaError {
+    #[error(
+        "the pod has more than {OF_POD} series (a series counts once more for every {BYTES} bytes)"
+    )]
+    Pod,
+    #[error(
+        "the namespace has used up its share of this node's {OF_NODE} series (a series counts once more for every {BYTES} bytes)"
+    )]
+    Namespace,
+}
+
 /// How much of a scrape fits into the quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Capacity {
@@ -35,7 +48,11 @@ pub(super) fn cost<'a>(of: &Recorded, series: impl Iterator<Item = &'a Series>) 
 impl Windows {
     /// Makes room for a page by evicting pages of larger namespaces. It evicts nothing unless that
     /// frees enough.
-    pub(super) fn make_room(&mut self, of: &Recorded, page: &Samples) -> Result<Capacity, String> {
+    pub(super) fn make_room(
+        &mut self,
+        of: &Recorded,
+        page: &Samples,
+    ) -> Result<Capacity, QuotaError> {
         let earlier = self
             .pods
             .get(&of.key)
@@ -54,7 +71,7 @@ impl Windows {
     }
 
     /// Selects the pages to evict so that the page `of` fits with this cost.
-    fn victims(&self, of: &Recorded, cost: usize) -> Result<Vec<String>, String> {
+    fn victims(&self, of: &Recorded, cost: usize) -> Result<Vec<String>, QuotaError> {
         let mut others: Vec<_> = self
             .pods
             .values()
@@ -67,9 +84,9 @@ impl Windows {
                 of_pod += window.cost;
             }
         }
-        let long = format!("(a series counts once more for every {BYTES} bytes)");
+
         if of_pod > OF_POD {
-            return Err(format!("the pod has more than {OF_POD} series {long}"));
+            return Err(QuotaError::Pod);
         }
         let mut victims = Vec::new();
         while used.values().sum::<usize>() > OF_NODE {
@@ -88,9 +105,7 @@ impl Windows {
                 )
             });
             let Some((at, _)) = largest else {
-                return Err(format!(
-                    "the namespace has used up its share of this node's {OF_NODE} series {long}"
-                ));
+                return Err(QuotaError::Namespace);
             };
             let victim = others.swap_remove(at);
             *used.entry(&victim.of.namespace).or_default() -= victim.cost;

@@ -155,7 +155,9 @@ fn a_pod_is_limited_in_bytes_and_over_time() {
         .record(second, 0, many("x", 0..7000, 4000))
         .unwrap_err();
     assert!(
-        error.starts_with("the pod has more than 50000 series"),
+        error
+            .to_string()
+            .starts_with("the pod has more than 50000 series"),
         "{error}"
     );
     assert!(!windows.pods.contains_key("second"));

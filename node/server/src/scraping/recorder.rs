@@ -69,7 +69,10 @@ impl Recorder {
     pub(super) fn record_traffic(&self, traffic: Vec<Traffic>) {
         for (of, samples) in ingress::samples(traffic) {
             if let Err(why) = self.windows.lock().record(of, self.now(), samples) {
-                tracing::warn!(why, "the metrics of a namespace's Ingresses are not kept");
+                tracing::warn!(
+                    why = why.to_string(),
+                    "the metrics of a namespace's Ingresses are not kept"
+                );
             }
         }
     }
