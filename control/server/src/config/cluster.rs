@@ -155,7 +155,9 @@ fn grace_period(text: &str) -> Result<Option<i64>, String> {
     if text.is_empty() {
         return Ok(None);
     }
-    duration::seconds(text).map(Some)
+    duration::seconds(text)
+        .map(Some)
+        .map_err(|error| error.to_string())
 }
 
 fn sync_period(text: &str) -> Result<Duration, String> {

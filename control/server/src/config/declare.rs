@@ -1,7 +1,7 @@
 //! The macro that turns the declarations in `cluster.rs` into a struct and a table (ADR 99).
 
 use super::value::{Form, Parser, Value};
-use clap::builder::PossibleValue;
+use clap::builder::{PossibleValue, ValueParser};
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
@@ -38,7 +38,7 @@ pub struct Declaration {
     pub form: Form,
     pub choices: Vec<PossibleValue>,
     /// Checks a value or one item of a list, and returns the text that the cluster stores.
-    pub canonical: Parser<String>,
+    pub(crate) canonical: Parser<String>,
 }
 
 impl Declaration {
@@ -62,6 +62,11 @@ impl Declaration {
             choices: T::choices(),
             canonical,
         }
+    }
+
+    /// Returns the flag's parser, which yields the text that the cluster stores.
+    pub fn value_parser(&self) -> ValueParser {
+        ValueParser::new(self.canonical)
     }
 }
 
@@ -92,7 +97,7 @@ pub(super) fn parsed<T>(
 
 macro_rules! declare {
     (@parser $value:ty) => { <$value as Value>::parse };
-    (@parser $value:ty, $parse:path) => { $parse };
+    (@parser $value:ty, $parse:path) => { |text| $parse(text).map_err(|error| error.to_string()) };
     ($(
         $(#[doc = $help:literal])+
         $field:ident: $value:ty = $default:expr, $kind:ident, $placeholder:literal $(, $parse:path)?;

@@ -2,46 +2,62 @@
 
 use std::time::Duration;
 
-const EXPECTED: &str = "expected a duration such as 30s, 1h30m or 7d";
 /// Caps a duration, so that adding it to a time cannot overflow.
 const LONGEST: Duration = Duration::from_secs(1000 * 365 * 86_400);
 
+/// Why the value of a duration flag is invalid.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum DurationError {
+    #[error("expected a duration such as 30s, 1h30m or 7d")]
+    Syntax,
+    #[error("must be at least 1m")]
+    TooShort,
+    #[error("must be a whole number of {0}")]
+    Fraction(&'static str),
+    #[error("out of range")]
+    OutOfRange,
+}
+
 /// Parses a duration in Go's format, such as `5m0s`. Also accepts days, which count as 24 hours.
-pub fn parse(text: &str) -> Result<Duration, String> {
-    caravel_api::duration::parse_setting(text.trim()).ok_or_else(|| EXPECTED.to_owned())
+pub fn parse(text: &str) -> Result<Duration, DurationError> {
+    caravel_api::duration::parse_setting(text.trim()).ok_or(DurationError::Syntax)
 }
 
 /// Parses a duration or a bare number of hours. The result must be zero or at least a minute.
-pub fn or_hours(text: &str) -> Result<Duration, String> {
+pub fn or_hours(text: &str) -> Result<Duration, DurationError> {
     let duration = match text.trim().parse::<u64>() {
         Ok(hours) => Duration::from_secs(hours.saturating_mul(3600)),
         Err(_) => parse(text)?,
     };
     if !duration.is_zero() && duration < Duration::from_secs(60) {
-        return Err("must be at least 1m".to_owned());
+        return Err(DurationError::TooShort);
     }
     Ok(duration.min(LONGEST))
 }
 
 /// Whole seconds, from a duration or a bare number.
-pub fn seconds<T: TryFrom<i128>>(text: &str) -> Result<T, String> {
+pub fn seconds<T: TryFrom<i128>>(text: &str) -> Result<T, DurationError> {
     count(text, Duration::from_secs(1), "seconds")
 }
 
 /// Whole milliseconds, from a duration or a bare number.
-pub fn milliseconds(text: &str) -> Result<u64, String> {
+pub fn milliseconds(text: &str) -> Result<u64, DurationError> {
     count(text, Duration::from_millis(1), "milliseconds")
 }
 
-fn count<T: TryFrom<i128>>(text: &str, unit: Duration, name: &str) -> Result<T, String> {
+fn count<T: TryFrom<i128>>(
+    text: &str,
+    unit: Duration,
+    name: &'static str,
+) -> Result<T, DurationError> {
     let count = match text.trim().parse::<i128>() {
         Ok(count) => count,
         Err(_) => match parse(text)?.as_nanos() {
             nanos if nanos % unit.as_nanos() == 0 => (nanos / unit.as_nanos()).cast_signed(),
-            _ => return Err(format!("must be a whole number of {name}")),
+            _ => return Err(DurationError::Fraction(name)),
         },
     };
-    T::try_from(count).or(Err("out of range".to_owned()))
+    T::try_from(count).or(Err(DurationError::OutOfRange))
 }
 
 #[cfg(test)]

@@ -106,7 +106,7 @@ impl Value for Duration {
         let seconds = text.strip_suffix('s').map(f64::from_str);
         match seconds.map(|seconds| seconds.map(Self::try_from_secs_f64)) {
             Some(Ok(Ok(stored))) => Ok(stored),
-            _ => duration::parse(text),
+            _ => duration::parse(text).map_err(|error| error.to_string()),
         }
     }
 

@@ -148,7 +148,7 @@ fn flag(setting: &Declaration) -> Arg {
         arg = arg.default_value(setting.default);
     }
     if setting.choices.is_empty() {
-        arg.value_parser(setting.canonical)
+        arg.value_parser(setting.value_parser())
     } else {
         arg.value_parser(PossibleValuesParser::new(setting.choices.clone()))
     }

@@ -67,7 +67,7 @@ fn amount(text: &str, operator: char) -> Result<(Signal, Amount), ThresholdError
 
 fn period(text: &str) -> anyhow::Result<(Signal, Duration)> {
     let (signal, value) = Signal::split(text, '=')?;
-    Ok((signal, duration(value).map_err(anyhow::Error::msg)?))
+    Ok((signal, duration(value)?))
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ impl FencingArgs {
 }
 
 fn seconds(text: &str, range: RangeInclusive<u64>) -> Result<Duration, String> {
-    let seconds = super::duration::seconds(text)?;
+    let seconds = super::duration::seconds(text).map_err(|error| error.to_string())?;
     if !range.contains(&seconds) {
         return Err(format!(
             "must be from {}s to {}s",

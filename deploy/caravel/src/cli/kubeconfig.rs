@@ -40,7 +40,8 @@ pub struct KubeconfigArgs {
 
 /// Parses a certificate's lifetime into seconds.
 fn lifetime(text: &str) -> Result<i32, String> {
-    let seconds = i32::try_from(crate::cli::duration::parse(text)?.as_secs()).ok();
+    let lifetime = crate::cli::duration::parse(text).map_err(|error| error.to_string())?;
+    let seconds = i32::try_from(lifetime.as_secs()).ok();
     let seconds = seconds.filter(|seconds| (600..=365 * 24 * 3600).contains(seconds));
     seconds.ok_or_else(|| "must be between 10m and 8760h".to_owned())
 }

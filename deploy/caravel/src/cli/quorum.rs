@@ -145,7 +145,7 @@ pub enum SnapshotCommand {
 }
 
 fn expiring(text: &str) -> Result<std::time::Duration, String> {
-    let ttl = crate::cli::duration::or_hours(text)?;
+    let ttl = crate::cli::duration::or_hours(text).map_err(|error| error.to_string())?;
     if ttl.is_zero() {
         return Err("a server's join token must expire".to_owned());
     }
