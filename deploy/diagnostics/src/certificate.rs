@@ -36,10 +36,25 @@ pub struct Span {
     pub until: i64,
 }
 
+/// Why a certificate's validity period is unknown.
+#[derive(Debug, thiserror::Error)]
+pub enum SpanError {
+    #[error("it has no address")]
+    NoAddress,
+    #[error("{0} is not an address and port")]
+    Url(String),
+    #[error("no response within {} s", .0.as_secs())]
+    Timeout(Duration),
+    #[error("{}", describe(.0))]
+    Read(#[source] anyhow::Error),
+    #[error("{0}")]
+    Server(String),
+}
+
 /// The validity of a certificate, or why it could not be read.
 pub struct CertificateStatus {
     pub whose: String,
-    pub span: Result<Span, String>,
+    pub span: Result<Span, SpanError>,
 }
 
 /// The name of a certificate's holder in tables and messages.
@@ -116,7 +131,7 @@ pub async fn of_nodes(
     client: &kube::Client,
     ca: &str,
     nodes: &[Node],
-) -> Vec<Result<Span, String>> {
+) -> Vec<Result<Span, SpanError>> {
     let requests = Vec::from_iter(nodes.iter().map(|node| of_node(client, ca, node)));
     let responses = futures::stream::iter(requests).buffered(NODES_AT_ONCE);
     responses.collect().await
@@ -125,8 +140,8 @@ pub async fn of_nodes(
 /// Returns the validity of the certificate that the node presents to a server, because from here
 /// its private address may belong to another machine. If the server's release does not report it,
 /// this connects to the node directly.
-async fn of_node(client: &kube::Client, ca: &str, node: &Node) -> Result<Span, String> {
-    let address = address(node).ok_or("it has no address")?;
+async fn of_node(client: &kube::Client, ca: &str, node: &Node) -> Result<Span, SpanError> {
+    let address = address(node).ok_or(SpanError::NoAddress)?;
     let within = if caravel_net::node::is_alive(node) {
         LIVE_NODE_TIMEOUT
     } else {
@@ -138,9 +153,9 @@ async fn of_node(client: &kube::Client, ca: &str, node: &Node) -> Result<Span, S
             validity: (from, until),
             ..
         })) => Ok(Span { from, until }),
-        Ok(Some(Route::Failed(why))) => Err(why),
+        Ok(Some(Route::Failed(why))) => Err(SpanError::Server(why)),
         Ok(None) => at(address, NODE_PORT, ca).await,
-        Err(_) => Err(format!("no response within {} s", within.as_secs())),
+        Err(_) => Err(SpanError::Timeout(within)),
     }
 }
 
@@ -154,21 +169,21 @@ pub fn address(node: &Node) -> Option<IpAddr> {
 fn failed(whose: &str, why: &str) -> CertificateStatus {
     CertificateStatus {
         whose: whose.to_owned(),
-        span: Err(why.to_owned()),
+        span: Err(SpanError::Server(why.to_owned())),
     }
 }
 
 /// Returns the validity of the certificate that the server at `url` presents.
-pub async fn of_url(url: &str, ca: &str) -> Result<Span, String> {
+pub async fn of_url(url: &str, ca: &str) -> Result<Span, SpanError> {
     let address = url.strip_prefix("https://").unwrap_or(url);
     let address: std::net::SocketAddr = address
         .parse()
-        .map_err(|_| format!("{url} is not an address and port"))?;
+        .map_err(|_| SpanError::Url(url.to_owned()))?;
     at(address.ip(), address.port(), ca).await
 }
 
 /// Returns the validity of the certificate presented at an address. It must be signed by `ca`.
-pub async fn at(ip: IpAddr, port: u16, ca: &str) -> Result<Span, String> {
+pub async fn at(ip: IpAddr, port: u16, ca: &str) -> Result<Span, SpanError> {
     let shown = timeout(
         HANDSHAKE_TIMEOUT,
         handshake_with((ip, port), ServerName::from(ip), ca),
@@ -176,11 +191,8 @@ pub async fn at(ip: IpAddr, port: u16, ca: &str) -> Result<Span, String> {
     .await;
     match shown {
         Ok(Ok(span)) => Ok(span),
-        Ok(Err(error)) => Err(describe(&error)),
-        Err(_) => Err(format!(
-            "no response within {} s",
-            HANDSHAKE_TIMEOUT.as_secs()
-        )),
+        Ok(Err(error)) => Err(SpanError::Read(error)),
+        Err(_) => Err(SpanError::Timeout(HANDSHAKE_TIMEOUT)),
     }
 }
 
@@ -227,10 +239,10 @@ async fn handshake_with(
     span(leaf)
 }
 
-fn of_pem(pem: &str) -> Result<Span, String> {
+fn of_pem(pem: &str) -> Result<Span, SpanError> {
     let first = CertificateDer::from_pem_slice(pem.as_bytes());
-    let first = first.map_err(|error| error.to_string())?;
-    span(&first).map_err(|error| error.to_string())
+    let first = first.map_err(|error| SpanError::Read(error.into()))?;
+    span(&first).map_err(SpanError::Read)
 }
 
 fn span(certificate: &[u8]) -> anyhow::Result<Span> {

@@ -179,7 +179,7 @@ fn table(certificates: &[CertificateStatus]) -> String {
                 format_time(span.until),
                 ((span.until - now) / 86_400).to_string(),
             ),
-            Err(why) => ("-".to_owned(), why.clone()),
+            Err(why) => ("-".to_owned(), why.to_string()),
         };
         let name = display_name(&one.whose);
         text.push_str(&format!("{name:<28} {ends:<22} {left}\n"));
@@ -192,7 +192,7 @@ fn document(certificates: &[CertificateStatus]) -> serde_json::Value {
         Ok(span) => {
             json!({ "certificate": one.whose, "begins": format_time(span.from), "ends": format_time(span.until) })
         }
-        Err(why) => json!({ "certificate": one.whose, "error": why }),
+        Err(why) => json!({ "certificate": one.whose, "error": why.to_string() }),
     });
     json!({ "certificates": all.collect::<Vec<_>>() })
 }

@@ -133,7 +133,9 @@ pub async fn gather(kubeconfig: &Kubeconfig) -> Facts {
         servers,
         nodes,
         certificates: own
-            .map(|CertificateStatus { whose, span }| (whose, span))
+            .map(|CertificateStatus { whose, span }| {
+                (whose, span.map_err(|error| error.to_string()))
+            })
             .collect(),
         lacking: Vec::new(),
     }
@@ -175,6 +177,7 @@ async fn server(kubeconfig: &Kubeconfig, member: &Member) -> Server {
         certificate::of_url(&member.api_url, &kubeconfig.ca)
     );
     let asked = asked.unwrap_or_else(|_| Err(format!("no response within {} s", WITHIN.as_secs())));
+    let certificate = certificate.map_err(|error| error.to_string());
     let skew = asked.as_ref().ok().map(|(_, skew)| *skew);
     Server {
         member: member.clone(),
@@ -202,7 +205,11 @@ async fn nodes(kubeconfig: &Kubeconfig) -> anyhow::Result<Vec<NodeFacts>> {
     let facts = nodes
         .items
         .iter()
-        .zip(certificates)
+        .zip(
+            certificates
+                .into_iter()
+                .map(|span| span.map_err(|error| error.to_string())),
+        )
         .map(|(node, certificate)| {
             let name = node.metadata.name.clone().unwrap_or_default();
             let lease = leases

@@ -31,14 +31,19 @@ impl Checksum {
     }
 }
 
+/// A text that is not a SHA-256 checksum.
+#[derive(Debug, thiserror::Error)]
+#[error("expected 64 hexadecimal digits")]
+pub struct BadChecksum;
+
 impl std::str::FromStr for Checksum {
-    type Err = &'static str;
+    type Err = BadChecksum;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         if text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             Ok(Self(text.to_ascii_lowercase()))
         } else {
-            Err("expected 64 hexadecimal digits")
+            Err(BadChecksum)
         }
     }
 }
@@ -49,25 +54,38 @@ impl std::fmt::Display for Checksum {
     }
 }
 
+/// A file that is not a supported binary. The message follows the file's name.
+#[derive(Debug, thiserror::Error)]
+pub enum UnsupportedFile {
+    #[error("is a binary for an unsupported architecture")]
+    Architecture,
+    #[error("is a package: install it on each machine with the package manager")]
+    Package,
+    #[error("is a compressed archive: unpack it, and name the binary in it")]
+    Archive,
+    #[error("is not a Linux binary")]
+    Other,
+}
+
 /// The architecture of a file that starts with `head`, as [`std::env::consts::ARCH`] names it.
 ///
 /// # Errors
 /// What the file is instead, and what to do.
-pub fn architecture(head: &[u8]) -> Result<&'static str, &'static str> {
+pub fn architecture(head: &[u8]) -> Result<&'static str, UnsupportedFile> {
     const MACHINE: std::ops::Range<usize> = 18..20;
     if head.starts_with(b"\x7fELF") {
         return match head.get(MACHINE) {
             Some([0x3e, 0]) => Ok("x86_64"),
             Some([0xb7, 0]) => Ok("aarch64"),
-            _ => Err("is a binary for an unsupported architecture"),
+            _ => Err(UnsupportedFile::Architecture),
         };
     }
     Err(match head {
         [b'!', b'<', b'a', b'r', b'c', b'h', ..] | [0xed, 0xab, 0xee, 0xdb, ..] => {
-            "is a package: install it on each machine with the package manager"
+            UnsupportedFile::Package
         }
-        [0x1f, 0x8b, ..] => "is a compressed archive: unpack it, and name the binary in it",
-        _ => "is not a Linux binary",
+        [0x1f, 0x8b, ..] => UnsupportedFile::Archive,
+        _ => UnsupportedFile::Other,
     })
 }
 
@@ -78,7 +96,7 @@ mod tests {
     #[test]
     fn files_are_recognized_by_their_first_bytes() {
         let own = std::fs::read(RUNNING).unwrap();
-        assert_eq!(architecture(&own), Ok(std::env::consts::ARCH));
+        assert_eq!(architecture(&own).unwrap(), std::env::consts::ARCH);
         for (head, expected) in [
             (&b"\x7fELF"[..], "unsupported architecture"),
             (b"!<arch>\ndebian-binary", "is a package"),
@@ -86,7 +104,12 @@ mod tests {
             (b"<!DOCTYPE html>", "not a Linux binary"),
             (b"", "not a Linux binary"),
         ] {
-            assert!(architecture(head).unwrap_err().contains(expected));
+            assert!(
+                architecture(head)
+                    .unwrap_err()
+                    .to_string()
+                    .contains(expected)
+            );
         }
     }
 }
