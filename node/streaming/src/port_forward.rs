@@ -21,7 +21,7 @@ use crate::{StreamError, spawn, tunnel};
 /// The most streams that may wait for the other stream of their pair.
 const MAX_UNPAIRED: usize = 128;
 
-pub type Dialled = Pin<Box<dyn Future<Output = Result<TcpStream, String>> + Send>>;
+pub type Dialled = Pin<Box<dyn Future<Output = std::io::Result<TcpStream>> + Send>>;
 
 /// Connects to a port of the pod, in its network namespace.
 pub trait Dial: Send + Sync + 'static {
@@ -127,7 +127,7 @@ async fn forward(data: Stream, error: Stream, pod: String, dial: Arc<dyn Dial>) 
         .and_then(|port| port.parse::<u16>().ok())
         .filter(|port| *port > 0);
     let connected = match port {
-        Some(port) => dial.dial(port).await,
+        Some(port) => dial.dial(port).await.map_err(|error| error.to_string()),
         None => Err("no such port".to_owned()),
     };
     let port = port.unwrap_or(0);

@@ -283,11 +283,9 @@ async fn forwarding_over_spdy() {
     let dial: Arc<dyn crate::Dial> = Arc::new(move |port: u16| -> crate::Dialled {
         Box::pin(async move {
             if port != 80 {
-                return Err("connection refused".to_owned());
+                return Err(std::io::Error::other("connection refused"));
             }
-            tokio::net::TcpStream::connect(address)
-                .await
-                .map_err(|error| error.to_string())
+            tokio::net::TcpStream::connect(address).await
         })
     });
     let (ours, theirs) = tokio::io::duplex(64 * 1024);

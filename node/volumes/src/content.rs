@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod, Volume};
 
-use crate::downward::{self, Facts};
+use crate::downward::{self, DownwardError, Facts};
 use crate::error::Cause;
 use crate::needs::{Objects, Source, request};
 
@@ -252,13 +252,13 @@ fn downward_api(
         let value = match (&item.field_ref, &item.resource_field_ref) {
             (Some(field), _) => downward::field(pod, &field.field_path, facts),
             (None, Some(resource)) => downward::resource(pod, None, resource, facts),
-            (None, None) => Err("neither fieldRef nor resourceFieldRef is set".to_owned()),
+            (None, None) => Err(DownwardError::NoReference),
         };
         let Access { mode, user } = mode.with(item.mode, item.user);
         Ok((
             inside(&item.path)?,
             File {
-                content: value.map_err(Cause::Field)?.into_bytes(),
+                content: value?.into_bytes(),
                 mode,
                 user,
             },
@@ -274,7 +274,7 @@ fn token(
 ) -> Result<Files, Cause> {
     let token = match objects.tokens.get(&request(source)) {
         Some(Ok(token)) => token.clone(),
-        Some(Err(why)) => return Err(Cause::Token(why.clone())),
+        Some(Err(why)) => return Err(Cause::Token(why.to_string())),
         None => return Err(Cause::Token("it was not requested".to_owned())),
     };
     let Access { mode, user } = mode.with(None, source.user);

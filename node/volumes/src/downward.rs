@@ -3,7 +3,7 @@
 //! Follows upstream's `pkg/fieldpath` and `pkg/api/v1/resource`.
 
 use caravel_api::ObjectMetaExt;
-use caravel_api::quantity::Quantity;
+use caravel_api::quantity::{BadQuantity, Quantity};
 use k8s_openapi::api::core::v1::{Pod, ResourceFieldSelector, ResourceRequirements};
 use regex::Regex;
 use std::sync::LazyLock;
@@ -25,18 +25,35 @@ pub struct Facts {
     pub allocatable_storage: i64,
 }
 
+/// Why a `fieldRef` or a `resourceFieldRef` has no value.
+#[derive(Debug, thiserror::Error)]
+pub enum DownwardError {
+    #[error("fieldPath {0:?} does not support subscript")]
+    Subscript(String),
+    #[error("unsupported fieldPath: {0}")]
+    Field(String),
+    #[error("container {0} not found")]
+    Container(String),
+    #[error("unsupported container resource : {0}")]
+    Resource(String),
+    #[error(transparent)]
+    Divisor(#[from] BadQuantity),
+    #[error("neither fieldRef nor resourceFieldRef is set")]
+    NoReference,
+}
+
 /// The value of a `fieldRef`.
 ///
 /// # Errors
 /// The field path is not supported.
-pub fn field(pod: &Pod, path: &str, facts: &Facts) -> Result<String, String> {
+pub fn field(pod: &Pod, path: &str, facts: &Facts) -> Result<String, DownwardError> {
     let meta = &pod.metadata;
     let spec = pod.spec.as_ref();
     if let Some((map, key)) = path.strip_suffix("']").and_then(|p| p.split_once("['")) {
         let map = match map {
             "metadata.labels" => &meta.labels,
             "metadata.annotations" => &meta.annotations,
-            _ => return Err(format!("fieldPath {path:?} does not support subscript")),
+            _ => return Err(DownwardError::Subscript(path.to_owned())),
         };
         return Ok(map
             .as_ref()
@@ -65,7 +82,7 @@ pub fn field(pod: &Pod, path: &str, facts: &Facts) -> Result<String, String> {
         "status.hostIPs" => facts.host_ips.join(","),
         "status.podIP" => facts.pod_ips.first().cloned().unwrap_or_default(),
         "status.podIPs" => facts.pod_ips.join(","),
-        _ => return Err(format!("unsupported fieldPath: {path}")),
+        _ => return Err(DownwardError::Field(path.to_owned())),
     })
 }
 
@@ -108,7 +125,7 @@ pub fn resource(
     current_container: Option<&str>,
     selector: &ResourceFieldSelector,
     facts: &Facts,
-) -> Result<String, String> {
+) -> Result<String, DownwardError> {
     let name = selector
         .container_name
         .as_deref()
@@ -124,16 +141,14 @@ pub fn resource(
     let container = all
         .into_iter()
         .find(|c| c.name == name)
-        .ok_or(format!("container {name} not found"))?;
-    let (kind, resource) = selector.resource.split_once('.').ok_or(format!(
-        "unsupported container resource : {}",
-        selector.resource
-    ))?;
+        .ok_or_else(|| DownwardError::Container(name.to_owned()))?;
+    let unsupported = || DownwardError::Resource(selector.resource.clone());
+    let (kind, resource) = selector.resource.split_once('.').ok_or_else(unsupported)?;
     let divisor = match selector.divisor.as_ref().map(|d| d.0.as_str()) {
         None | Some("" | "0") => "1",
         Some(other) => other,
     };
-    let divisor = Quantity::parse(divisor).map_err(|e| e.to_string())?;
+    let divisor = Quantity::parse(divisor)?;
     let pod_resources = spec
         .and_then(|spec| spec.resources.as_ref())
         .filter(|_| kind == "limits");
@@ -172,10 +187,7 @@ pub fn resource(
         ("requests" | "limits", r) if r.starts_with("hugepages-") => {
             Ok(divide_up(limit(0), divisor.value()).to_string())
         }
-        _ => Err(format!(
-            "unsupported container resource : {}",
-            selector.resource
-        )),
+        _ => Err(unsupported()),
     }
 }
 

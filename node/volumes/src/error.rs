@@ -95,6 +95,9 @@ pub enum Cause {
     /// A field of the Pod or the volume is invalid or cannot be resolved.
     #[error("{0}")]
     Field(String),
+    /// A downward API item has no value.
+    #[error(transparent)]
+    Downward(#[from] crate::downward::DownwardError),
     /// The service account token could not be fetched.
     #[error("failed to fetch token: {0}")]
     Token(String),

@@ -47,7 +47,7 @@ pub use fake::{FakeMounter, ShareState};
 pub use guarantees::missing_guarantees;
 pub use mount_table::MountEntry;
 pub use mounter::{FileSystem, KernelMounter, Mounter};
-pub use needs::{Claimed, Needs, Objects, Source, TokenRequest, env_needs, needs};
+pub use needs::{Claimed, Needs, Objects, Source, TokenFailure, TokenRequest, env_needs, needs};
 pub use ownership::apply_fs_group;
 pub use persistent::source as bound_volume;
 pub use quota::ATTRIBUTE as QUOTA_ATTRIBUTE;

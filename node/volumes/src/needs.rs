@@ -45,6 +45,11 @@ pub enum Source {
     TrustBundles,
 }
 
+/// Why the request for a token failed.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error(transparent)]
+pub struct TokenFailure(pub Arc<dyn std::error::Error + Send + Sync>);
+
 /// The fetched objects. One that is absent does not exist, unless `failures` names it.
 #[derive(Debug, Clone, Default)]
 pub struct Objects {
@@ -57,7 +62,7 @@ pub struct Objects {
     /// The paths at which CSI drivers have published volumes, by volume name in the Pod.
     pub published: BTreeMap<String, std::path::PathBuf>,
     /// Each token, or the error of requesting it.
-    pub tokens: BTreeMap<TokenRequest, Result<String, String>>,
+    pub tokens: BTreeMap<TokenRequest, Result<String, TokenFailure>>,
     /// All ClusterTrustBundles of the cluster.
     pub trust_bundles: Vec<k8s_openapi::api::certificates::v1::ClusterTrustBundle>,
     /// The error of each request that failed.

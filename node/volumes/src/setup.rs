@@ -393,7 +393,8 @@ mod tests {
                     }
                     _ => {
                         for token in objects.tokens.values_mut() {
-                            *token = Err("503".into());
+                            let error = std::sync::Arc::new(std::io::Error::other("503"));
+                            *token = Err(crate::TokenFailure(error));
                         }
                     }
                 }

@@ -140,12 +140,12 @@ fn from(
     if let Some(field) = &source.field_ref {
         return downward::field(pod, &field.field_path, facts)
             .map(|value| Some(value.into()))
-            .map_err(EnvError);
+            .map_err(|error| EnvError(error.to_string()));
     }
     if let Some(resource) = &source.resource_field_ref {
         return downward::resource(pod, Some(&container.name), resource, facts)
             .map(|value| Some(value.into()))
-            .map_err(EnvError);
+            .map_err(|error| EnvError(error.to_string()));
     }
     if let Some(key) = &source.config_map_key_ref {
         let optional = key.optional == Some(true);

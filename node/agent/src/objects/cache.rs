@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
 use caravel_node_state::api::{Api, code};
-use caravel_volumes::{Needs, Objects, Source, TokenRequest};
+use caravel_volumes::{Needs, Objects, Source, TokenFailure, TokenRequest};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::authentication::v1::{
     BoundObjectReference, TokenRequest as ApiTokenRequest, TokenRequestSpec,
@@ -101,7 +101,10 @@ impl ObjectCache {
         }
         let tokens = needs.tokens.into_iter().map(|request| async move {
             let token = self.token(pod, request.clone()).await;
-            (request, token.map_err(|error| error.to_string()))
+            (
+                request,
+                token.map_err(|error| TokenFailure(Arc::new(error))),
+            )
         });
         let ((mut objects, _), tokens) = tokio::join!(
             fetch(

@@ -60,7 +60,7 @@ pub fn upgrade<B>(
     caravel_host::spawn(async move {
         let _held = held;
         let dial = move |port: u16| -> Dialled {
-            Box::pin(dial::loopback(netns.clone(), port).map_err(|error| error.to_string()))
+            Box::pin(dial::loopback(netns.clone(), port).map_err(std::io::Error::other))
         };
         if let Err(error) =
             run_port_forward(upgrade, &accepted, &name, &ports, Arc::new(dial)).await
