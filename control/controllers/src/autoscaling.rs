@@ -4,9 +4,9 @@
 //! is pure, and computes the new size, status and Events. [`runner`] writes them. Metrics and scales are read through
 //! the API, so it does not matter which server provides them.
 
-pub mod api;
+mod api;
 mod busy;
-pub mod decide;
+mod decide;
 mod graph_data;
 mod history;
 mod limits;

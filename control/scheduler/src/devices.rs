@@ -188,7 +188,7 @@ impl Demand {
     }
 
     /// Searches for devices on the node, and remembers them. The error is the reason why the node is infeasible.
-    pub fn evaluate(
+    pub(crate) fn evaluate(
         &self,
         node: Location<'_>,
         allocatable: &Amounts,

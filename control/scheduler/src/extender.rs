@@ -42,7 +42,7 @@ pub type Proposal = BTreeMap<String, (Vec<String>, usize)>;
 
 /// Calls each extender's filter with the nodes that the previous one accepted, and then sums their
 /// scores.
-pub async fn rank(
+pub(crate) async fn rank(
     extenders: &[Extender],
     pod: &Pod,
     mut nodes: Vec<String>,
@@ -110,7 +110,7 @@ fn refusals(reply: &Value, offered: &[String]) -> Vec<(String, Unfit)> {
 }
 
 /// Lets each extender drop nodes from a preemption and change their victims.
-pub async fn review(
+pub(crate) async fn review(
     extenders: &[Extender],
     pod: &Pod,
     mut proposal: Proposal,
@@ -178,7 +178,7 @@ impl Extender {
 
     /// Asks the extender to bind the pod. Returns `None` if the call failed and the extender is
     /// ignorable.
-    pub async fn bind(&self, pod: &Pod, node: &str) -> Result<Option<()>, String> {
+    pub(crate) async fn bind(&self, pod: &Pod, node: &str) -> Result<Option<()>, String> {
         let meta = &pod.metadata;
         let arguments = json!({"PodName": meta.name, "PodNamespace": meta.namespace, "PodUID": meta.uid, "Node": node});
         self.unless_ignorable(self.call(&self.bind_verb, arguments).await.map(drop))

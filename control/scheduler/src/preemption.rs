@@ -32,7 +32,7 @@ pub struct Victims {
 
 /// Returns the nodes on which preemption helps, with their victims, or a message that says why there is none. The
 /// search begins at the offset `start`, which varies from pod to pod.
-pub fn candidates(
+pub(crate) fn candidates(
     profile: &Profile,
     pod: &PodView,
     cluster: &Cluster,

@@ -412,7 +412,11 @@ fn can_provision(class: &StorageClass, node: Location<'_>) -> bool {
 
 /// Checks the claims of a pod that was assigned `node`. Returns `None` while some are still unbound, and an error if
 /// one cannot be bound there.
-pub fn settled(pod: &Pod, node: Location<'_>, cluster: &Snapshot) -> Option<Result<(), String>> {
+pub(crate) fn settled(
+    pod: &Pod,
+    node: Location<'_>,
+    cluster: &Snapshot,
+) -> Option<Result<(), String>> {
     let volumes = match Volumes::read(pod, cluster, &|_| false) {
         Ok(volumes) => volumes,
         Err(error) => return Some(Err(error.to_string())),
