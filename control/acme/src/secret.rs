@@ -107,7 +107,9 @@ pub fn write(
     let data = [("tls.crt", chain), ("tls.key", key)];
     let data = data.map(|(name, pem)| (name.to_owned(), ByteString(pem.clone().into())));
     secret.data.get_or_insert_default().extend(data);
-    certificate::pem(&secret).and_then(|[chain, key]| certificate::from_pem(chain, key))?;
+    certificate::pem(&secret)
+        .and_then(|[chain, key]| certificate::from_pem(chain, key))
+        .map_err(|error| error.to_string())?;
     Ok(match stored {
         Some(_) => Action::update(&secret),
         None => Action::create(&secret),

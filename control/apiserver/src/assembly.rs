@@ -136,6 +136,7 @@ fn shared(config: &mut Config) -> Result<Shared, ConfigError> {
 fn pipeline(config: &Config, outbound: &Arc<Outbound>) -> Result<Pipeline, ConfigError> {
     let store = &config.store;
     let services = (config.service_cidr.parse::<caravel_net::Cidrs>())
+        .map_err(|error| error.to_string())
         .and_then(|all| {
             all.iter()
                 .try_fold(all, |all, cidr| ServiceRange::new(cidr).map(|_| all))

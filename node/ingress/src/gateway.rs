@@ -100,7 +100,11 @@ impl Builder {
                         self.current.table.insert(&compiled);
                         self.current.routes.insert(name, compiled);
                     }
-                    Err(error) => tracing::warn!(config = name, error, "a route is not served"),
+                    Err(error) => tracing::warn!(
+                        config = name,
+                        error = error.to_string(),
+                        "a route is not served"
+                    ),
                 }
             }
             None => {}

@@ -70,7 +70,9 @@ pub(crate) fn check(head: &mut Parts) -> Result<Authority, &'static str> {
         return Err("the request target must be a path\n");
     }
     let named = head.uri.authority().cloned();
-    if let Cow::Owned(mut target) = path::resolved(head.uri.path())? {
+    if let Cow::Owned(mut target) =
+        path::resolved(head.uri.path()).map_err(path::PathError::message)?
+    {
         target.extend(head.uri.query().into_iter().flat_map(|query| ["?", query]));
         head.uri = PathAndQuery::try_from(target)
             .map_err(|_| "the path is not valid\n")?

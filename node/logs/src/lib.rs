@@ -17,4 +17,4 @@ pub use archive::{Archive, DIRECTORY, Retention};
 pub use kept_logs::KeptLogs;
 pub use paths::{log_directory, log_link};
 pub use record::PodRecord;
-pub use search::Search;
+pub use search::{QueryError, Search};

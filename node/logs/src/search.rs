@@ -18,6 +18,15 @@ use crate::archive::{Archive, Source};
 use crate::files::{self, LogName};
 use cursor::Cursor;
 
+/// Why the query of a search is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum QueryError {
+    #[error(transparent)]
+    Selector(#[from] caravel_api::selector::BadSelector),
+    #[error(transparent)]
+    Pattern(#[from] caravel_log_search::PatternError),
+}
+
 pub struct Search {
     matcher: Matcher,
     until: Timestamp,
@@ -36,9 +45,9 @@ impl Search {
         archive: &Archive,
         request: &Request,
         max_scanned_bytes: u64,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, QueryError> {
         let query = &request.query;
-        let selector = Selector::parse(&query.label_selector).map_err(|error| error.0)?;
+        let selector = Selector::parse(&query.label_selector)?;
         let mut sources = archive.sources(&request.namespace);
         sources.retain(|source| selects(query, &selector, source));
         let mut cursors = BTreeMap::new();

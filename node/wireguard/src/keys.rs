@@ -52,16 +52,21 @@ impl PrivateKey {
     }
 }
 
-fn decode(text: &str) -> Result<[u8; 32], &'static str> {
+/// A text that is not a key. The decoder's error is left out, because it may quote a private key.
+#[derive(Debug, thiserror::Error)]
+#[error("expected a key of 32 bytes in base64")]
+pub struct BadKey;
+
+fn decode(text: &str) -> Result<[u8; 32], BadKey> {
     let mut bytes = [0; 32];
     match BASE64_STANDARD.decode_slice(text, &mut bytes) {
         Ok(32) => Ok(bytes),
-        _ => Err("expected a key of 32 bytes in base64"),
+        _ => Err(BadKey),
     }
 }
 
 impl FromStr for PrivateKey {
-    type Err = &'static str;
+    type Err = BadKey;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         decode(text.trim()).map(|bytes| Self(bytes.into()))
@@ -69,7 +74,7 @@ impl FromStr for PrivateKey {
 }
 
 impl FromStr for PublicKey {
-    type Err = &'static str;
+    type Err = BadKey;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         decode(text).map(Self)
@@ -77,7 +82,7 @@ impl FromStr for PublicKey {
 }
 
 impl TryFrom<String> for PublicKey {
-    type Error = &'static str;
+    type Error = BadKey;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
         text.parse()

@@ -16,7 +16,7 @@ mod spawn;
 mod userspace;
 
 pub use config::{Config, Implementation, Path, Peer, PeerStatus, Status};
-pub use keys::{PrivateKey, PublicKey};
+pub use keys::{BadKey, PrivateKey, PublicKey};
 pub use service::Service;
 pub use userspace::create_tun;
 

@@ -360,7 +360,7 @@ fn certificate_problem(secret: Option<&Secret>, now: Timestamp) -> Option<String
         None => {
             Some("it does not exist; a self-signed certificate is served until it does. Create it, or have a CA issue it with the annotation caravel.io/acme=true".to_owned())
         }
-        Some(Err(why)) => Some(why),
+        Some(Err(why)) => Some(why.to_string()),
         Some(Ok(loaded)) => {
             (loaded.expires < now).then(|| format!("the certificate expired at {}", loaded.expires))
         }

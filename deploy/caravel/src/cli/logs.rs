@@ -95,7 +95,8 @@ fn target(text: &str) -> Result<Target, String> {
         None => text,
         Some(("pod" | "pods" | "po", name)) => name,
         Some(_) => {
-            text.parse::<Workload>()?;
+            text.parse::<Workload>()
+                .map_err(|error| error.to_string())?;
             return Ok(Target::Workload(text.to_owned()));
         }
     };

@@ -353,8 +353,7 @@ fn config(
     );
     let shared = settings.cni.network.resolve(&identity.network)?;
     let network = |what: &str, text: &str| {
-        text.parse()
-            .map_err(|why: String| anyhow::anyhow!(why))
+        text.parse::<Cidrs>()
             .with_context(|| format!("the cluster's {what} {text:?}"))
     };
     let cluster_dns = identity

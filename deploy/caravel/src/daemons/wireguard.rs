@@ -26,7 +26,7 @@ pub fn run(args: &WireGuardArgs) -> anyhow::Result<()> {
     let [config_file, key_file] = [CONFIG, KEY].map(|name| args.kubeconfig.with_file_name(name));
     let read = |file| std::fs::read_to_string(file).with_context(|| format!("read {file:?}"));
     let config: caravel_wireguard::Config = serde_json::from_str(&read(&config_file)?)?;
-    let key: PrivateKey = read(&key_file)?.parse().map_err(anyhow::Error::msg)?;
+    let key: PrivateKey = read(&key_file)?.parse()?;
     anyhow::ensure!(
         key.public() == config.key,
         "the node's WireGuard key has changed"

@@ -19,7 +19,7 @@ const SAVE_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
 #[error("{FILE}: {0}")]
-pub(crate) struct InvalidCidrs(String);
+pub(crate) struct InvalidCidrs(caravel_net::CidrsError);
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

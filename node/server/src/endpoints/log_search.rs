@@ -29,7 +29,7 @@ const LONGEST_SLICE: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 enum SearchError {
     #[error(transparent)]
-    Query(caravel_supervisor::BoxError),
+    Query(caravel_logs::QueryError),
     #[error(transparent)]
     Encode(serde_json::Error),
 }
@@ -87,7 +87,7 @@ impl LogSearch {
         let mut search = self
             .in_turn(&namespace, list)
             .await
-            .map_err(|error| SearchError::Query(error.into()))?;
+            .map_err(SearchError::Query)?;
         let mut has_more = true;
         while has_more && Instant::now() < deadline {
             let slice = move |end| {

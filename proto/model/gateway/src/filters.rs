@@ -87,14 +87,32 @@ pub struct Url<'a> {
     pub prefix: usize,
 }
 
-pub(crate) fn header_name(name: &str) -> Result<HeaderName, String> {
-    HeaderName::try_from(name).map_err(|_| format!("{name:?} is not a header name"))
+/// Why a filter is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum FilterError {
+    #[error(transparent)]
+    HeaderName(#[from] BadHeaderName),
+    #[error("the header {0} cannot be modified")]
+    ReservedHeader(String),
+    #[error("the value of {0} has control characters")]
+    HeaderValue(String),
+    #[error("{0:?} is not a percent-encoded absolute path")]
+    Path(String),
+}
+
+/// A text that is not a valid HTTP header name.
+#[derive(Debug, thiserror::Error)]
+#[error("{0:?} is not a header name")]
+pub struct BadHeaderName(String);
+
+pub(crate) fn header_name(name: &str) -> Result<HeaderName, BadHeaderName> {
+    HeaderName::try_from(name).map_err(|_| BadHeaderName(name.to_owned()))
 }
 
 impl Filter {
     /// # Errors
     /// A header or path that is invalid, or a header that is reserved.
-    pub fn validate(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), FilterError> {
         match self {
             Self::RequestHeaders(headers) | Self::ResponseHeaders(headers) => headers.validate(),
             Self::Redirect(Redirect { path, .. }) | Self::Rewrite(Rewrite { path, .. }) => {
@@ -106,18 +124,15 @@ impl Filter {
 }
 
 impl Headers {
-    fn validate(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), FilterError> {
         let written = || self.set.iter().chain(&self.add);
         for name in written().map(|header| &header.name).chain(&self.remove) {
             if RESERVED.contains(&header_name(name)?.as_str()) {
-                return Err(format!("the header {name} cannot be modified"));
+                return Err(FilterError::ReservedHeader(name.clone()));
             }
         }
         match written().find(|header| HeaderValue::try_from(&header.value).is_err()) {
-            Some(header) => Err(format!(
-                "the value of {} has control characters",
-                header.name
-            )),
+            Some(header) => Err(FilterError::HeaderValue(header.name.clone())),
             None => Ok(()),
         }
     }
@@ -151,14 +166,14 @@ impl NewPath {
         }
     }
 
-    fn validate(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), FilterError> {
         let text = self.text();
         let is_plain = |byte: u8| byte.is_ascii_graphic() && !b"?#\"<>`".contains(&byte);
         if text.is_empty() || text.starts_with('/') && text.bytes().all(is_plain) {
             return Ok(());
         }
         let text = caravel_api::field::abbreviated(text);
-        Err(format!("{text:?} is not a percent-encoded absolute path"))
+        Err(FilterError::Path(text.to_string()))
     }
 }
 

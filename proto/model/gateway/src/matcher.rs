@@ -5,8 +5,9 @@ use http::{HeaderMap, HeaderName};
 use std::borrow::Cow;
 
 use crate::config::{Match, Parameter, Path};
+use crate::filters::BadHeaderName;
 use crate::path::normal;
-use crate::pattern::{Pattern, TooCostly, Work, literal_start, respelled};
+use crate::pattern::{Pattern, PatternError, TooCostly, Work, literal_start, respelled};
 
 /// The fixed cost of trying a match, in addition to the bytes that it reads.
 const STEPS: usize = 32;
@@ -41,8 +42,17 @@ enum Expected {
     Start(String),
 }
 
+/// Why a match of a route is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum MatchError {
+    #[error(transparent)]
+    HeaderName(#[from] BadHeaderName),
+    #[error(transparent)]
+    Pattern(#[from] PatternError),
+}
+
 impl Matcher {
-    pub fn new(given: &Match, is_closed: bool) -> Result<Self, String> {
+    pub fn new(given: &Match, is_closed: bool) -> Result<Self, MatchError> {
         let start = |expression: &str| {
             literal_start(
                 expression

@@ -17,11 +17,28 @@ mod tests;
 
 use std::borrow::Cow;
 
+/// Why a path is refused. The message is the body of a 400 response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.message())]
+pub enum PathError {
+    AboveRoot,
+    AmbiguousSegment,
+}
+
+impl PathError {
+    pub fn message(self) -> &'static str {
+        match self {
+            Self::AboveRoot => "the path must not lead above the root\n",
+            Self::AmbiguousSegment => "the path has an ambiguous . or .. segment\n",
+        }
+    }
+}
+
 /// The path as sent, without the segments `.` and `..`.
 ///
 /// # Errors
-/// The text of a 400, if the path leaves the root, or has a dot segment that only some backends see, such as `..;`.
-pub fn resolved(sent: &str) -> Result<Cow<'_, str>, &'static str> {
+/// The path leaves the root, or has a dot segment that only some backends see, such as `..;`.
+pub fn resolved(sent: &str) -> Result<Cow<'_, str>, PathError> {
     let is_suspect = |pair: &[u8]| matches!(pair, [b'/' | b'\\', b'.'] | [b'%', _]);
     if !sent.as_bytes().windows(2).any(is_suspect) || !has_dot_segment(sent) {
         return Ok(sent.into());
@@ -34,10 +51,10 @@ pub fn resolved(sent: &str) -> Result<Cow<'_, str>, &'static str> {
             ".." => {
                 // As in nginx, an empty segment does not count as a level.
                 let parent = kept.iter().rposition(|name| !name.is_empty());
-                kept.truncate(parent.ok_or("the path must not lead above the root\n")?);
+                kept.truncate(parent.ok_or(PathError::AboveRoot)?);
             }
             _ if has_dot_segment(segment) => {
-                return Err("the path has an ambiguous . or .. segment\n");
+                return Err(PathError::AmbiguousSegment);
             }
             _ => {
                 kept.push(segment);

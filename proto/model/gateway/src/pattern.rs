@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use regex_automata::nfa::thompson::{self, NFA, State, pikevm::PikeVM};
 use regex_automata::util::syntax;
 use regex_syntax::hir::HirKind;
-pub use search::Search;
+pub use search::{Search, SearchError};
 pub use text::{is_literal, literal_start, respelled};
 
 /// The size limit of a compiled pattern, enough for a few hundred characters and repetitions.
@@ -22,6 +22,15 @@ const MAX_WORK: usize = 1_000_000;
 /// When the namespaces of a host have taken this many steps together, each has at most [`MIN_SHARE`] more.
 const MAX_SHARED_WORK: usize = 4 * MAX_WORK;
 const MIN_SHARE: usize = MAX_WORK / 10;
+
+/// Why a regular expression is refused. Each variant quotes the start of the expression.
+#[derive(Debug, thiserror::Error)]
+pub enum PatternError {
+    #[error("the regular expression {0:?} is too large")]
+    TooLarge(String),
+    #[error("{0:?} is not a regular expression in RE2's syntax")]
+    Syntax(String, #[source] Box<thompson::BuildError>),
+}
 
 #[derive(Debug)]
 pub struct Pattern {
@@ -76,7 +85,7 @@ impl<H: Ord> Shares<H> {
 impl Pattern {
     /// # Errors
     /// Why the expression is invalid or too large.
-    pub fn new(expression: &str) -> Result<Self, String> {
+    pub fn new(expression: &str) -> Result<Self, PatternError> {
         let limits = thompson::Config::new()
             .utf8(false)
             .which_captures(thompson::WhichCaptures::None)
@@ -96,11 +105,11 @@ impl Pattern {
             machine,
         };
         built.map(with_prefix).map_err(|error| {
-            let expression = caravel_api::field::abbreviated(expression);
+            let expression = caravel_api::field::abbreviated(expression).to_string();
             if error.size_limit().is_some() {
-                format!("the regular expression {expression:?} is too large")
+                PatternError::TooLarge(expression)
             } else {
-                format!("{expression:?} is not a regular expression in RE2's syntax")
+                PatternError::Syntax(expression, Box::new(error))
             }
         })
     }
@@ -181,7 +190,7 @@ mod tests {
             ("(?=a)", "", "not a regular expression"),
         ] {
             let found = Pattern::new(expression).map_or_else(
-                |why| why,
+                |why| why.to_string(),
                 |pattern| {
                     format!(
                         "{:?}",

@@ -16,7 +16,7 @@ use std::sync::{Arc, LazyLock};
 
 use crate::config::{Match, Path, Route, Rule};
 use crate::hostname;
-use crate::matcher::{Matcher, Request};
+use crate::matcher::{MatchError, Matcher, Request};
 use crate::path::normal;
 use crate::pattern::{Shares, TooCostly, Work};
 
@@ -70,7 +70,7 @@ fn key(value: impl Hash) -> Key {
 impl<T> Compiled<T> {
     /// # Errors
     /// A regular expression or a header name is invalid.
-    pub fn new(route: Route, targets: impl FnOnce(&Route) -> T) -> Result<Self, String> {
+    pub fn new(route: Route, targets: impl FnOnce(&Route) -> T) -> Result<Self, MatchError> {
         let of_rule = |rule: &Rule| {
             rule.matches
                 .iter()

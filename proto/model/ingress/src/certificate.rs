@@ -11,6 +11,23 @@ use x509_parser::extensions::GeneralName;
 /// The size limit of each PEM field. A real chain is a few KiB.
 const MAX_PEM: usize = 32 << 10;
 
+/// Why a Secret cannot be used. The PEM parser's errors are left out, because they may quote the Secret.
+#[derive(Debug, thiserror::Error)]
+pub enum SecretError {
+    #[error("{0} is missing")]
+    Missing(&'static str),
+    #[error("{0} is larger than {MAX_PEM} bytes")]
+    TooLarge(&'static str),
+    #[error("tls.crt is not a PEM certificate")]
+    BadCertificate,
+    #[error("tls.key is not an unencrypted PEM private key")]
+    BadKey,
+    #[error("tls.key must be RSA of 2048 to 4096 bits, P-256, P-384 or Ed25519")]
+    UnsupportedKey(#[source] rustls::Error),
+    #[error("tls.key does not match tls.crt")]
+    Mismatch,
+}
+
 pub struct Certificate {
     pub key: CertifiedKey,
     pub expires: Timestamp,
@@ -20,38 +37,36 @@ pub struct Certificate {
 ///
 /// # Errors
 /// Why the Secret cannot be used, for an event. It never quotes the Secret.
-pub fn pem(secret: &Secret) -> Result<[&[u8]; 2], String> {
-    let field = |name: &str| match secret.data.as_ref().and_then(|data| data.get(name)) {
+pub fn pem(secret: &Secret) -> Result<[&[u8]; 2], SecretError> {
+    let field = |name: &'static str| match secret.data.as_ref().and_then(|data| data.get(name)) {
         Some(pem) if pem.0.len() <= MAX_PEM => Ok(&pem.0[..]),
-        Some(_) => Err(format!("{name} is larger than {MAX_PEM} bytes")),
-        None => Err(format!("{name} is missing")),
+        Some(_) => Err(SecretError::TooLarge(name)),
+        None => Err(SecretError::Missing(name)),
     };
     Ok([field("tls.crt")?, field("tls.key")?])
 }
 
 /// # Errors
 /// As [`pem`].
-pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Certificate, String> {
+pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Certificate, SecretError> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain).collect();
     let chain = chain.unwrap_or_default();
     let leaf = chain
         .first()
         .and_then(|leaf| x509_parser::parse_x509_certificate(leaf).ok());
-    let (_, leaf) = leaf.ok_or("tls.crt is not a PEM certificate")?;
+    let (_, leaf) = leaf.ok_or(SecretError::BadCertificate)?;
     let expires = Timestamp::from_second(leaf.validity().not_after.timestamp());
-    let key = PrivateKeyDer::from_pem_slice(key)
-        .map_err(|_| "tls.key is not an unencrypted PEM private key")?;
+    let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| SecretError::BadKey)?;
     let provider = caravel_tls::provider();
     let key = provider.key_provider.load_private_key(key);
-    let key =
-        key.map_err(|_| "tls.key must be RSA of 2048 to 4096 bits, P-256, P-384 or Ed25519")?;
+    let key = key.map_err(SecretError::UnsupportedKey)?;
     // Compare the keys here, because rustls only parses X.509 version 3, and a server need not
     // parse its own certificate.
     if key
         .public_key()
         .is_some_and(|own| *own != *leaf.public_key().raw)
     {
-        return Err("tls.key does not match tls.crt".to_owned());
+        return Err(SecretError::Mismatch);
     }
     Ok(Certificate {
         key: CertifiedKey::new(chain, key),
@@ -103,10 +118,16 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                from_pem(crt.as_bytes(), key.as_bytes()).err().as_deref(),
+                from_pem(crt.as_bytes(), key.as_bytes())
+                    .err()
+                    .map(|error| error.to_string())
+                    .as_deref(),
                 expected
             );
         }
-        assert_eq!(pem(&Secret::default()).unwrap_err(), "tls.crt is missing");
+        assert_eq!(
+            pem(&Secret::default()).unwrap_err().to_string(),
+            "tls.crt is missing"
+        );
     }
 }

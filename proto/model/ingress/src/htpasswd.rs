@@ -76,10 +76,15 @@ pub enum Hash<'a> {
     },
 }
 
+/// A password hash whose format or cost is not supported.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct UnsupportedHash(&'static str);
+
 impl<'a> Hash<'a> {
     /// # Errors
     /// The hash's format or cost is not supported.
-    pub fn parse(text: &'a str) -> Result<Self, &'static str> {
+    pub fn parse(text: &'a str) -> Result<Self, UnsupportedHash> {
         const UNKNOWN: &str =
             "its hash is not bcrypt, apr1, MD5-crypt, SHA-crypt, {SHA}, {SSHA} or {PLAIN}";
         match text.split_once('}') {
@@ -91,7 +96,7 @@ impl<'a> Hash<'a> {
             ["", "2a" | "2b" | "2y", cost, digest] if digest.len() == 53 => {
                 return match cost.parse::<u32>() {
                     Ok(cost @ 4..=MAX_BCRYPT_COST) => Ok(Self::Bcrypt { cost, digest }),
-                    _ => Err("its bcrypt cost is not from 4 to 12"),
+                    _ => Err(UnsupportedHash("its bcrypt cost is not from 4 to 12")),
                 };
             }
             ["", kind @ ("apr1" | "1"), salt, digest] if salt.len() <= 8 && digest.len() == 22 => {
@@ -109,10 +114,10 @@ impl<'a> Hash<'a> {
                     .and_then(|count| count.parse().ok());
                 (kind, rounds, salt, digest)
             }
-            _ => return Err(UNKNOWN),
+            _ => return Err(UnsupportedHash(UNKNOWN)),
         };
         let rounds = rounds.filter(|rounds| (1000..=MAX_ROUNDS).contains(rounds));
-        let rounds = rounds.ok_or("its rounds are not from 1,000 to 100,000")?;
+        let rounds = rounds.ok_or(UnsupportedHash("its rounds are not from 1,000 to 100,000"))?;
         Ok(Self::ShaCrypt {
             is_512: kind == "6",
             rounds,
@@ -152,7 +157,7 @@ pub fn read(secret: &Secret, layout: Layout) -> (String, Option<String>) {
                 continue;
             }
             Ok(_) => "the users exceed 32 KiB",
-            Err(why) => why,
+            Err(UnsupportedHash(why)) => why,
         };
         problem.get_or_insert_with(|| format!("user number {number} cannot log in: {why}"));
     }

@@ -2,7 +2,9 @@
 //! decoded path, ignoring case.
 
 use caravel_gateway::path::{decoded, normal};
-use caravel_gateway::pattern::{Search, TooCostly, Work, is_literal, literal_start, respelled};
+use caravel_gateway::pattern::{
+    Search, SearchError, TooCostly, Work, is_literal, literal_start, respelled,
+};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct PathPattern {
@@ -48,7 +50,11 @@ impl PathPattern {
             Matcher::Literal
         } else {
             let for_decoded = respelled(text, |piece| decoded(piece).into());
-            Matcher::Regex(Search::new(&format!("(?i)^{for_decoded}"))?.into())
+            Matcher::Regex(
+                Search::new(&format!("(?i)^{for_decoded}"))
+                    .map_err(SearchError::message)?
+                    .into(),
+            )
         };
         Ok(Self {
             matcher,

@@ -11,7 +11,7 @@ mod workload;
 
 pub use escapes::without_colours;
 pub use newest::Newest;
-pub use pattern::{Matcher, Pattern};
+pub use pattern::{Matcher, Pattern, PatternError};
 pub use query::{ALL_PODS, BadQuery, DEFAULT_LINES, MAX_LINES, Query};
 pub use results::{FailedNode, Limit, Line, MAX_BYTES, Results, Stream, Truncated};
-pub use workload::{Owner, Workload};
+pub use workload::{BadWorkload, Owner, Workload};

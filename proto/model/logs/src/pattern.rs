@@ -25,11 +25,31 @@ pub struct Matcher {
     tries_raw: bool,
 }
 
+/// Why a pattern is refused. The message follows the name of its parameter.
+#[derive(Debug, thiserror::Error)]
+pub enum PatternError {
+    #[error("must be no more than {MAX_LENGTH} bytes")]
+    TooLong,
+    #[error("is too complex: it ignores case in more than {MAX_FOLDED_CLASSES} Unicode classes")]
+    TooManyClasses,
+    #[error("is too complex: use fewer or shorter repetitions")]
+    TooLarge(#[source] regex::Error),
+    #[error("is not a regular expression: {}", last_line(.0))]
+    Syntax(regex::Error),
+}
+
+/// Returns the last line of the message. The lines before it repeat the pattern.
+fn last_line(error: &regex::Error) -> String {
+    let message = error.to_string();
+    let line = message.lines().last().unwrap_or_default();
+    line.trim_start_matches("error: ").to_owned()
+}
+
 impl Pattern {
     /// Compiling can take a fraction of a second, so do not call this on an async worker.
-    pub fn compile(&self) -> Result<Matcher, String> {
+    pub fn compile(&self) -> Result<Matcher, PatternError> {
         if self.text.len() > MAX_LENGTH {
-            return Err(format!("must be no more than {MAX_LENGTH} bytes"));
+            return Err(PatternError::TooLong);
         }
         let source = if self.is_regex {
             self.text.clone()
@@ -39,9 +59,7 @@ impl Pattern {
         let flags = if self.ignore_case { "(?i)" } else { "" };
         let folded = caravel_cel::folded_classes(&format!("{flags}{source}"), &[r"\w", "[^"]);
         if self.is_regex && folded > MAX_FOLDED_CLASSES {
-            return Err(format!(
-                "is too complex: it ignores case in more than {MAX_FOLDED_CLASSES} Unicode classes"
-            ));
+            return Err(PatternError::TooManyClasses);
         }
         let build = |unicode: bool| {
             RegexBuilder::new(&source)
@@ -56,16 +74,10 @@ impl Pattern {
         match build(true) {
             Ok(regex) => Ok(matcher(regex)),
             // One Unicode `\w` takes a fifth of the limit, so `\w{32}` gets the ASCII classes that it has in Go.
-            Err(regex::Error::CompiledTooBig(_)) => build(false)
-                .map(matcher)
-                .map_err(|_| "is too complex: use fewer or shorter repetitions".to_owned()),
-            Err(error) => {
-                // The lines before the last repeat the pattern.
-                let message = error.to_string();
-                let cause = message.lines().last().unwrap_or_default();
-                let cause = cause.trim_start_matches("error: ");
-                Err(format!("is not a regular expression: {cause}"))
+            Err(regex::Error::CompiledTooBig(_)) => {
+                build(false).map(matcher).map_err(PatternError::TooLarge)
             }
+            Err(error) => Err(PatternError::Syntax(error)),
         }
     }
 }
@@ -83,7 +95,7 @@ impl Matcher {
 mod tests {
     use super::*;
 
-    fn compile(text: &str, is_regex: bool, ignore_case: bool) -> Result<Matcher, String> {
+    fn compile(text: &str, is_regex: bool, ignore_case: bool) -> Result<Matcher, PatternError> {
         let text = text.to_owned();
         Pattern {
             text,
@@ -125,7 +137,7 @@ mod tests {
             ("(a", "is not a regular expression: unclosed group"),
             (r"(a)\1", "backreferences are not supported"),
         ] {
-            let error = compile(pattern, true, false).err().unwrap();
+            let error = compile(pattern, true, false).err().unwrap().to_string();
             assert!(error.contains(expected), "{pattern}: {error}");
         }
     }

@@ -55,7 +55,7 @@ impl Query {
         let parameter = if pattern.is_regex { "regex" } else { "text" };
         pattern
             .compile()
-            .map_err(|problem| bad(parameter, problem))?;
+            .map_err(|problem| bad(parameter, problem.to_string()))?;
         let ago = |text: &str| {
             let seconds = text.parse().ok().filter(|seconds| *seconds > 0);
             let back = SignedDuration::from_secs(seconds.ok_or("must be a number above 0")?);
@@ -64,7 +64,9 @@ impl Query {
         let since = read(get, "sinceTime", time)?.or(read(get, "sinceSeconds", ago)?);
         let query = Self {
             pod: (pod != ALL_PODS).then(|| pod.to_owned()),
-            workload: read(get, "workload", str::parse)?,
+            workload: read(get, "workload", |text| {
+                text.parse::<Workload>().map_err(|error| error.to_string())
+            })?,
             label_selector: read(get, "labelSelector", selector)?.unwrap_or_default(),
             container: read(get, "container", |name| Ok(name.to_owned()))?,
             since: since.unwrap_or(Timestamp::MIN),

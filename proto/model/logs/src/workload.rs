@@ -36,22 +36,36 @@ pub struct Workload {
     pub jobs: BTreeSet<String>,
 }
 
+/// Why a text does not name a workload.
+#[derive(Debug, thiserror::Error)]
+pub enum BadWorkload {
+    #[error("must be KIND/NAME")]
+    Form,
+    #[error(
+        "must be a deployment, replicaset, statefulset, daemonset, job, cronjob or replicationcontroller"
+    )]
+    Kind,
+    #[error("must have a valid name after the slash")]
+    Name,
+}
+
 impl FromStr for Workload {
-    type Err = String;
+    type Err = BadWorkload;
 
     /// `deployment/web`, `deploy/web` or `deployments.apps/web`.
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (resource, name) = text.split_once('/').ok_or("must be KIND/NAME")?;
+    fn from_str(text: &str) -> Result<Self, BadWorkload> {
+        let (resource, name) = text.split_once('/').ok_or(BadWorkload::Form)?;
         let resource = resource.to_ascii_lowercase();
         let resource = resource
             .trim_end_matches(".apps")
             .trim_end_matches(".batch");
         let is_named = |names: &str| names.split(' ').any(|known| known == resource);
-        let (kind, _) = KINDS.iter().find(|(_, names)| is_named(names)).ok_or(
-            "must be a deployment, replicaset, statefulset, daemonset, job, cronjob or replicationcontroller",
-        )?;
+        let (kind, _) = KINDS
+            .iter()
+            .find(|(_, names)| is_named(names))
+            .ok_or(BadWorkload::Kind)?;
         if !caravel_api::names::dns_subdomain(name).is_empty() {
-            return Err("must have a valid name after the slash".to_owned());
+            return Err(BadWorkload::Name);
         }
         Ok(Self {
             kind: (*kind).to_owned(),

@@ -14,19 +14,28 @@ pub struct Cidrs {
     secondary: Option<IpNet>,
 }
 
+/// Why a list of ranges is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum CidrsError {
+    #[error("{0:?} is not a CIDR")]
+    Syntax(String),
+    #[error("expected one CIDR, or one IPv4 and one IPv6 CIDR")]
+    Families,
+}
+
 impl Cidrs {
     /// The first range is the primary one.
     ///
     /// # Errors
     /// Unless there is one range, or one of each family.
-    pub fn new(ranges: &[IpNet]) -> Result<Self, String> {
+    pub fn new(ranges: &[IpNet]) -> Result<Self, CidrsError> {
         match *ranges {
             [primary] => Ok(primary.into()),
             [primary, secondary] if primary.addr().is_ipv4() != secondary.addr().is_ipv4() => {
                 let secondary = Some(secondary);
                 Ok(Self { primary, secondary })
             }
-            _ => Err("expected one CIDR, or one IPv4 and one IPv6 CIDR".to_owned()),
+            _ => Err(CidrsError::Families),
         }
     }
 
@@ -59,10 +68,14 @@ impl From<IpNet> for Cidrs {
 }
 
 impl FromStr for Cidrs {
-    type Err = String;
+    type Err = CidrsError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let parse = |it: &str| (it.trim().parse()).map_err(|_| format!("{it:?} is not a CIDR"));
+    fn from_str(text: &str) -> Result<Self, CidrsError> {
+        let parse = |part: &str| {
+            part.trim()
+                .parse()
+                .map_err(|_| CidrsError::Syntax(part.to_owned()))
+        };
         Self::new(&text.split(',').map(parse).collect::<Result<Vec<_>, _>>()?)
     }
 }

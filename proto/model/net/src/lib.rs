@@ -11,9 +11,9 @@ mod pool;
 mod port;
 mod resolv;
 
-pub use cidrs::{Cidrs, nth};
+pub use cidrs::{Cidrs, CidrsError, nth};
 pub use family::{Family, host_port, number};
-pub use pool::Pool;
+pub use pool::{Pool, PoolError};
 pub use port::Port;
 pub use resolv::{Nameserver, ResolvConf};
 

@@ -41,10 +41,19 @@ impl Pool {
     }
 }
 
-impl FromStr for Pool {
-    type Err = String;
+/// Why a text is not a usable pool.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PoolError {
+    #[error("expected a CIDR, an IP address, or a range such as 192.0.2.200-192.0.2.250")]
+    Syntax,
+    #[error("{0} cannot be announced on a network")]
+    Reserved(IpNet),
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Pool {
+    type Err = PoolError;
+
+    fn from_str(text: &str) -> Result<Self, PoolError> {
         let address = |part: &str| part.trim().parse::<IpAddr>().ok();
         let ends = match (text.trim().parse::<IpNet>(), text.split_once('-')) {
             (Ok(range), _) => Some((range.network(), range.broadcast())),
@@ -53,12 +62,12 @@ impl FromStr for Pool {
         };
         let (first, last) = ends
             .filter(|(first, last)| first <= last && first.is_ipv4() == last.is_ipv4())
-            .ok_or("expected a CIDR, an IP address, or a range such as 192.0.2.200-192.0.2.250")?;
+            .ok_or(PoolError::Syntax)?;
         let pool = Self { first, last };
         let special = "0.0.0.0/8 127.0.0.0/8 224.0.0.0/3 ::/64 fe80::/10 ff00::/8".split(' ');
         let mut special = special.filter_map(|cidr| cidr.parse().ok());
         match special.find(|range| pool.overlaps(*range)) {
-            Some(range) => Err(format!("{range} cannot be announced on a network")),
+            Some(range) => Err(PoolError::Reserved(range)),
             None => Ok(pool),
         }
     }

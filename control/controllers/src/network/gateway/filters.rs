@@ -40,6 +40,6 @@ pub fn translate(filter: &Value) -> Result<Translated, String> {
         }
         other => return Err(format!("the filter {other} is not supported")),
     };
-    translated.validate()?;
+    translated.validate().map_err(|error| error.to_string())?;
     Ok(Translated::Filter(translated))
 }

@@ -83,8 +83,9 @@ impl Referrer<'_> {
         let loaded = secret
             .ok_or_else(|| "it does not exist".to_owned())
             .and_then(|secret| {
-                let [chain, key] = certificate::pem(&secret)?;
-                certificate::from_pem(chain, key)
+                certificate::pem(&secret)
+                    .and_then(|[chain, key]| certificate::from_pem(chain, key))
+                    .map_err(|error| error.to_string())
             });
         match loaded {
             Ok(_) => Ok(name),

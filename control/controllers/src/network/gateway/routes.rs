@@ -80,7 +80,7 @@ pub fn reconcile(
     }
     if let (true, None, Config::Route(route)) = (is_attached, &refusal, &config) {
         let invalid = Compiled::new(route.clone(), |_| ()).err();
-        refusal = invalid.map(|why| problem("UnsupportedValue", why));
+        refusal = invalid.map(|why| problem("UnsupportedValue", why.to_string()));
     }
     if refusal.is_some() {
         sharing::retain_stored(cluster, &key, &mut shared);

@@ -8,6 +8,27 @@ use super::{MAX_SIZE, TooCostly, Work};
 /// The limit on capture groups, because each state of a search holds a copy of them.
 const MAX_GROUPS: usize = 16;
 
+/// Why an expression is refused. The message follows the text of the expression.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.message())]
+pub enum SearchError {
+    TooCostly,
+    Syntax,
+    TooManyGroups,
+}
+
+impl SearchError {
+    pub fn message(self) -> &'static str {
+        match self {
+            Self::TooCostly => "is too costly as a regular expression",
+            Self::Syntax => {
+                "is not a regular expression in RE2's syntax, which has no lookaround or backreferences"
+            }
+            Self::TooManyGroups => "has more than 16 groups",
+        }
+    }
+}
+
 #[derive(Debug)]
 pub struct Search {
     expression: Box<str>,
@@ -27,7 +48,7 @@ impl Eq for Search {}
 impl Search {
     /// # Errors
     /// What is wrong with the expression, to follow its text in a message.
-    pub fn new(expression: &str) -> Result<Self, &'static str> {
+    pub fn new(expression: &str) -> Result<Self, SearchError> {
         let limits = thompson::Config::new()
             .utf8(false)
             .nfa_size_limit(Some(MAX_SIZE));
@@ -35,11 +56,11 @@ impl Search {
         builder.syntax(syntax::Config::new().unicode(false).utf8(false));
         let machine = builder.thompson(limits).build(expression);
         let machine = machine.map_err(|error| match error.size_limit() {
-            Some(_) => "is too costly as a regular expression",
-            None => "is not a regular expression in RE2's syntax, which has no lookaround or backreferences",
+            Some(_) => SearchError::TooCostly,
+            None => SearchError::Syntax,
         })?;
         if machine.get_nfa().group_info().all_group_len() > MAX_GROUPS + 1 {
-            return Err("has more than 16 groups");
+            return Err(SearchError::TooManyGroups);
         }
         Ok(Self {
             expression: expression.into(),

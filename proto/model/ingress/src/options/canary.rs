@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use caravel_gateway::pattern::{Search, Work};
+use caravel_gateway::pattern::{Search, SearchError, Work};
 use http::HeaderName;
 
 use super::given::Given;
@@ -38,7 +38,9 @@ impl Canary {
             }),
             value: given.read("canary-by-header-value", |value| Ok(value.into())),
             pattern: given.read("canary-by-header-pattern", |text| match text.len() {
-                ..=1024 => Search::new(text).map(Arc::new),
+                ..=1024 => Search::new(text)
+                    .map(Arc::new)
+                    .map_err(SearchError::message),
                 _ => Err("has more than 1,024 bytes"),
             }),
             cookie: given.read("canary-by-cookie", |name| Ok(name.into())),

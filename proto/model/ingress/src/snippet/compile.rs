@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use caravel_api::field::abbreviated;
 use caravel_gateway::path::decoded;
-use caravel_gateway::pattern::Search;
+use caravel_gateway::pattern::{Search, SearchError};
 use http::StatusCode;
 use ipnet::IpNet;
 
@@ -136,7 +136,7 @@ impl Compiler {
             return Err("exceeds the limit of 32 regular expressions");
         }
         let flags = if operator.ends_with('*') { "(?i)" } else { "" };
-        Search::new(&format!("{flags}{expression}"))
+        Search::new(&format!("{flags}{expression}")).map_err(SearchError::message)
     }
 
     fn response(&self, status: &str, text: &str) -> Parsed<Step> {
