@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use caravel_api::{ApiError, ObjectName};
 use caravel_ingress_rules::acme::Challenge;
+use caravel_ingress_rules::acme::reason::ISSUED;
 use instant_acme::Account;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
@@ -258,7 +259,7 @@ impl<'a> Issuance<'a> {
         };
         let message = format!("issued for {hosts}{more}, valid until {}", leaf.not_after);
         tracing::info!(secret = %self.secret, "an ACME certificate was {message}");
-        for event in wanted.events(false, "CertificateIssued", &message) {
+        for event in wanted.events(false, ISSUED, &message) {
             _ = context.events.try_send(event);
         }
         Ok(())

@@ -2,12 +2,13 @@
 
 use caravel_api::time::after;
 use caravel_controllers::EventRecord;
+use caravel_ingress_rules::acme::reason::{DELAYED, FAILED, PENDING};
 use jiff::Timestamp;
 
 use crate::config::Config;
 use crate::ledger::{DAY, HOUR, Issued, Ledger};
 use crate::secret::{Content, Leaf};
-use crate::wanted::{PENDING, Wanted};
+use crate::wanted::Wanted;
 
 /// Let's Encrypt advises renewing a certificate with a shorter lifetime than this at half of it, and others at two
 /// thirds.
@@ -87,16 +88,10 @@ pub fn next(
             "{}. Next attempt at {until}",
             backoff.message.trim_end_matches('.')
         );
-        Step::Wait(
-            Some(until),
-            wanted.events(true, "CertificateFailed", &message),
-        )
+        Step::Wait(Some(until), wanted.events(true, FAILED, &message))
     } else if let Some((until, why)) = limit {
         let message = format!("{why}. Next attempt at {until}");
-        Step::Wait(
-            Some(until),
-            wanted.events(true, "CertificateDelayed", &message),
-        )
+        Step::Wait(Some(until), wanted.events(true, DELAYED, &message))
     } else if !has_open_order && wanted.hosts.values().any(|frontends| frontends.is_empty()) {
         Step::Wait(None, wanted.events(false, PENDING, wanted.unreachable))
     } else {

@@ -7,6 +7,7 @@ use caravel_api::time::after;
 use caravel_api::{ApiError, ObjectName};
 use caravel_controllers::network::acme::{gateway_owners, ingress_owner, requesters};
 use caravel_controllers::{Cluster, EventRecord};
+use caravel_ingress_rules::acme::reason::{FAILED, NOT_CONFIGURED, NOT_OWNED, PENDING};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use tokio::time::{Instant, sleep};
@@ -20,7 +21,7 @@ use crate::plan::{self, Step};
 use crate::records::{self, Records};
 use crate::renewal_info;
 use crate::secret::{self, Content};
-use crate::wanted::{self, NOT_OWNED, Owner, Ownership, PENDING, Wanted};
+use crate::wanted::{self, Owner, Ownership, Wanted};
 
 /// Seconds between repeated events, and at most between reconciles: events expire after an hour, and the clock may be
 /// corrected.
@@ -152,8 +153,7 @@ pub async fn reconcile(
         records.ledger.backoffs.clear();
         records.write(context).await?;
         let requesters = caravel_host::blocking(|| requesters(&cluster, namespace));
-        let event =
-            |object| EventRecord::warning(object, IDENTITY, "AcmeNotConfigured", NO_ACCOUNT);
+        let event = |object| EventRecord::warning(object, IDENTITY, NOT_CONFIGURED, NO_ACCOUNT);
         let events = Vec::from_iter(
             requesters
                 .into_iter()
@@ -202,7 +202,7 @@ pub async fn reconcile(
                 let result = Box::pin(issuance.run(&mut records, renewal)).await;
                 if let Err(error) = &result {
                     let message = format!("cannot record the order: {}", error.message);
-                    for event in wanted.events(true, "CertificateFailed", &message) {
+                    for event in wanted.events(true, FAILED, &message) {
                         _ = context.events.try_send(event);
                     }
                 }

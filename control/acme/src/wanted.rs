@@ -9,6 +9,7 @@ use caravel_controllers::EventRecord;
 use caravel_controllers::network::acme_request::Requester;
 use caravel_ingress_rules::MAX_SECRETS_OF_NAMESPACE;
 use caravel_ingress_rules::acme::Frontend;
+use caravel_ingress_rules::acme::reason::{INVALID, NOT_OWNED, PENDING, WILDCARD};
 use k8s_openapi::api::core::v1::ObjectReference;
 
 use crate::context::{IDENTITY, digest};
@@ -18,10 +19,6 @@ pub const MAX_HOSTS_OF_NAMESPACE: usize = 2048;
 const MAX_SHARERS: usize = 4;
 /// The most events about one object.
 const MAX_EVENTS: usize = 8;
-
-pub const PENDING: &str = "CertificatePending";
-pub const NOT_OWNED: &str = "HostNotOwned";
-const INVALID: &str = "InvalidCertificateRequest";
 
 #[derive(Clone, Debug, Default)]
 pub struct Wanted {
@@ -72,7 +69,7 @@ impl Wanted {
         match &requester.frontend {
             Ok(frontend) if frontends.len() < MAX_SHARERS => _ = frontends.insert(frontend.clone()),
             Ok(_) => {}
-            Err(why) => self.unreachable = why,
+            Err(why) => self.unreachable = why.0,
         }
         if !self.objects.contains(&requester.object) && self.objects.len() < MAX_SHARERS {
             self.objects.push(requester.object.clone());
@@ -162,7 +159,7 @@ fn name_problem(secret: &str, host: &str) -> Option<Problem> {
     if host.starts_with("*.") {
         let why =
             "HTTP-01 cannot validate a wildcard. List each host, or use cert-manager with DNS-01";
-        Some(("WildcardNotSupported", format!("{shown}: {why}")))
+        Some((WILDCARD, format!("{shown}: {why}")))
     } else if !names::dns_subdomain(host).is_empty() {
         Some((INVALID, format!("{shown:?} is not a DNS name")))
     } else if !names::dns_subdomain(secret).is_empty() {

@@ -5,6 +5,7 @@ use crate::events;
 use crate::report::Finding;
 use crate::scan::{Certificate, Scan};
 use caravel_api::time;
+use caravel_ingress_rules::acme::reason;
 use caravel_store::Entry;
 use jiff::Timestamp;
 
@@ -12,14 +13,6 @@ use jiff::Timestamp;
 /// automatic renewal is overdue by then.
 const SOON: i64 = 30 * 86_400;
 const LAST_PART: i64 = 5;
-/// Prefixes of the reasons of events about certificates.
-const REASONS: [&str; 5] = [
-    "Certificate",
-    "InvalidCertificateRequest",
-    "AcmeNotConfigured",
-    "HostNotOwned",
-    "WildcardNotSupported",
-];
 
 pub(crate) fn check(scan: &Scan<'_>) {
     let certificates = scan
@@ -72,11 +65,7 @@ fn of_secret(
 fn of_frontend(scan: &Scan<'_>, entry: &Entry) -> Option<Finding> {
     let mut events = events::of(scan, entry).into_iter();
     let event = events
-        .find(|event| {
-            REASONS
-                .iter()
-                .any(|prefix| event.reason.starts_with(prefix))
-        })
+        .find(|event| reason::ALL.contains(&event.reason.as_str()))
         .filter(events::Event::is_warning)?;
     let age = scan.age(event.last_seen());
     let extent = format!("reported {} ago", time::human(age));

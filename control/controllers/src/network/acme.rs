@@ -10,7 +10,7 @@ use caravel_store::{Entry, Index};
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::networking::v1::Ingress;
 
-use super::acme_request::Requester;
+use super::acme_request::{Requester, Unreachable};
 use super::gateway;
 use super::ingress_routes::Routes;
 use crate::cluster::{Cluster, decoded};
@@ -73,9 +73,9 @@ fn of_ingress(cluster: &Cluster, ingress: &Ingress) -> Option<Requester> {
     let status = ingress.status.as_ref();
     let addresses = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
     requester.frontend = match addresses {
-        _ if gateway::acme::has_port_alone(cluster) => Err(gateway::acme::NOT_SHARED),
+        _ if gateway::acme::has_port_alone(cluster) => Err(Unreachable(gateway::acme::NOT_SHARED)),
         Some(addresses) if !addresses.is_empty() => Ok(Frontend::Ingress),
-        _ => Err("the Ingress has no address"),
+        _ => Err(Unreachable("the Ingress has no address")),
     };
     let entries = ingress.spec.iter().flat_map(|spec| &spec.tls).flatten();
     for (index, tls) in entries.enumerate() {

@@ -11,6 +11,11 @@ const MAX_PROBLEMS: usize = 8;
 /// Either of these annotations makes cert-manager write the object's Secrets.
 const CERT_MANAGER: [&str; 2] = ["cert-manager.io/issuer", "cert-manager.io/cluster-issuer"];
 
+/// Why no proxy responds to the ACME challenges of an object yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Unreachable(pub &'static str);
+
 #[derive(Clone, Debug)]
 pub struct Requester {
     pub object: ObjectReference,
@@ -21,7 +26,7 @@ pub struct Requester {
     /// Whether the built-in proxy serves the object.
     pub is_served: bool,
     /// The proxy that responds to its ACME challenges, or the reason why there is none yet.
-    pub frontend: Result<Frontend, &'static str>,
+    pub frontend: Result<Frontend, Unreachable>,
     /// The names of the Secrets to fill in its namespace, each with its hosts. Neither has been
     /// validated.
     pub secrets: Vec<(String, Vec<String>)>,
@@ -51,7 +56,7 @@ impl Requester {
             refusal,
             retry: annotations.get(RETRY).cloned().unwrap_or_default(),
             is_served: false,
-            frontend: Err(""),
+            frontend: Err(Unreachable("")),
             secrets: Vec::new(),
             problems: Vec::new(),
         })

@@ -20,6 +20,29 @@ pub const KEY: &str = "json";
 /// certificate.
 pub const PATH: &str = "/.well-known/acme-challenge/";
 
+/// The reasons of the Events about the certificates of an Ingress or a Gateway.
+pub mod reason {
+    pub const ISSUED: &str = "CertificateIssued";
+    pub const PENDING: &str = "CertificatePending";
+    pub const DELAYED: &str = "CertificateDelayed";
+    pub const FAILED: &str = "CertificateFailed";
+    pub const INVALID: &str = "InvalidCertificateRequest";
+    pub const NOT_CONFIGURED: &str = "AcmeNotConfigured";
+    pub const NOT_OWNED: &str = "HostNotOwned";
+    pub const WILDCARD: &str = "WildcardNotSupported";
+
+    pub const ALL: [&str; 8] = [
+        ISSUED,
+        PENDING,
+        DELAYED,
+        FAILED,
+        INVALID,
+        NOT_CONFIGURED,
+        NOT_OWNED,
+        WILDCARD,
+    ];
+}
+
 /// The listeners on which a challenge may be served.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

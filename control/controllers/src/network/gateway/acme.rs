@@ -19,7 +19,7 @@ use super::service::{self, Frontend};
 use super::spec;
 use crate::cluster::{Cluster, decoded};
 use crate::engine::controller::ReconcileContext;
-use crate::network::acme_request::Requester;
+use crate::network::acme_request::{Requester, Unreachable};
 use crate::network::ingress::built_in;
 use crate::network::shared_ports::{self, Records};
 
@@ -96,7 +96,7 @@ pub fn requesters(
         let gateway = Object::<spec::Gateway>::parse(entry)?;
         let (mut requester, name) = (requester(&gateway)?, gateway.name());
         requester.is_served = configs.gateways().any(|served| *served == name);
-        requester.frontend = frontend(cluster, &gateway);
+        requester.frontend = frontend(cluster, &gateway).map_err(Unreachable);
         add_listeners(&mut requester, &gateway);
         Some(requester)
     };
