@@ -7,6 +7,7 @@ mod state;
 use crate::events::Event;
 use crate::report::{Finding, Reference, Severity, count, truncated};
 use crate::scan::{GRACE, Index, MAX_REASON, Scan};
+use caravel_pod::messages::READINESS_PROBE;
 use caravel_store::Entry;
 use state::{Pod, RESTARTS, STABLE, State};
 use std::collections::{BTreeMap, BTreeSet};
@@ -148,7 +149,7 @@ impl<'a> Pods<'a> {
 /// Whether the pod's readiness is flapping: the event counts so few probe failures that the probe must also have
 /// passed.
 pub(crate) fn is_flapping<'a>(scan: &Scan<'a>, entry: &'a Entry, event: &Event) -> bool {
-    event.message.starts_with("Readiness probe")
+    event.message.starts_with(READINESS_PROBE)
         && scan.parse::<Pod>(entry).is_some_and(|pod| {
             let failing = event.count().saturating_mul(pod.spec.readiness_interval());
             failing < event.span() * 3 / 4

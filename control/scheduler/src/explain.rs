@@ -7,6 +7,8 @@ use crate::decide::Refusal;
 
 /// The message for a cluster without nodes.
 pub const NO_NODES: &str = "no nodes available to schedule pods";
+/// Introduces the outcome of preemption in a message.
+pub(crate) const PREEMPTION: &str = "preemption: ";
 
 /// `0/3 nodes are available: 1 Insufficient cpu, 2 node(s) were unschedulable. preemption: ...`
 pub fn explain(refusal: &Refusal, preemption: &str) -> String {
@@ -32,9 +34,16 @@ pub fn explain(refusal: &Refusal, preemption: &str) -> String {
         }
     }
     if !preemption.is_empty() {
-        message.push_str(&format!(" preemption: {preemption}"));
+        message.push_str(&format!(" {PREEMPTION}{preemption}"));
     }
     message
+}
+
+/// Returns the part of a `PodScheduled` message that says why no node fits. Upstream's scheduler also adds a note
+/// about claims before the outcome of preemption.
+pub fn without_preemption(message: &str) -> &str {
+    let before = message.split(PREEMPTION).next().unwrap_or_default();
+    before.trim_end_matches("no new claims to deallocate, ")
 }
 
 /// Formats reasons with their counts, sorted as text: ` 1 this, 2 that.`

@@ -4,6 +4,8 @@ use super::state::{ContainerStatus, Pod, RESTARTS};
 use crate::events::{self, Event};
 use crate::report::{Finding, Fix, Reference, count};
 use crate::scan::Scan;
+use caravel_pod::messages::{FAILED_TO_PULL, LIVENESS_PROBE, STARTUP_PROBE, start_error_cause};
+use caravel_scheduler::explain::without_preemption;
 use caravel_store::Entry;
 
 /// Appends the pod's cause to a finding about the pod or its workload.
@@ -31,13 +33,10 @@ fn of_pod(scan: &Scan<'_>, entry: &Entry, pod: &Pod, finding: &Finding) -> (Stri
     }
     if spec.node_name.is_empty() {
         let scheduled = status.conditions.get("PodScheduled");
-        let cause =
-            match scheduled.and_then(|condition| condition.message.split("preemption: ").next()) {
-                Some(message) => message
-                    .trim_end_matches("no new claims to deallocate, ")
-                    .to_owned(),
-                None => format!("It is waiting for the scheduler {:?}.", spec.scheduler_name),
-            };
+        let cause = match scheduled {
+            Some(condition) => without_preemption(&condition.message).to_owned(),
+            None => format!("It is waiting for the scheduler {:?}.", spec.scheduler_name),
+        };
         return (cause, Fix::Explain(reference));
     }
     if let Some(resize) = status.resize().filter(|resize| resize.r#type == reason) {
@@ -94,9 +93,9 @@ fn of_container(
     };
     if container.cannot_start() {
         let message = &state.waiting.message;
-        let cause = if !state.waiting.reason.contains("Image") {
+        let cause = if !container.waits_for_image() {
             format!("Container {name} cannot start: {message}")
-        } else if let Some(failure) = warning("Failed to pull") {
+        } else if let Some(failure) = warning(FAILED_TO_PULL) {
             // The back-off's own message may not say why.
             failure.clone()
         } else if message.contains(image) {
@@ -121,10 +120,7 @@ fn of_container(
         )
     } else if exit.reason == "StartError" {
         // The message begins with the container's ID, and there is no log.
-        let message = exit.message.strip_prefix("failed to start container ");
-        let why = message
-            .and_then(|rest| rest.split_once(": "))
-            .map_or(exit.message.as_str(), |(_, why)| why);
+        let why = start_error_cause(&exit.message);
         (
             format!(
                 "Container {name} cannot start: {}.",
@@ -146,7 +142,7 @@ fn of_container(
     if container.restart_count > 0 {
         cause += &format!(" {}.", count(container.restart_count, "restart"));
     }
-    if let Some(probe) = warning("Liveness probe").or_else(|| warning("Startup probe")) {
+    if let Some(probe) = warning(LIVENESS_PROBE).or_else(|| warning(STARTUP_PROBE)) {
         cause += &format!(" {probe}");
     }
     Some((cause, fix))

@@ -154,10 +154,14 @@ impl ContainerStatus {
             .is_some_and(|exit| exit.exit_code == 0)
     }
 
+    /// Kubelets and container runtimes have no fixed list of waiting reasons, so this matches a part of the reason.
     pub fn cannot_start(&self) -> bool {
-        ["Err", "Image"]
-            .iter()
-            .any(|part| self.state.waiting.reason.contains(part))
+        self.state.waiting.reason.contains("Err") || self.waits_for_image()
+    }
+
+    /// Matches a part of the reason, like [`Self::cannot_start`].
+    pub fn waits_for_image(&self) -> bool {
+        self.state.waiting.reason.contains("Image")
     }
 
     /// The seconds of the container's last run, if that was shorter than [`STABLE`]. An exit with an unknown reason, as

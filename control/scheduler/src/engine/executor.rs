@@ -18,6 +18,7 @@ use crate::cache::pod::{SCHEDULER, needs_node, scheduler_of, uid_of};
 use crate::config::Config;
 use crate::engine::held_pod::HeldPod;
 use crate::engine::step::{Outcome, Step, Work};
+use crate::explain::PREEMPTION;
 use crate::metrics::Metrics;
 use crate::{engine::reporting, extender};
 
@@ -121,7 +122,7 @@ impl StepExecutor {
                     && !error.is_conflict()
                     && !error.is_not_found()
                 {
-                    self.emit(reporting::failed(&pod, &format!("preemption: {error}")));
+                    self.emit(reporting::failed(&pod, &format!("{PREEMPTION}{error}")));
                 }
                 Outcome::Preempted
             }

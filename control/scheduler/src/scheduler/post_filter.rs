@@ -14,6 +14,7 @@ use crate::decide::{EXTENDER, Refusal};
 use crate::engine::held_pod::HeldPod;
 use crate::engine::reporting::UNSCHEDULABLE;
 use crate::engine::step::Work;
+use crate::explain::PREEMPTION;
 use crate::explain::explain;
 use crate::extender::Proposal;
 use crate::preemption::{Victims, candidates, cheapest};
@@ -136,7 +137,7 @@ impl Scheduler {
             self.report(
                 pod,
                 UNSCHEDULABLE,
-                &format!("{message} preemption: the extenders accepted no victims."),
+                &format!("{message} {PREEMPTION}the extenders accepted no victims."),
             );
             return self.retry(&name, now);
         };

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use caravel_pod::messages;
 use caravel_runtime::{ContainerState, Exit, Resources};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
@@ -276,5 +277,30 @@ impl ProbeType {
             Self::Readiness => "Readiness",
             Self::Liveness => "Liveness",
         }
+    }
+
+    /// The start of an Event about this probe.
+    pub fn event_prefix(self) -> &'static str {
+        match self {
+            Self::Startup => messages::STARTUP_PROBE,
+            Self::Readiness => messages::READINESS_PROBE,
+            Self::Liveness => messages::LIVENESS_PROBE,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    /// The runtime writes this message without depending on the crate that parses it.
+    #[test]
+    fn the_cause_of_a_failed_start_can_be_read_from_its_message() {
+        let error = caravel_runtime::RuntimeError::Start {
+            id: "1f".to_owned(),
+            message: "exec: not found".to_owned(),
+        };
+        assert_eq!(
+            super::messages::start_error_cause(&error.to_string()),
+            "exec: not found"
+        );
     }
 }

@@ -5,6 +5,7 @@
 
 pub mod apparmor;
 pub mod fencing;
+pub mod messages;
 pub mod placement;
 pub mod policy_feed;
 pub mod qos;

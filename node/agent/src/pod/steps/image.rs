@@ -10,6 +10,7 @@ use caravel_image_peers::ImagePeers;
 use caravel_images::{Credential, Image, Images, Origin, PeerUse, Pulled, Reference, StoreError};
 use caravel_node_state::connectivity::Connectivity;
 use caravel_node_state::events::{Events, Kind};
+use caravel_pod::messages::FAILED_TO_PULL;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -216,7 +217,7 @@ impl ImagePuller {
                 ..events.fail(
                     "Failed",
                     error.reason.as_str(),
-                    format!("Failed to pull image \"{image}\": {error}"),
+                    format!("{FAILED_TO_PULL} image \"{image}\": {error}"),
                 )
             })?;
         self.verified.insert(pod, image, &pulled.image);

@@ -141,11 +141,11 @@ pub(crate) async fn watch(mut watched: Watched) {
             continue;
         }
         if let Err(error) = &answer {
-            let title = watched.which.title();
+            let prefix = watched.which.event_prefix();
             let message = match error {
-                ProbeError::Failed(message) => format!("{title} probe failed: {message}"),
+                ProbeError::Failed(message) => format!("{prefix} failed: {message}"),
                 ProbeError::Errored(message) => {
-                    format!("{title} probe errored and resulted in unknown state: {message}")
+                    format!("{prefix} errored and resulted in unknown state: {message}")
                 }
             };
             watched.events.container(
@@ -255,9 +255,9 @@ async fn connect(watched: &Watched, probe: &Probe, timeout: Duration) -> Result<
     if let Some(get) = &probe.http_get {
         let (code, body) = handler::http_get(container, watched.ip, get, timeout).await?;
         if (300..400).contains(&code) {
-            let (title, body) = (watched.which.title(), String::from_utf8_lossy(&body));
+            let (prefix, body) = (watched.which.event_prefix(), String::from_utf8_lossy(&body));
             let message =
-                format!("{title} probe warning: Probe terminated redirects, Response body: {body}");
+                format!("{prefix} warning: Probe terminated redirects, Response body: {body}");
             let (events, name) = (&watched.events, &container.name);
             events.container(
                 &watched.pod,
