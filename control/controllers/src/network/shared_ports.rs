@@ -7,7 +7,7 @@ use caravel_api::storage::annotation;
 use caravel_ingress_rules::gateways;
 use caravel_ingress_rules::shared_ports::{KEY, SharedPorts};
 use caravel_net::Port;
-use caravel_net::balancer::{self, WARNING};
+use caravel_net::balancer;
 use caravel_net::external::INGRESS_PORTS;
 use caravel_store::{Entry, View};
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
@@ -15,9 +15,6 @@ use k8s_openapi::api::core::v1::{ConfigMap, Service};
 /// Marks the Service of a Gateway that can be served on the proxy's own ports. A Service that forges this annotation
 /// only loses its traffic.
 pub const ANNOTATION: &str = "gateway.caravel.io/shares-ports";
-/// Introduces the shared ports in the message of the load balancer's condition, before the granted ports.
-/// `node/network` reads it too.
-pub const SHARED: &str = " Shared: ";
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
 /// Whether the Service may share the proxy's ports. It must have no source ranges: they apply only to traffic that
@@ -30,19 +27,10 @@ pub fn may_share(service: &Service) -> bool {
         && ranges.is_none_or(Vec::is_empty)
 }
 
-/// The ports that a Service shares with the Ingresses, parsed from the load balancer's condition.
-pub fn shared(service: &Service) -> BTreeSet<Port> {
-    let message = balancer::condition(service).map_or("", |condition| &condition.message);
-    let facts = message.split(WARNING).next().unwrap_or_default();
-    let (_, rest) = facts.split_once(SHARED).unwrap_or_default();
-    let (ports, _) = rest.split_once('.').unwrap_or_default();
-    ports.split(", ").filter_map(Port::parse).collect()
-}
-
 /// Those of the nodes' ports 80 and 443 that a Service has, shared or exclusively.
 pub fn held(service: &Service) -> BTreeSet<Port> {
     let granted = &balancer::granted_ports(service) & &INGRESS_PORTS.into();
-    &granted | &shared(service)
+    &granted | &balancer::shared_ports(service)
 }
 
 /// A view of the shared ports and host claims in all published configs, as the proxies read them.

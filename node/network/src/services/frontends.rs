@@ -67,12 +67,7 @@ pub(super) fn addresses(
 /// Returns the ports that a Gateway shares with the Ingresses (ADR 81). Its Service reserves them,
 /// but has no DNAT for them, so they reach the proxy directly.
 pub(super) fn proxy_ports(service: &Service) -> BTreeSet<Port> {
-    let message = balancer::condition(service).map_or("", |condition| &condition.message);
-    let facts = message.split(balancer::WARNING).next().unwrap_or_default();
-    let (_, rest) = facts.split_once(" Shared: ").unwrap_or_default();
-    let (ports, _) = rest.split_once('.').unwrap_or_default();
-    let shared = BTreeSet::from_iter(ports.split(", ").filter_map(Port::parse));
-    &shared - &balancer::granted_ports(service)
+    &balancer::shared_ports(service) - &balancer::granted_ports(service)
 }
 
 /// Each address and port that the Service names, reserved ports included. A node port has the unspecified address.

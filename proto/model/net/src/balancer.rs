@@ -18,6 +18,7 @@ pub const CONDITION: &str = "caravel.io/LoadBalancer";
 /// The prefixes of the parts of the condition's message: the addresses, then optionally the ports
 /// and a warning.
 pub const ADDRESSES: &str = "Addresses: ";
+pub const SHARED: &str = " Shared: ";
 pub const PORTS: &str = " Ports: ";
 pub const WARNING: &str = " Warning: ";
 
@@ -74,6 +75,15 @@ pub fn granted_ports(service: &Service) -> BTreeSet<Port> {
         .split(", ")
         .filter_map(Port::parse)
         .collect()
+}
+
+/// The ports that the Service shares with the Ingresses (ADR 81).
+pub fn shared_ports(service: &Service) -> BTreeSet<Port> {
+    let message = condition(service).map_or("", |condition| &condition.message);
+    let facts = message.split(WARNING).next().unwrap_or_default();
+    let (_, rest) = facts.split_once(SHARED).unwrap_or_default();
+    let (ports, _) = rest.split_once('.').unwrap_or_default();
+    ports.split(", ").filter_map(Port::parse).collect()
 }
 
 pub fn ingress(service: &Service) -> &[LoadBalancerIngress] {

@@ -147,7 +147,7 @@ impl<'a> Frontend<'a> {
 
     pub fn shared_ports(&self) -> BTreeSet<Port> {
         let service = self.service.as_deref().filter(|_| self.fits_proxy_ports());
-        service.map(shared_ports::shared).unwrap_or_default()
+        service.map(balancer::shared_ports).unwrap_or_default()
     }
 
     pub fn has_port_alone(&self) -> bool {

@@ -15,7 +15,6 @@ use jiff::Timestamp;
 
 use super::nodes::NodeNetwork;
 use super::request::{Outcome, Request};
-use crate::network::shared_ports;
 use crate::settings::LoadBalancer;
 
 /// The maximum number of nodes in one Service's status.
@@ -49,7 +48,7 @@ pub(super) fn assign(
                 .iter()
                 .all(|claim| !taken.contains(claim))
         });
-        let mut shared = &shared_ports::shared(&request.service) & &request.shareable;
+        let mut shared = &balancer::shared_ports(&request.service) & &request.shareable;
         shared.retain(|port| all_shared.insert(*port));
         taken.extend(held.iter().flat_map(|port| claims(request, *port)));
         granted.push((held, shared));
@@ -114,7 +113,7 @@ pub(super) fn hand_over(
     if outcome.ports.is_disjoint(&outcome.shared) {
         return None;
     }
-    let is_written = shared_ports::shared(&request.service) == outcome.shared;
+    let is_written = balancer::shared_ports(&request.service) == outcome.shared;
     let condition = balancer::condition(&request.service).filter(|_| is_written);
     let since = condition.map_or(now, |condition| condition.last_transition_time.0);
     let end = time::after(since, HANDOVER_SECONDS);

@@ -3,7 +3,7 @@
 
 use caravel_api::storage::annotation;
 use caravel_api::time;
-use caravel_net::balancer::{self, ADDRESSES, CLASS, CONDITION, Mode, PORTS, WARNING};
+use caravel_net::balancer::{self, ADDRESSES, CLASS, CONDITION, Mode, PORTS, SHARED, WARNING};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
@@ -12,7 +12,6 @@ use super::metallb;
 use super::request::Outcome;
 use crate::engine::action::{Action, reference};
 use crate::engine::events::EventRecord;
-use crate::network::shared_ports::{self, SHARED};
 
 pub(super) const IDENTITY: &str = "service-controller";
 const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
@@ -79,7 +78,7 @@ pub(super) fn contested_until(
     let is_unchanged = balancer::ingress(service).is_empty()
         && balancer::addresses(service).eq(outcome.addresses.iter().copied())
         && balancer::granted_ports(service) == outcome.ports
-        && shared_ports::shared(service) == outcome.shared;
+        && balancer::shared_ports(service) == outcome.shared;
     let seconds = if has_metallb_crd && is_unchanged {
         METALLB_CONTEST_SECONDS
     } else {
