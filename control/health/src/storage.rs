@@ -15,6 +15,9 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// The reasons of the Events of a claim that is bound only once its pod is scheduled.
+const WAITS_FOR_POD: [&str; 2] = ["WaitForFirstConsumer", "WaitForPodScheduled"];
+
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Spec {
@@ -181,7 +184,7 @@ fn unbound(scan: &Scan<'_>, entry: &Entry, unchanged: i64) -> Option<Finding> {
     scan.kind("events")?;
     let about = scan.reference(entry);
     match events::of(scan, entry).first() {
-        Some(event) if event.reason.starts_with("WaitFor") => None,
+        Some(event) if WAITS_FOR_POD.contains(&event.reason.as_str()) => None,
         Some(event) if event.is_warning() || event.reason == "FailedBinding" => {
             (unchanged > BRIEF).then(|| Finding::problem(&about, "Unbound", &event.message))
         }

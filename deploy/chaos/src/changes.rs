@@ -20,12 +20,13 @@ pub(crate) fn changes(before: &Snapshot, now: &Snapshot) -> Vec<String> {
     for (uid, pod) in &now.pods {
         lines.extend(of_pod(before.pods.get(uid), pod));
     }
-    for (key, text) in &now.warnings {
-        if !before.warnings.contains_key(key) {
-            lines.push(text.clone());
-        }
-    }
     lines
+}
+
+pub(crate) fn new_warnings<'a>(before: &Snapshot, now: &'a Snapshot) -> Vec<&'a str> {
+    let warnings = now.warnings.iter();
+    let new = warnings.filter(|(key, _)| !before.warnings.contains_key(*key));
+    new.map(|(_, text)| text.as_str()).collect()
 }
 
 fn of_node(name: &str, before: &NodeState, now: &NodeState) -> Vec<String> {
@@ -114,8 +115,8 @@ mod tests {
         let expected = [
             "server-2 is the leader",
             "pod default/a on n restarts a container",
-            "new",
         ];
         assert_eq!(changes(&before, &now), expected);
+        assert_eq!(new_warnings(&before, &now), ["new"]);
     }
 }

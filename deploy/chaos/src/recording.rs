@@ -2,7 +2,7 @@
 //!
 //! Times are seconds on the caller's clock, until [`Recording::finish`] counts them from the injection.
 
-use crate::changes::changes;
+use crate::changes::{changes, new_warnings};
 use crate::fault::{Fault, Reaction};
 use crate::prediction::Prediction;
 use crate::report::{Entry, Episode};
@@ -34,6 +34,13 @@ pub(crate) struct Recording {
     prediction: Prediction,
     timeline: Vec<Entry>,
     omitted_entries: usize,
+}
+
+/// What to do with a line that is repeated within [`REPETITION`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Repeats {
+    Keep,
+    Skip,
 }
 
 fn shortened(text: &str) -> String {
@@ -72,6 +79,9 @@ impl Recording {
         for line in changes(&self.cluster, &snapshot) {
             self.note(end, &line);
         }
+        for warning in new_warnings(&self.cluster, &snapshot) {
+            self.add_line(end, warning, Repeats::Skip);
+        }
         if let Some(injected) = self.injected.filter(|_| self.is_faulty()) {
             let seconds = rounded(end - injected);
             self.prediction
@@ -83,12 +93,16 @@ impl Recording {
 
     /// Adds a line to the timeline, which starts with the injection.
     pub fn note(&mut self, at: f64, text: &str) {
+        self.add_line(at, text, Repeats::Keep);
+    }
+
+    fn add_line(&mut self, at: f64, text: &str, repeats: Repeats) {
         let Some(injected) = self.injected else {
             return;
         };
         let (at, text) = (rounded((at - injected).max(0.0)), shortened(text));
         let is_repeated = |entry: &Entry| entry.text == text && at - entry.at < REPETITION;
-        if text.starts_with("warning") && self.timeline.iter().any(is_repeated) {
+        if repeats == Repeats::Skip && self.timeline.iter().any(is_repeated) {
             return;
         }
         if self.timeline.len() < MAX_ENTRIES {

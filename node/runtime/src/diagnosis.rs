@@ -12,6 +12,9 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
+/// The starts of the messages about a wrong command and a wrong working directory.
+/// They pass through libcontainer as text.
+pub const EXEC_FAILED: &str = "exec: \"";
 pub const CHDIR_FAILED: &str = "cannot change to the working directory";
 
 pub struct Diagnosis {
@@ -42,7 +45,7 @@ impl Diagnosis {
 
 fn compose(error: &str, lines: &str) -> String {
     // A wrong command or working directory is the user's mistake, and its own message says all that is needed.
-    if let Some(start) = error.find("exec: \"").or_else(|| error.find(CHDIR_FAILED)) {
+    if let Some(start) = error.find(EXEC_FAILED).or_else(|| error.find(CHDIR_FAILED)) {
         return error[start..].to_owned();
     }
     if let Some(mount) = lines.lines().find_map(failed_mount) {

@@ -14,7 +14,7 @@ use libcontainer::workload::{
 };
 use oci_spec::runtime::Spec;
 
-use crate::diagnosis::CHDIR_FAILED;
+use crate::diagnosis::{CHDIR_FAILED, EXEC_FAILED};
 use crate::security::confinement::Confinement;
 
 /// The libcontainer executor for one container or exec.
@@ -168,24 +168,23 @@ fn path_variable(spec: &Spec) -> &str {
 /// Finds an executable like Go's `exec.LookPath`, with the error messages that users know from it.
 fn find(name: &str, path: &str) -> Result<PathBuf, String> {
     if name.is_empty() {
-        return Err("exec: \"\": the command is empty".to_owned());
+        return Err(format!("{EXEC_FAILED}\": the command is empty"));
     }
     if name.contains('/') {
-        return executable(Path::new(name))
-            .map(|()| PathBuf::from(name))
-            .map_err(|why| {
-                format!("exec: \"{name}\": stat {name}: {why}").replace(
-                    &format!("stat {name}: permission denied"),
-                    "permission denied",
-                )
-            });
+        return match executable(Path::new(name)) {
+            Ok(()) => Ok(PathBuf::from(name)),
+            Err(NotExecutable::Denied) => Err(format!("{EXEC_FAILED}{name}\": permission denied")),
+            Err(NotExecutable::Missing) => Err(format!(
+                "{EXEC_FAILED}{name}\": stat {name}: no such file or directory"
+            )),
+        };
     }
     let mut refused = false;
     for directory in path.split(':') {
         let candidate = Path::new(if directory.is_empty() { "." } else { directory }).join(name);
         match executable(&candidate) {
             Ok(()) => return Ok(candidate),
-            Err(why) => refused |= why == "permission denied",
+            Err(why) => refused |= why == NotExecutable::Denied,
         }
     }
     let why = if refused {
@@ -193,19 +192,24 @@ fn find(name: &str, path: &str) -> Result<PathBuf, String> {
     } else {
         "executable file not found in $PATH"
     };
-    Err(format!("exec: \"{name}\": {why}"))
+    Err(format!("{EXEC_FAILED}{name}\": {why}"))
 }
 
-fn executable(path: &Path) -> Result<(), String> {
+#[derive(PartialEq, Eq)]
+enum NotExecutable {
+    Denied,
+    Missing,
+}
+
+fn executable(path: &Path) -> Result<(), NotExecutable> {
     let meta = std::fs::metadata(path).map_err(|error| match error.raw_os_error() {
-        Some(libc::EACCES) => "permission denied".to_owned(),
-        _ => "no such file or directory".to_owned(),
+        Some(libc::EACCES) => NotExecutable::Denied,
+        _ => NotExecutable::Missing,
     })?;
     if meta.is_dir() {
-        return Err("permission denied".to_owned());
+        return Err(NotExecutable::Denied);
     }
-    nix::unistd::access(path, nix::unistd::AccessFlags::X_OK)
-        .map_err(|_| "permission denied".to_owned())
+    nix::unistd::access(path, nix::unistd::AccessFlags::X_OK).map_err(|_| NotExecutable::Denied)
 }
 
 /// Resets the signal mask and dispositions. Rust ignores SIGPIPE and the shim blocks SIGCHLD, and exec would pass both on.

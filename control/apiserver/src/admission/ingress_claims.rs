@@ -100,6 +100,6 @@ fn conflicts(mut table: Table, mut ingress: Ingress) -> Vec<String> {
     let name = rules.name.clone();
     table.set(&name, Some(rules));
     let problems = table.problems(&name).into_iter();
-    let conflicts = problems.filter(|problem| problem.reason.ends_with("Conflict"));
+    let conflicts = problems.filter(|problem| problem.is_conflict());
     conflicts.map(|problem| problem.message).collect()
 }

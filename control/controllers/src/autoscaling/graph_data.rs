@@ -4,6 +4,8 @@ use caravel_api::quantity::Quantity;
 use k8s_openapi::api::autoscaling::v2::{HorizontalPodAutoscalerStatus, MetricSpec, MetricStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
+use super::limits::STABILIZED;
+
 const MAX_NAME_CHARS: usize = 120;
 
 #[derive(Debug, PartialEq)]
@@ -92,7 +94,7 @@ pub(super) fn reason(status: &HorizontalPodAutoscalerStatus, why: Option<&str>) 
     };
     let failed = message("AbleToScale", &|status, _| status == "False");
     let inactive = message("ScalingActive", &|status, _| status == "False");
-    let stabilized = message("AbleToScale", &|_, reason| reason.ends_with("Stabilized"));
+    let stabilized = message("AbleToScale", &|_, reason| STABILIZED.contains(&reason));
     let limited = message("ScalingLimited", &|status, _| status == "True");
     match (why, limited) {
         (Some(why), Some(limited)) => format!("{why}; {limited}"),

@@ -34,6 +34,8 @@ const HELD_DOWN: (&str, &str) = (
     "ScaleUpStabilized",
     "recent recommendations were lower than current one, applying the lowest recent recommendation",
 );
+/// The reasons of the condition `AbleToScale` while a stabilization window holds the size.
+pub(super) const STABILIZED: [&str; 2] = [HELD_UP.0, HELD_DOWN.0];
 const WITHIN: (&str, &str) = (
     "DesiredWithinRange",
     "the desired count is within the acceptable range",

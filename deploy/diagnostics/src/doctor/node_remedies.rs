@@ -57,11 +57,16 @@ pub(super) fn not_ready(status: &str, message: &str) -> &'static str {
 pub(super) fn stock_not_ready(status: &str, message: &str) -> &'static str {
     if status == "Unknown" {
         "check that the machine is on and reaches the server in its /etc/kubernetes/kubelet.conf, then `systemctl status kubelet` there. If it is permanently lost: `kubectl delete node`"
-    } else if message.contains("NetworkPluginNotReady") {
+    } else if lacks_network_plugin(message) {
         "a stock kubelet needs a CNI plugin: install one, or read the logs of its pods (docs/operate/stock-kubelet.md)"
     } else {
         "remove the cause on the node; see `journalctl -u kubelet` there"
     }
+}
+
+/// A stock kubelet gives every cause the reason `KubeletNotReady`, so only the message tells them apart.
+fn lacks_network_plugin(message: &str) -> bool {
+    message.contains("NetworkPluginNotReady")
 }
 
 pub(super) fn pressure(condition: &str, is_caravel: bool) -> &'static str {

@@ -18,6 +18,11 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The time for a write that was admitted before the freeze to be stored.
 const SETTLING: Duration = Duration::from_secs(1);
 
+/// The old cluster's API server names the policy that denied a request only in the text of its response.
+fn is_denied_by_policy(error: &RequestError) -> bool {
+    error.message.contains(NAME)
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// The server has imported its images, and waits for the export.
@@ -117,7 +122,7 @@ pub async fn freeze(api: &Api, urls: &[String]) -> Result<()> {
             let path = "/api/v1/namespaces/kube-system/configmaps?dryRun=All";
             let object = json!({"metadata": {"generateName": "probe-"}});
             match server.send(Method::POST, path, Some(object)).await {
-                Err(error) if error.message.contains(NAME) => break,
+                Err(error) if is_denied_by_policy(&error) => break,
                 _ if Instant::now() < deadline => sleep(Duration::from_millis(200)).await,
                 Ok(_) => bail!(
                     "{url} still accepts writes: enable its admission plugin ValidatingAdmissionPolicy"

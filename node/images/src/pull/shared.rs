@@ -98,20 +98,20 @@ fn foreign(subject: &str, platform: &Platform) -> String {
     )
 }
 
-/// Returns the image ID on which all offers for this machine's platform agree.
-fn agreed_id(offers: &[(&str, Offer)]) -> Result<String, String> {
+/// Returns the image ID on which all offers for this machine's platform agree, or `None` if no node shares the image.
+fn agreed_id(offers: &[(&str, Offer)]) -> Result<Option<String>, String> {
     let (own, other): (Vec<_>, Vec<_>) = offers
         .iter()
         .partition(|(_, offer)| platform::runs_here(&offer.platform));
     let is_shared = |(_, offer): &&&(&str, Offer)| offer.manifest.is_some();
     let Some((first, agreed)) = own.iter().find(is_shared) else {
-        return Err(match other.iter().find(is_shared) {
-            Some((peer, offer)) => foreign(&format!("node {peer} has it"), &offer.platform),
-            None => ABSENT.to_owned(),
-        });
+        return match other.iter().find(is_shared) {
+            Some((peer, offer)) => Err(foreign(&format!("node {peer} has it"), &offer.platform)),
+            None => Ok(None),
+        };
     };
     match own.iter().find(|(_, offer)| offer.id != agreed.id) {
-        None => Ok(agreed.id.clone()),
+        None => Ok(Some(agreed.id.clone())),
         Some((second, _)) => Err(format!(
             "nodes {first} and {second} have different images under this tag: use a digest or a new tag, or remove the wrong image"
         )),
@@ -134,12 +134,11 @@ impl Swarm<'_> {
             requests.push(self.offer(&peer.name, &request));
         }
         let offers = Vec::from_iter(join_all(requests).await.into_iter().flatten());
-        let id = agreed_id(&offers).map_err(|mut problem| {
-            if problem == ABSENT && self.candidates.iter().any(|peer| !peer.may_resolve_tags) {
-                problem.push_str(ONLY_SOURCES);
-            }
-            self.failure(&problem)
-        })?;
+        let Some(id) = agreed_id(&offers).map_err(|problem| self.failure(&problem))? else {
+            let has_others = self.candidates.iter().any(|peer| !peer.may_resolve_tags);
+            let hint = if has_others { ONLY_SOURCES } else { "" };
+            return Err(self.failure(&format!("{ABSENT}{hint}")));
+        };
         let mut tried = BTreeSet::new();
         for (peer, offer) in offers {
             let manifest = offer.manifest.filter(|_| offer.id == id);

@@ -142,7 +142,7 @@ fn attempt(
     );
     let launched = launched.map_err(|failure| {
         let message = failure.to_string();
-        if message.contains("No space left on device") && message.contains("rootfs") {
+        if is_disk_full(&message) {
             return TrialError::DiskFull(trial.data.clone());
         }
         TrialError::Start(message)
@@ -157,6 +157,12 @@ fn attempt(
             "its process exited with {other:?}"
         ))),
     }
+}
+
+/// Whether the root filesystem could not be prepared for lack of space. libcontainer passes only the text of an error
+/// between its processes.
+fn is_disk_full(message: &str) -> bool {
+    message.contains("No space left on device") && message.contains("rootfs")
 }
 
 /// Enters a new mount namespace, with a tmpfs at `run` that stands in for `/run/caravel`.

@@ -36,7 +36,7 @@ impl Table {
         let has_host = host == ANY || users.contains(&namespace);
         if item.kind == Kind::Host && !has_host {
             return Some(Problem {
-                reason: "HostConflict",
+                reason: Problem::HOST_CONFLICT,
                 message: format!(
                     "host {host} is not served: another namespace had it or its wildcard first. To share it, that namespace lists {namespace} in the annotation ingress.caravel.io/shared-with of its Ingress"
                 ),
@@ -71,7 +71,7 @@ impl Table {
         };
         let path = item.kind.text();
         Some(Problem {
-            reason: "PathConflict",
+            reason: Problem::PATH_CONFLICT,
             message: format!("path {host}{path} {why}"),
         })
     }

@@ -117,7 +117,7 @@ impl Table {
             let (reason, message) = if rules.options.host_snippet().is_some() && self.host_snippets(namespace, host).is_err() {
                 ("IngressClosed", format!("host {host} has more than {MAX_SNIPPETS} different server snippets: every request there gets 403"))
             } else if rules.options.passes_tls() && !is_alias() && self.passthrough(host).is_none() {
-                ("PassthroughConflict", format!("{NGINX}ssl-passthrough has no effect on host {host}: it needs the path /, and no access rule or rate limit there but its own address lists"))
+                (Problem::PASSTHROUGH_CONFLICT, format!("{NGINX}ssl-passthrough has no effect on host {host}: it needs the path /, and no access rule or rate limit there but its own address lists"))
             } else {
                 return None;
             };
