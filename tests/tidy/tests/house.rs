@@ -325,3 +325,114 @@ fn errors_say_their_cause_once() {
         "use caravel_client::describe in {offenders:#?}"
     );
 }
+
+/// Whether a `Result` in the code has text as its error type.
+fn has_text_error(code: &str) -> bool {
+    let code = code.replace("->", "").replace("'static", "");
+    let code = String::from_iter(code.split_whitespace()).replace(",>", ">");
+    code.match_indices("Result<").any(|(at, start)| {
+        let (arguments, mut depth) = (&code[at + start.len()..], 0);
+        for (at, character) in arguments.char_indices() {
+            match character {
+                '<' | '(' | '[' => depth += 1,
+                '>' if depth == 0 => break,
+                '>' | ')' | ']' => depth -= 1,
+                ',' if depth == 0 => {
+                    let is_error = |text: &&str| arguments[at + 1..].starts_with(text);
+                    return ["String>", "&str>", "Cow<"].iter().any(is_error);
+                }
+                _ => {}
+            }
+        }
+        false
+    })
+}
+
+/// Whether other crates can name `item` of the file: each module on the way is public, or re-exports that name.
+fn is_exported(texts: &BTreeMap<String, String>, file: &str, item: &str) -> bool {
+    if file == circles::ROOT {
+        return true;
+    }
+    let (parent, module) = file.rsplit_once('/').unwrap_or((circles::ROOT, file));
+    let declaration = format!("\npub mod {module};");
+    let is_public = texts
+        .get(parent)
+        .is_some_and(|text| text.contains(&declaration));
+    let re_exports = |ancestor: &str| {
+        let mut uses = texts[ancestor].split("\npub use ").skip(1);
+        uses.any(|rest| {
+            let words = identifiers(rest.split(';').next().unwrap());
+            let names_item = words.contains(&item) && words.contains(&module);
+            (names_item || (is_public && words.last() == Some(&module)))
+                && is_exported(texts, ancestor, item)
+        })
+    };
+    let is_ancestor =
+        |other: &&String| *other == circles::ROOT || file.starts_with(&format!("{other}/"));
+    (is_public && is_exported(texts, parent, item))
+        || texts
+            .keys()
+            .filter(is_ancestor)
+            .any(|ancestor| re_exports(ancestor))
+}
+
+fn identifiers(code: &str) -> Vec<&str> {
+    let words = code.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
+    words.filter(|word| !word.is_empty()).collect()
+}
+
+/// This reads the signatures of public functions and methods, and `FromStr` and `TryFrom`. It does not resolve type
+/// aliases, and does not read fields or the methods of traits.
+#[test]
+fn errors_that_leave_a_crate_are_typed() {
+    assert!(has_text_error(
+        "fn f() -> Result<\n(u8, u8),\n&'static str,\n>"
+    ));
+    assert!(!has_text_error("fn f() -> Result<Map<u8, String>, Error>"));
+    let mut offenders = Vec::new();
+    for member in members() {
+        if member.starts_with("tests/") || !top().join(&member).join("src/lib.rs").exists() {
+            continue;
+        }
+        let texts = product_texts(&member);
+        for (file, text) in &texts {
+            // The names in the header of the current `impl` block.
+            let (mut owners, mut rest) = (Vec::new(), text.as_str());
+            while let Some((line, after)) = rest.split_once('\n') {
+                let code = rest.trim_start_matches(' ');
+                if line.starts_with("impl") {
+                    owners = identifiers(line);
+                } else if line == "}" {
+                    owners.clear();
+                }
+                let head = code.split(['{', '=']).next().unwrap();
+                let words = identifiers(line);
+                let item = match words[..] {
+                    ["pub", "fn", name, ..] | ["pub", "async" | "const", "fn", name, ..]
+                        if has_text_error(head) =>
+                    {
+                        Some(name)
+                    }
+                    ["type", name @ ("Err" | "Error"), "String"]
+                    | ["type", name @ ("Err" | "Error"), "static", "str"] => Some(name),
+                    _ => None,
+                };
+                if let Some(item) = item {
+                    let names = if owners.is_empty() {
+                        &[item]
+                    } else {
+                        &owners[..]
+                    };
+                    if names.iter().any(|name| is_exported(&texts, file, name)) {
+                        offenders.push(format!("{member}/src/{file}.rs: {}", line.trim()));
+                    }
+                }
+                rest = after;
+            }
+        }
+    }
+    assert!(
+        offenders.is_empty(),
+        "return an error type, or make these pub(crate): {offenders:#?}"
+    );
+}
