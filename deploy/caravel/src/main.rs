@@ -33,38 +33,8 @@ fn main() -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().collect();
     // These helper commands clone the process and must stay single-threaded, so they are dispatched
     // first.
-    match args.get(1).and_then(|a| a.to_str()) {
-        Some("shim") => caravel_runtime::shim::main(args.into_iter().skip(2)),
-        Some("exec-helper") => caravel_runtime::exec_helper::main(args.into_iter().skip(2)),
-        Some(caravel_fencing::enforcer::COMMAND) if args.len() == 3 => {
-            return caravel_fencing::enforcer::main(Path::new(&args[2]))
-                .map_or_else(|error| fail(&error.into()), |()| ExitCode::SUCCESS);
-        }
-        Some(caravel_volumes::probe::COMMAND) => {
-            return caravel_volumes::probe::main(&args[2..])
-                .map_or_else(|error| fail(&error.into()), |()| ExitCode::SUCCESS);
-        }
-        Some(caravel_cni::builtin::COMMAND) if args.len() == 3 => {
-            return commands::cni_plugin::run(Path::new(&args[2]));
-        }
-        Some(caravel_node_backup::init::COMMAND) if args.len() > 2 => {
-            return match caravel_node_backup::init::main(&args[2], &args[3..]) {
-                Ok((code, output)) => {
-                    print!("{output}");
-                    code
-                }
-                Err(error) => {
-                    eprintln!("{error}");
-                    ExitCode::FAILURE
-                }
-            };
-        }
-        Some(caravel_node_backup::pause::COMMAND) if args.len() == 4 => {
-            let limit = args[3].to_string_lossy();
-            return caravel_node_backup::pause::guard(Path::new(&args[2]), &limit)
-                .map_or_else(|error| fail(&error.into()), |()| ExitCode::SUCCESS);
-        }
-        _ => {}
+    if let Some(code) = run_helper(&args) {
+        return code;
     }
     caravel_upgrade::supervisor::restore_process_name();
     if let Some(order) = caravel_upgrade::supervisor::Order::received() {
@@ -80,37 +50,10 @@ fn main() -> ExitCode {
             Err(error) => Report::Failed(describe(&error)),
         });
     }
-    let env = |name: &str| std::env::var_os(name).is_some();
-    let mut file = match config_file::merge(args, &cli::Cli::command(), &env, &|path| {
-        caravel_yaml::read_file(path)
-    }) {
-        Ok(file) => file,
-        Err(config_file::FileError::Mistakes(mistakes)) => {
-            for mistake in mistakes {
-                _ = fail(&anyhow::anyhow!(mistake));
-            }
-            return ExitCode::FAILURE;
-        }
-        Err(error) => return fail(&error.into()),
+    let (cli, file) = match parse_command_line(args, role) {
+        Ok(parsed) => parsed,
+        Err(code) => return code,
     };
-    add_defaults(&mut file.args);
-    let mut cli = match cli::Cli::try_parse_from(std::mem::take(&mut file.args)) {
-        Ok(cli) => cli,
-        Err(error)
-            if error.use_stderr() && file.explain(&error) != config_file::one_line(&error) =>
-        {
-            return fail(&anyhow::anyhow!(file.explain(&error)));
-        }
-        Err(error) => {
-            let hint = |role| config_file::hint::for_flag(&cli::Cli::command(), role, &error);
-            match role.and_then(hint) {
-                Some(message) => clap::Error::raw(error.kind(), message + "\n").exit(),
-                None => error.exit(),
-            }
-        }
-    };
-    cli::cluster_wide::add_keys(&mut cli.command, &file.settings);
-    config_file::hazards::join_by_server_key(&mut cli.command, &file);
     let fail = |error: &anyhow::Error| fail(&anyhow::anyhow!(file.locate(&describe(error))));
     log_to_stderr(&cli, &file);
     if let Err(error) = config_file::hazards::refuse_second_cluster(&cli.command, &file) {
@@ -130,10 +73,88 @@ fn main() -> ExitCode {
             .map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
     }
     caravel_client::connect::install_crypto();
-    let runtime = match workers::runtime(&cli) {
-        Ok(runtime) => runtime,
-        Err(error) => return fail(&anyhow::Error::from(error).context("start the runtime")),
+    run_in_runtime(cli).unwrap_or_else(|error| fail(&error))
+}
+
+/// Runs the helper command that `args` names. Returns `None` for any other command.
+fn run_helper(args: &[OsString]) -> Option<ExitCode> {
+    let code = match args.get(1)?.to_str()? {
+        "shim" => caravel_runtime::shim::main(args[2..].iter().cloned()),
+        "exec-helper" => caravel_runtime::exec_helper::main(args[2..].iter().cloned()),
+        caravel_fencing::enforcer::COMMAND if args.len() == 3 => {
+            caravel_fencing::enforcer::main(Path::new(&args[2]))
+                .map_or_else(|error| fail(&error.into()), |()| ExitCode::SUCCESS)
+        }
+        caravel_volumes::probe::COMMAND => caravel_volumes::probe::main(&args[2..])
+            .map_or_else(|error| fail(&error.into()), |()| ExitCode::SUCCESS),
+        caravel_cni::builtin::COMMAND if args.len() == 3 => {
+            commands::cni_plugin::run(Path::new(&args[2]))
+        }
+        caravel_node_backup::init::COMMAND if args.len() > 2 => {
+            match caravel_node_backup::init::main(&args[2], &args[3..]) {
+                Ok((code, output)) => {
+                    print!("{output}");
+                    code
+                }
+                Err(error) => {
+                    eprintln!("{error}");
+                    ExitCode::FAILURE
+                }
+            }
+        }
+        caravel_node_backup::pause::COMMAND if args.len() == 4 => {
+            let limit = args[3].to_string_lossy();
+            caravel_node_backup::pause::guard(Path::new(&args[2]), &limit)
+                .map_or_else(|error| fail(&error.into()), |()| ExitCode::SUCCESS)
+        }
+        _ => return None,
     };
+    Some(code)
+}
+
+/// Merges the configuration file into `args` and parses the result. If that fails, reports the
+/// errors and returns the exit code.
+fn parse_command_line(
+    args: Vec<OsString>,
+    role: Option<&str>,
+) -> Result<(cli::Cli, config_file::Merged), ExitCode> {
+    let env = |name: &str| std::env::var_os(name).is_some();
+    let mut file = match config_file::merge(args, &cli::Cli::command(), &env, &|path| {
+        caravel_yaml::read_file(path)
+    }) {
+        Ok(file) => file,
+        Err(config_file::FileError::Mistakes(mistakes)) => {
+            for mistake in mistakes {
+                _ = fail(&anyhow::anyhow!(mistake));
+            }
+            return Err(ExitCode::FAILURE);
+        }
+        Err(error) => return Err(fail(&error.into())),
+    };
+    add_defaults(&mut file.args);
+    let mut cli = match cli::Cli::try_parse_from(std::mem::take(&mut file.args)) {
+        Ok(cli) => cli,
+        Err(error)
+            if error.use_stderr() && file.explain(&error) != config_file::one_line(&error) =>
+        {
+            return Err(fail(&anyhow::anyhow!(file.explain(&error))));
+        }
+        Err(error) => {
+            let hint = |role| config_file::hint::for_flag(&cli::Cli::command(), role, &error);
+            match role.and_then(hint) {
+                Some(message) => clap::Error::raw(error.kind(), message + "\n").exit(),
+                None => error.exit(),
+            }
+        }
+    };
+    cli::cluster_wide::add_keys(&mut cli.command, &file.settings);
+    config_file::hazards::join_by_server_key(&mut cli.command, &file);
+    Ok((cli, file))
+}
+
+/// Starts the async runtime, and runs the command in it to completion.
+fn run_in_runtime(cli: cli::Cli) -> anyhow::Result<ExitCode> {
+    let runtime = workers::runtime(&cli).context("start the runtime")?;
     let is_server = matches!(cli.command, cli::Command::Server(_) | cli::Command::Up(_));
     let work = Box::pin(async {
         let installer = daemons::upgrade::start(&cli.command)?;
@@ -156,10 +177,7 @@ fn main() -> ExitCode {
     };
     // Do not wait for blocking tasks, such as a read from a terminal.
     runtime.shutdown_background();
-    match result {
-        Ok(code) => code,
-        Err(error) => fail(&error),
-    }
+    result
 }
 
 /// Runs `work` alongside a `thread` that should never return, and fails if it does.

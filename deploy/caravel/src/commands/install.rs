@@ -192,21 +192,12 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
     let dry_run = args.dry_run || args.flags.iter().any(|flag| flag == "--dry-run");
     let command = args.part.command();
     let (config, given) = &requested(args.part)?;
-    let machine = Machine {
-        program: std::env::current_exe().context("find this binary's path")?,
-        systemd: Path::new("/run/systemd/system").is_dir(),
-        packaged: PACKAGED_UNITS
-            .iter()
-            .any(|dir| Path::new(dir).join(args.part.unit()).exists()),
-    };
+    let machine = detect_machine(args.part)?;
     if machine.systemd {
         // The unit starts in `/`, so the configuration's relative paths are checked from there.
         std::env::set_current_dir("/")?;
     }
-    let before = match caravel_yaml::read_file(config) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-        read => read.with_context(|| format!("read {}", config.display()))?,
-    };
+    let before = read_config(config)?;
     let base = settings::without_earlier_join(&before, given);
     let after = settings::added(&base, given, config)?;
     let daemon = settings::starting(command, &after, config)?;
@@ -226,13 +217,7 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
         settings::added(&before, given, config)?;
     }
     let server = Box::pin(preflight::check(&daemon)).await?;
-    let lacking = check::lacking_for(crate::commands::data_directory::of(&daemon)).await;
-    if !lacking.is_empty() && !dry_run {
-        for (name, remedy) in &lacking {
-            eprintln!("MISSING  {name}: {remedy}");
-        }
-        anyhow::bail!("this machine does not meet the requirements above; nothing was changed");
-    }
+    check_requirements(&daemon, dry_run).await?;
     let mut steps = plan(args.part, &machine, (config, &before, &after));
     if machine.systemd {
         steps.splice(..0, proxy_step()?);
@@ -299,6 +284,36 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn detect_machine(part: Part) -> anyhow::Result<Machine> {
+    Ok(Machine {
+        program: std::env::current_exe().context("find this binary's path")?,
+        systemd: Path::new("/run/systemd/system").is_dir(),
+        packaged: PACKAGED_UNITS
+            .iter()
+            .any(|dir| Path::new(dir).join(part.unit()).exists()),
+    })
+}
+
+/// Reads the configuration file. A missing file counts as empty.
+fn read_config(config: &Path) -> anyhow::Result<String> {
+    match caravel_yaml::read_file(config) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
+        read => read.with_context(|| format!("read {}", config.display())),
+    }
+}
+
+/// Prints what this machine lacks to run the daemon, and fails. A dry run continues regardless.
+async fn check_requirements(daemon: &Command, dry_run: bool) -> anyhow::Result<()> {
+    let lacking = check::lacking_for(crate::commands::data_directory::of(daemon)).await;
+    if !lacking.is_empty() && !dry_run {
+        for (name, remedy) in &lacking {
+            eprintln!("MISSING  {name}: {remedy}");
+        }
+        anyhow::bail!("this machine does not meet the requirements above; nothing was changed");
+    }
+    Ok(())
 }
 
 fn taints(daemon: &Command) -> &[k8s_openapi::api::core::v1::Taint] {

@@ -11,10 +11,11 @@ use caravel_lab::{
 };
 use caravel_lab_chaos::injection::Injector;
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+#[expect(clippy::too_many_lines, reason = "one arm for each subcommand")]
 pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
     let layout = |dir: &LabDir| Layout::new(&dir.dir);
     match command {
@@ -168,21 +169,26 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
             }
         }
         LabCommand::Image(LabImageCommand::Import { dir, files }) => {
-            let layout = layout(&dir)?;
-            let caravel = daemon::program()?;
-            let files = files
-                .iter()
-                .map(|f| f.canonicalize().with_context(|| format!("{}", f.display())))
-                .collect::<Result<Vec<_>, _>>()?;
-            for node in Record::load(&layout)?.workers() {
-                let mut argv: Vec<std::ffi::OsString> =
-                    vec![caravel.clone().into(), "image".into(), "import".into()];
-                argv.extend(files.iter().map(|f| f.clone().into_os_string()));
-                let code = exec(&layout, &node.name, &argv)?;
-                if code != ExitCode::SUCCESS {
-                    return Ok(code);
-                }
-            }
+            return import_images(&layout(&dir)?, &files);
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Imports image archives on every node, and stops at the first node that fails.
+fn import_images(layout: &Layout, files: &[PathBuf]) -> anyhow::Result<ExitCode> {
+    let caravel = daemon::program()?;
+    let files = files
+        .iter()
+        .map(|f| f.canonicalize().with_context(|| format!("{}", f.display())))
+        .collect::<Result<Vec<_>, _>>()?;
+    for node in Record::load(layout)?.workers() {
+        let mut argv: Vec<std::ffi::OsString> =
+            vec![caravel.clone().into(), "image".into(), "import".into()];
+        argv.extend(files.iter().map(|f| f.clone().into_os_string()));
+        let code = exec(layout, &node.name, &argv)?;
+        if code != ExitCode::SUCCESS {
+            return Ok(code);
         }
     }
     Ok(ExitCode::SUCCESS)

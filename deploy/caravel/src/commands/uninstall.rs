@@ -149,18 +149,7 @@ async fn uninstall(
     if !args.keep_data {
         to_remove.extend(data);
     }
-    println!("This stops Caravel and all its containers on this machine, and removes:");
-    for owned in &to_remove {
-        match owned.paths().as_slice() {
-            [] => {}
-            [path] => println!("    {}", path.display()),
-            all => println!(
-                "    {} ({})",
-                owned.root.join(owned.pattern).display(),
-                all.len()
-            ),
-        }
-    }
+    print_removals(&to_remove);
     if args.dry_run {
         println!("(nothing was done)");
         return Ok(ExitCode::SUCCESS);
@@ -171,6 +160,45 @@ async fn uninstall(
     }
     let copied = config.with_file_name(COPIED).exists();
     let installed = stop_units()?;
+    stop_processes(&places, is_revert)?;
+    remove_cni(&places).await;
+    // List the paths again: the daemon may have created more while the prompt was open.
+    let paths: Vec<PathBuf> = to_remove.iter().flat_map(Owned::paths).collect();
+    unmount_below(&paths)?;
+    remove_cgroups(&places)?;
+    caravel_network::leave(&places.bridge, dns_address(&places.node)).await?;
+    for path in &paths {
+        remove(path)?;
+    }
+    remove_dangling_log_links()?;
+    if !is_revert && (installed || copied) {
+        remove(Path::new(PROGRAM))?;
+        remove(&config.with_file_name(COPIED))?;
+    }
+    caravel_upgrade::installer::remove_uploads(Path::new(PROGRAM))?;
+    remove_leftovers(&places, &to_remove);
+    print_kept(&to_remove);
+    println!("Caravel was removed from this machine");
+    Ok(ExitCode::SUCCESS)
+}
+
+fn print_removals(to_remove: &[Owned]) {
+    println!("This stops Caravel and all its containers on this machine, and removes:");
+    for owned in to_remove {
+        match owned.paths().as_slice() {
+            [] => {}
+            [path] => println!("    {}", path.display()),
+            all => println!(
+                "    {} ({})",
+                owned.root.join(owned.pattern).display(),
+                all.len()
+            ),
+        }
+    }
+}
+
+/// Stops the daemons first, and then the containers and their shims.
+fn stop_processes(places: &InstallPaths, is_revert: bool) -> anyhow::Result<()> {
     end(&daemons(&["server", "node", "up"]), STOP_TIMEOUT)?;
     end(
         &daemons(&["dns", "ingress", "balancer", "wireguard"]),
@@ -188,7 +216,11 @@ async fn uninstall(
         _ = end(&left, STOP_TIMEOUT);
     }
     cgroups::kill_all(&places.pods, STOP_TIMEOUT)?;
-    end(&shims(), Duration::from_secs(2))?;
+    end(&shims(), Duration::from_secs(2))
+}
+
+/// Detaches the pods from their CNI networks, and removes the built-in plugin.
+async fn remove_cni(places: &InstallPaths) {
     let records = places.node.join(caravel_cni::DIRECTORY);
     for error in caravel_cni::Attachments::open(places.cni.clone(), records)
         .delete_all()
@@ -197,8 +229,9 @@ async fn uninstall(
         println!("a CNI plugin may keep a pod's address: {error}");
     }
     caravel_cni::builtin::uninstall(&places.cni);
-    // List the paths again: the daemon may have created more while the prompt was open.
-    let paths: Vec<PathBuf> = to_remove.iter().flat_map(Owned::paths).collect();
+}
+
+fn unmount_below(paths: &[PathBuf]) -> anyhow::Result<()> {
     // Only mounts strictly below a removed path are detached. A user's disk that is mounted at that
     // path, or next to it, stays mounted.
     let inside = |point: &Path| {
@@ -207,6 +240,10 @@ async fn uninstall(
             .any(|path| point.starts_with(path) && point != path)
     };
     mounts::detach_below_but(Path::new("/"), |point| !inside(point))?;
+    Ok(())
+}
+
+fn remove_cgroups(places: &InstallPaths) -> anyhow::Result<()> {
     cgroups::remove(&places.pods)?;
     cgroups::remove(&places.services)?;
     cgroups::remove(&places.enforcers)?;
@@ -219,16 +256,11 @@ async fn uninstall(
             let _ = fs::remove_dir(directory);
         }
     }
-    caravel_network::leave(&places.bridge, dns_address(&places.node)).await?;
-    for path in &paths {
-        remove(path)?;
-    }
-    remove_dangling_log_links()?;
-    if !is_revert && (installed || copied) {
-        remove(Path::new(PROGRAM))?;
-        remove(&config.with_file_name(COPIED))?;
-    }
-    caravel_upgrade::installer::remove_uploads(Path::new(PROGRAM))?;
+    Ok(())
+}
+
+/// Removes the plugin sockets, and the directories that are now empty. Failures are ignored.
+fn remove_leftovers(places: &InstallPaths, to_remove: &[Owned]) {
     let _ = fs::remove_dir(places.etc.join("static-pods"));
     for name in caravel_agent::PLUGIN_SOCKETS {
         let _ = fs::remove_file(Path::new(KUBELET).join(name));
@@ -236,12 +268,16 @@ async fn uninstall(
     for name in caravel_agent::PLUGIN_DIRECTORIES {
         let _ = fs::remove_dir(Path::new(KUBELET).join(name));
     }
-    for owned in &to_remove {
+    for owned in to_remove {
         owned.remove_empty_directories();
     }
     for if_empty in [DATA, LOG_LINKS] {
         let _ = fs::remove_dir(if_empty);
     }
+}
+
+/// Names the directories that still contain files which Caravel did not create.
+fn print_kept(to_remove: &[Owned]) {
     let roots = to_remove.iter().map(|owned| owned.root.as_path());
     let has_files = |root: &&Path| fs::read_dir(root).is_ok_and(|mut all| all.next().is_some());
     let left = roots
@@ -250,8 +286,6 @@ async fn uninstall(
     for root in left.collect::<BTreeSet<_>>() {
         println!("kept the other files in {}", root.display());
     }
-    println!("Caravel was removed from this machine");
-    Ok(ExitCode::SUCCESS)
 }
 
 pub fn confirmed(data: bool) -> anyhow::Result<bool> {
