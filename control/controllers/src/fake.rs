@@ -225,6 +225,7 @@ fn has_no_finalizers(object: &Value) -> bool {
 
 #[async_trait]
 impl Executor for FakeExecutor {
+    #[expect(clippy::too_many_lines, reason = "one arm for each action")]
     async fn apply(
         &self,
         epoch: Epoch,

@@ -67,6 +67,7 @@ fn options(how: &Deletion) -> DeleteOptions {
 
 #[async_trait]
 impl Executor for ApiExecutor {
+    #[expect(clippy::too_many_lines, reason = "one arm for each action")]
     async fn apply(
         &self,
         epoch: Epoch,

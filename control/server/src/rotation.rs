@@ -367,6 +367,7 @@ mod tests {
     }
 
     #[test]
+    #[expect(clippy::too_many_lines, reason = "a table of cases")]
     fn each_server_follows_and_the_leader_leads() {
         let agreed = |current, next: Option<u32>| ClusterKeys {
             current: named(current),

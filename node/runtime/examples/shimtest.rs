@@ -287,6 +287,7 @@ async fn limits(world: &World) {
     check("killed", world.end("stat").await.code == 137, ());
 }
 
+#[expect(clippy::too_many_lines, reason = "one test scenario")]
 async fn exec(world: &World) {
     let mut spec = world.container("exec", "trap 'exit 7' TERM; while true; do sleep 0.1; done");
     spec.env = vec![("A".into(), "1".into())];

@@ -45,6 +45,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
+    #[expect(clippy::too_many_lines, reason = "a table of metrics")]
     fn new() -> Self {
         let counter = |name: &str, labels: &[&str], help: &str| {
             let counter = IntCounterVec::new(Opts::new(name, help), labels).expect(VALID);

@@ -84,6 +84,7 @@ impl<'a> Field<'a> {
         who.iter().map(|who| self.name(*who)).collect()
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm for each step")]
     pub async fn step(&mut self, step: &Step) -> anyhow::Result<()> {
         match step {
             Step::Roles => self.roles = self.look_for_roles().await?,

@@ -154,6 +154,7 @@ fn any(random: &mut StdRng, of: &[u64]) -> Option<u64> {
     (!of.is_empty()).then(|| of[random.random_range(0..of.len())])
 }
 
+#[expect(clippy::too_many_lines, reason = "one arm for each fault")]
 fn happen(
     world: &World,
     random: &mut StdRng,

@@ -421,6 +421,7 @@ async fn object_or_collection(
     }
 }
 
+#[expect(clippy::too_many_lines, reason = "one arm for each subresource")]
 async fn serve_subresource(
     router: &Router,
     context: &RequestContext,

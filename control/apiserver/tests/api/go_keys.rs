@@ -10,6 +10,7 @@ use crate::ask::{ask, prepared, read};
 use crate::server;
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn unset_fields_are_shown_and_not_stored() {
     let api = prepared(server::server(server::authority(), None).await).await;
     let env = json!([{"name": "A", "valueFrom": {"resourceFieldRef": {"resource": "limits.cpu"}}}]);

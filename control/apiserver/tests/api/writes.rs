@@ -28,6 +28,7 @@ fn shown(answer: &Value, pointer: &str) -> String {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn a_write_says_only_what_it_wants() {
     let api = server().await;
     let object = |kind: &str, name: &str, more: Value| {

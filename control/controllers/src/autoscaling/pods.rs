@@ -188,6 +188,7 @@ mod tests {
 
     /// Upstream's `TestGroupPods`: seconds ago for the start and for the last change of Ready.
     #[test]
+    #[expect(clippy::too_many_lines, reason = "a table of cases")]
     fn pods_count_as_upstream_counts_them() {
         let ago =
             |seconds: i64| caravel_api::time::rfc3339(caravel_api::time::after(now(), -seconds));

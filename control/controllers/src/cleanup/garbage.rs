@@ -450,6 +450,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[expect(clippy::too_many_lines, reason = "a table of cases")]
     async fn garbage_is_what_nobody_owns() {
         let dying = |finalizer: &str| {
             format!(", deletionTimestamp: 2026-01-01T00:00:00Z, finalizers: [{finalizer}]")

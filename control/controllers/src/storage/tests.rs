@@ -186,6 +186,7 @@ async fn local_path_sizes_and_free_space() {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn a_volume_is_bound_released_or_reclaimed() {
     let of = |uid: &str| format!(", claimRef: {{namespace: a, name: c, uid: {uid}}}");
     let made = |policy: &str| {

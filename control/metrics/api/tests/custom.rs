@@ -110,6 +110,7 @@ impl Inventory for OnePod {
 const ROOT: &str = "/apis/custom.metrics.k8s.io/v1beta1";
 
 #[tokio::test(start_paused = true)]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn what_a_node_tells_of_a_pod() {
     let hurry = Arc::new(Notify::new());
     let adapter = Adapter::of_nodes(Rules::defaults(Source::Nodes), hurry.clone());

@@ -71,6 +71,7 @@ fn outcome_after(selection: &mut Selection, namespace: &str, kind: &str, spec: &
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn endpoints() {
     let rule = |rule| json!({"relabelings": [rule]});
     for (mut endpoint, read, expected) in [

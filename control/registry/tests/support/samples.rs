@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+#[expect(clippy::too_many_lines, reason = "a table of objects")]
 fn samples() -> Vec<(&'static str, &'static str, Value)> {
     let pod = json!({
         "serviceAccount": "default", "hostNetwork": false, "nodeSelector": {}, "tolerations": [],

@@ -232,6 +232,7 @@ mod tests {
     }
 
     #[test]
+    #[expect(clippy::too_many_lines, reason = "a table of cases")]
     fn a_node_gets_what_is_its_own() {
         let others = InUse {
             names: vec!["s1".into(), "api.example.com".into()],

@@ -177,6 +177,7 @@ impl Fixture {
 }
 
 #[tokio::test(start_paused = true)]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn a_backup_counts_while_it_is_known_to_be_restorable() {
     let fixture = Fixture::start().boxed_local().await;
     let verify = |id: Option<&str>| Request::Verify {

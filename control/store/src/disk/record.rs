@@ -402,6 +402,7 @@ mod tests {
     }
 
     #[test]
+    #[expect(clippy::too_many_lines, reason = "a table of cases")]
     fn layouts_are_pinned() {
         let zeros = |n: usize| "00".repeat(n);
         let u64_hex = |n: u64| format!("{n:016x}");

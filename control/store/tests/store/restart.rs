@@ -284,6 +284,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn damage_is_refused_and_named() {
     let origin = tempfile::tempdir().unwrap();
     let store = Store::open(config(origin.path())).await.unwrap();

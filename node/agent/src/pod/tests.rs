@@ -136,6 +136,7 @@ fn shown(steps: &[Step]) -> String {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn plans() {
     let init = || {
         pod(

@@ -231,6 +231,7 @@ fn a_sticky_client_of_an_unreachable_node_gets_a_substitute_and_keeps_its_endpoi
     assert_eq!(proxy.firewall, before);
 }
 
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn cases() -> Vec<(&'static str, Vec<Value>, &'static str)> {
     let plain = || service("a", json!({}));
     let far = || slice("a", &["10.42.2.2"]);

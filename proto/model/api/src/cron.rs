@@ -336,6 +336,7 @@ mod tests {
     }
 
     #[test]
+    #[expect(clippy::too_many_lines, reason = "a table of cases")]
     fn the_next_time() {
         // Cases from the tests of robfig/cron, and daylight saving changes.
         for (zone, text, after, expected) in [

@@ -28,6 +28,7 @@ pub struct Faults {
 }
 
 impl Faults {
+    #[expect(clippy::too_many_lines, reason = "one arm for each fault")]
     pub fn begin(&mut self, cluster: &mut Cluster, fault: Fault) -> Result<(), Violation> {
         let mut after = |seconds| {
             let end = now() + Duration::from_secs(seconds);

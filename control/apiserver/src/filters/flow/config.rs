@@ -126,6 +126,7 @@ mod tests {
     use caravel_api::Catalog;
 
     #[test]
+    #[expect(clippy::too_many_lines, reason = "a table of cases")]
     fn requests_find_their_level() {
         let masters = UserInfo::new("admin", &["system:masters", "system:authenticated"]);
         let node = UserInfo::node("n1");

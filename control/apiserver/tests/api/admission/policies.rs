@@ -32,6 +32,7 @@ fn validation(source: &str) -> Value {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn validations() {
     let api = api().await;
     create(

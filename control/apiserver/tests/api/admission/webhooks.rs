@@ -265,6 +265,7 @@ async fn selectors_and_conditions_skip_a_webhook() {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn subresources_are_reviewed_with_their_own_kind() {
     let (api, server) = (api().await, WebhookServer::start().await);
     let (core, spec) = (

@@ -68,6 +68,7 @@ fn without_rules() {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn with_rules() {
     let policy = |kind: &str, value: i32, period: i32| json!({"type": kind, "value": value, "periodSeconds": period});
     let up = |choice: &str, policies: Vec<Value>| json!({"scaleUp": {"selectPolicy": choice, "policies": policies, "stabilizationWindowSeconds": 0}});

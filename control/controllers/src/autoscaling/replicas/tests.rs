@@ -78,6 +78,7 @@ pub(super) fn counting<'a>(
 const USUAL: (f64, f64) = (0.1, 0.1);
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn utilization_is_computed_as_in_upstream() {
     let tuning = tuning();
     let uneven: &[&str] = &["0.9", "1", "1.1"];
@@ -374,6 +375,7 @@ fn utilization_is_computed_as_in_upstream() {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn averages_and_values_are_computed_as_in_upstream() {
     let tuning = tuning();
     for (what, asked, kinds, levels, target, tolerance, want) in [

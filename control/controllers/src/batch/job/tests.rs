@@ -52,6 +52,7 @@ status: {{phase: {phase}, conditions: [{{type: Ready, status: 'False', lastTrans
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn a_job_goes_step_by_step() {
     let index = |index: i32| {
         format!("annotations: {{batch.kubernetes.io/job-completion-index: '{index}'}},")

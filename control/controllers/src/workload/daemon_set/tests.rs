@@ -138,6 +138,7 @@ fn all_pods(cluster: &Snapshot) -> Vec<std::sync::Arc<Pod>> {
 
 /// Pods become ready at random times during the rollout, and the controller is interrupted at random points.
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one test scenario")]
 async fn a_rollout_keeps_its_limits() {
     for seed in 0..30 {
         let mut random = StdRng::seed_from_u64(seed);

@@ -45,6 +45,7 @@ fn web(image: &str, edit: &[(&str, &str)]) -> String {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn a_rollout_goes_step_by_step() {
     for (story, objects, expected) in [
         (

@@ -76,6 +76,7 @@ status: {{phase: {phase}, conditions: [{{type: Ready, status: '{ready}', lastTra
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn pods_are_created_and_deleted_by_the_policy() {
     let three = "replicas: 3";
     let parallel = "replicas: 3\n  podManagementPolicy: Parallel";

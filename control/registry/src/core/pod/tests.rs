@@ -49,6 +49,7 @@ fn updated(patch: Value) -> String {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn new_pods() {
     for (patch, want) in [
         (json!({}), "[]"),

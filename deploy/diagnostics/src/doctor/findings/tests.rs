@@ -72,6 +72,7 @@ fn alarm(kind: Kind, member: u64) -> Alarm {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn each_problem_is_reported_once() {
     type Sicken = fn(&mut Facts);
     let cases: &[(&str, Sicken, &[&str])] = &[

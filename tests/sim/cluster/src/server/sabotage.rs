@@ -11,6 +11,7 @@ use crate::objects::{Object, number, text};
 use crate::story::Invariant;
 use crate::world::World;
 
+#[expect(clippy::too_many_lines, reason = "one arm for each invariant")]
 pub async fn corrupt(
     world: &World,
     invariant: Invariant,
