@@ -227,3 +227,44 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: reserved}
 spec: {storageClassName: "", accessModes: [ReadWriteMany], resources: {requests: {storage: 1Mi}}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: over-proc}
+spec:
+  terminationGracePeriodSeconds: 2
+  restartPolicy: Never
+  volumes: [{name: data, emptyDir: {}}]
+  containers: [{name: main, image: 'busybox:1.36', command: [sleep, 1d], volumeMounts: [{name: data, mountPath: /proc/driver}]}]
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: empty-sub-path}
+spec:
+  terminationGracePeriodSeconds: 2
+  volumes: [{name: data, emptyDir: {}}]
+  containers:
+  - name: main
+    image: busybox:1.36
+    command: [sleep, 1d]
+    env: [{name: USER, value: ""}]
+    volumeMounts: [{name: data, mountPath: /data, subPathExpr: homes/$(USER)}]
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: memory-volume}
+spec:
+  terminationGracePeriodSeconds: 2
+  volumes: [{name: data, emptyDir: {medium: Memory}}]
+  containers:
+  - name: main
+    image: busybox:1.36
+    command: [sh, -c, 'stat -fc %b /data; sleep 1d']
+    resources: {limits: {memory: 64Mi}}
+    volumeMounts: [{name: data, mountPath: /data}]
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: traefik-https, annotations: {traefik.ingress.kubernetes.io/router.entrypoints: websecure}}
+spec:
+  rules: [{host: traefik.test, http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: plain, port: {number: 80}}}}]}}]

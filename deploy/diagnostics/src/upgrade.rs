@@ -8,6 +8,7 @@ mod ingress_hosts;
 mod objects;
 mod release;
 mod release_0_5;
+mod release_0_6;
 mod report;
 mod templates;
 

@@ -251,11 +251,11 @@ fn has_key(map: &Value, prefix: &str) -> bool {
     map.is_some_and(|map| map.keys().any(|key| key.starts_with(prefix)))
 }
 
-fn has_annotation(object: &Value, prefix: &str) -> bool {
+pub fn has_annotation(object: &Value, prefix: &str) -> bool {
     has_key(&object["metadata"]["annotations"], prefix)
 }
 
-fn has_limit(pod: &Value, prefix: &str) -> bool {
+pub fn has_limit(pod: &Value, prefix: &str) -> bool {
     containers(pod).any(|container| has_key(&container["resources"]["limits"], prefix))
 }
 

@@ -94,6 +94,36 @@ const GENERAL: &[(&str, &str)] = &[
         "0.5.0",
         "the proxy keeps the spelling of header names, passes on 1xx responses and any Upgrade, and returns 502 for a transfer coding other than chunked",
     ),
+    ("0.6.0", "the Ingress proxy drops the trailers of requests"),
+    (
+        "0.6.0",
+        "nodes raise conntrack's limits, and change vm.overcommit_memory from 0 to 1",
+    ),
+    (
+        "0.6.0",
+        "a node with firewalld needs a policy, or node ports and Ingresses cannot reach its pods from other nodes",
+    ),
+    ("0.6.0", "nodes also probe each other on TCP port 9"),
+    (
+        "0.6.0",
+        "NFS 3 volumes use the server's locks if rpc.statd runs on the node, unless they have the mount option nolock",
+    ),
+    (
+        "0.6.0",
+        "volume backups download each repository once in 30 days to check it, and automatic snapshots need temporary disk space for a trial restore",
+    ),
+    (
+        "0.6.0",
+        "the datastore quota also counts large selectors, affinities, tolerations and Ingress rules, so its usage may rise",
+    ),
+    (
+        "0.6.0",
+        "a gRPC watch ends with UNAVAILABLE instead of OK when its server stops",
+    ),
+    (
+        "0.6.0",
+        "nodes no longer set up a volume that none of the pod's containers uses",
+    ),
 ];
 
 pub fn report(releases: &[&str], report: &mut Report) {

@@ -5,8 +5,8 @@ use super::changes::CHANGES;
 use super::discovery::{Served, each, items, text};
 use super::ingress_hosts::IngressHosts;
 use super::release::Version;
-use super::release_0_5;
 use super::report::{Report, Severity};
+use super::{release_0_5, release_0_6};
 use caravel_api::kinds::{self, KINDS};
 use caravel_api::{ApiError, Kind as _, ResourceType};
 use caravel_net::Cidrs;
@@ -142,7 +142,8 @@ fn changes(
         "CronJob" => ("Job", &object["spec"]["jobTemplate"]),
         kind => (kind, object),
     };
-    for (release, of, applies, effect) in CHANGES.iter().chain(release_0_5::CHANGES) {
+    let rules = [CHANGES, release_0_5::CHANGES, release_0_6::CHANGES];
+    for (release, of, applies, effect) in rules.into_iter().flatten() {
         let is_affected = |(kind, part): (&str, &Value)| *of == kind && applies(part);
         if releases.contains(release) && (is_affected((kind, part)) || is_affected(whole)) {
             found.push((*effect).to_owned());
@@ -192,6 +193,7 @@ mod tests {
         let classed = json!({"spec": {"type": "LoadBalancer", "loadBalancerClass": "a/b"}});
         let cron_job =
             json!({"spec": {"jobTemplate": {"spec": {"podFailurePolicy": {}, "template": {}}}}});
+        let critical = json!({"spec": {"priorityClassName": "system-cluster-critical"}});
         let (both, last) = (&["0.2.0", "0.3.0"][..], &["0.3.0"][..]);
         for (version, kind, object, releases, count) in [
             ("v1", "Pod", &pod, both, 2),
@@ -200,6 +202,7 @@ mod tests {
             ("v1", "Pod", &owned, both, 0),
             ("apps/v1", "Deployment", &template, last, 1),
             ("batch/v1", "CronJob", &cron_job, &["0.5.0"], 1),
+            ("v1", "Pod", &critical, &["0.6.0"], 1),
             ("v1", "Service", &pending, last, 1),
             ("v1", "Service", &classed, last, 0),
         ] {
