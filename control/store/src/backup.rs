@@ -4,8 +4,8 @@
 //! magic | header (plain JSON) | encrypted chunk | ... | end mark | SHA-256
 //! ```
 //!
-//! The checksum covers everything before it, so damage is detected without a key. The objects cannot be read or forged
-//! without one.
+//! The checksum covers everything before it, so damage is detected without an encryption key. The
+//! objects cannot be read or forged without one.
 //!
 //! A restored datastore is a new cluster of one server. It gets a new cluster ID, so that it rejects the servers of the
 //! old cluster. Its revisions continue far above the backup's, so that every client lists again.
@@ -40,6 +40,8 @@ pub use salvage::{Loss, Salvage};
 pub use survivor::Survivor;
 
 const MAGIC: &[u8; 8] = b"CRVBACK\x01";
+/// The name that is authenticated with each encrypted chunk, so that no other record of the store
+/// can pass for a chunk.
 const TREE: &str = "backup";
 /// The maximum length of a chunk: one snapshot frame plus the overhead of encryption.
 const MAX_CHUNK: u32 = 5 << 20;
@@ -52,13 +54,14 @@ pub const REVISIONS_APART: u64 = 1_000_000_000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BackupHead {
-    /// 32 hexadecimal digits.
+    /// The cluster's ID: 32 hexadecimal digits.
     pub cluster: String,
     pub revision: u64,
     pub objects: u64,
-    /// Seconds since 1970.
+    /// When the backup was made, in seconds since 1970.
     pub created: u64,
-    /// The ID of the server whose schedule saved it. Only that server's retention deletes it.
+    /// The ID of the server that saved this backup on its schedule, if any. Only that server
+    /// deletes it when it removes old backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scheduled_by: Option<u64>,
 }
@@ -148,10 +151,12 @@ pub fn head(mut from: impl Read) -> Result<BackupHead, BackupError> {
     reader::read_head(&mut from, &mut Sha256::new())
 }
 
-/// The objects of a cluster, which can be read once.
+/// The objects of a cluster that is to be restored. They are streamed, so they can be read only
+/// once.
 pub struct Backup<'a> {
     pub head: BackupHead,
-    /// The lowest generation that the restored cluster may get. It is always above the backup's.
+    /// The lowest generation that the restored cluster may get. A cluster's *generation* is a
+    /// number that rises with each restore, so the new one is always above the backup's.
     pub min_generation: u64,
     /// The revision at which the restored cluster starts. It must be above the backup's.
     pub first_revision: Option<u64>,
@@ -180,7 +185,8 @@ impl<'a> Backup<'a> {
         }
     }
 
-    /// The objects of a cluster that was not Caravel's. They get the revisions after `revision`.
+    /// Creates a backup from objects that were imported from another Kubernetes distribution. They
+    /// get the revisions after `revision`.
     pub fn of_objects(objects: Vec<(Key, Encoded)>, mut revision: u64) -> Self {
         let mut state = State::default();
         for (key, object) in objects {
@@ -270,11 +276,11 @@ mod tests {
         );
     }
 
-    async fn filled(dir: &Path) -> Store {
+    async fn store_with_objects(dir: &Path) -> Store {
         let config = StoreConfig::single(dir.join("data"), dir.join("keys"));
         let store = Store::open(config).await.unwrap();
         for n in 0..60 {
-            let place = if n % 3 == 0 {
+            let resource = if n % 3 == 0 {
                 "caravel/servers"
             } else {
                 "core/secrets"
@@ -283,7 +289,7 @@ mod tests {
             let object =
                 Encoded::new(format!(r#"{{"metadata":{{"name":"n{n}"}},"x":"{text}"}}"#)).unwrap();
             let txn = Txn::new().with(Change::Put {
-                key: Key::from(format!("/registry/{place}/n{n}")),
+                key: Key::from(format!("/registry/{resource}/n{n}")),
                 expect: Expect::Absent,
                 object,
             });
@@ -301,9 +307,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_saved_comes_back_byte_for_byte_and_far_ahead() {
+    async fn a_restore_keeps_the_objects_and_continues_at_far_higher_revisions() {
         let dir = tempfile::tempdir().unwrap();
-        let store = filled(dir.path()).await;
+        let store = store_with_objects(dir.path()).await;
         let kept = KeyRange::prefix("/registry/core/");
         let expected = contents(&store, &kept);
         let bytes: Vec<u8> = store.backup(7, None).await.unwrap().1.flatten().collect();
@@ -345,7 +351,7 @@ mod tests {
     #[tokio::test]
     async fn damage_and_a_foreign_key_are_found() {
         let dir = tempfile::tempdir().unwrap();
-        let store = filled(dir.path()).await;
+        let store = store_with_objects(dir.path()).await;
         let bytes: Vec<u8> = store.backup(7, None).await.unwrap().1.flatten().collect();
         store.shutdown().await;
         let keys = dir.path().join("keys");
@@ -361,7 +367,8 @@ mod tests {
         let other = dir.path().join("other");
         KeyRing::open(&other, true).unwrap();
         assert!(read(&bytes[..], &other).is_err());
-        // Both keys have the number 1.
+        // The other key ring has a different key with the same ID, 1. Adding the backup's key as a
+        // retired key makes the backup readable.
         retired::add(&other, &retired::all(&keys).unwrap()).unwrap();
         assert!(read(&bytes[..], &other).is_ok());
     }
@@ -369,7 +376,7 @@ mod tests {
     #[tokio::test]
     async fn a_restore_that_finds_damage_at_the_end_leaves_no_datastore() {
         let dir = tempfile::tempdir().unwrap();
-        let store = filled(dir.path()).await;
+        let store = store_with_objects(dir.path()).await;
         let bytes: Vec<u8> = store.backup(7, None).await.unwrap().1.flatten().collect();
         store.shutdown().await;
         let config = StoreConfig::single(dir.path().join("again"), dir.path().join("keys"));
@@ -383,7 +390,7 @@ mod tests {
     #[tokio::test]
     async fn a_backup_that_reads_but_does_not_open_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let store = filled(dir.path()).await;
+        let store = store_with_objects(dir.path()).await;
         let mut state = store.snapshot().state().clone();
         let (mut head, _) = store.backup(7, None).await.unwrap();
         store.shutdown().await;

@@ -46,14 +46,14 @@ pub enum KeyError {
     Other(u32),
 }
 
-struct Held {
+struct LoadedKey {
     bytes: [u8; KEY],
     cipher: Cipher,
 }
 
-impl Held {
+impl LoadedKey {
     fn new(bytes: [u8; KEY]) -> Self {
-        Held {
+        LoadedKey {
             bytes,
             cipher: Cipher::new(bytes),
         }
@@ -62,7 +62,7 @@ impl Held {
 
 /// A server's encryption keys by ID. The current one encrypts new records, and any of them decrypts.
 pub struct KeyRing {
-    keys: BTreeMap<u32, Held>,
+    keys: BTreeMap<u32, LoadedKey>,
     current: u32,
     /// The keys directory, or `None` for a ring that exists only in memory.
     dir: Option<PathBuf>,
@@ -81,7 +81,7 @@ impl KeyRing {
 
     pub(crate) fn of(id: u32, key: [u8; KEY]) -> Self {
         KeyRing {
-            keys: BTreeMap::from([(id, Held::new(key))]),
+            keys: BTreeMap::from([(id, LoadedKey::new(key))]),
             current: id,
             dir: None,
         }
@@ -102,7 +102,7 @@ impl KeyRing {
             drop(sync_dir(dir));
         }
         let current = current(dir, &keys)?;
-        let keys = keys.into_iter().map(|(id, key)| (id, Held::new(key)));
+        let keys = keys.into_iter().map(|(id, key)| (id, LoadedKey::new(key)));
         Ok(KeyRing {
             keys: keys.collect(),
             current,
@@ -115,19 +115,19 @@ impl KeyRing {
     }
 
     pub(crate) fn cipher(&self, id: u32) -> Option<&Cipher> {
-        self.keys.get(&id).map(|held| &held.cipher)
+        self.keys.get(&id).map(|loaded| &loaded.cipher)
     }
 
     /// Returns the raw keys, to be sent to another server.
     pub fn bytes(&self) -> BTreeMap<u32, [u8; KEY]> {
         let keys = self.keys.iter();
-        keys.map(|(id, held)| (*id, held.bytes)).collect()
+        keys.map(|(id, loaded)| (*id, loaded.bytes)).collect()
     }
 
     /// Adds a key and stores it durably. The current key does not change.
     pub fn hold(&mut self, id: u32, key: [u8; KEY]) -> Result<(), KeyError> {
-        if let Some(held) = self.keys.get(&id) {
-            return match held.bytes == key {
+        if let Some(loaded) = self.keys.get(&id) {
+            return match loaded.bytes == key {
                 true => Ok(()),
                 false => Err(KeyError::Other(id)),
             };
@@ -137,7 +137,7 @@ impl KeyRing {
             write_current(dir, self.current)?;
             write_key(dir, id, &key)?;
         }
-        self.keys.insert(id, Held::new(key));
+        self.keys.insert(id, LoadedKey::new(key));
         Ok(())
     }
 
@@ -159,11 +159,11 @@ impl KeyRing {
             return Err(KeyError::Unknown(id));
         }
         if let Some(dir) = &self.dir {
-            let (from, aside) = (key_path(dir, id), dir.join(RETIRED));
+            let (from, retired_dir) = (key_path(dir, id), dir.join(RETIRED));
             let to = retired_path(dir, id, &self.keys[&id].bytes);
-            make_dir(&aside)?;
+            make_dir(&retired_dir)?;
             caravel_host::files::rename(&from, &to).map_err(|cause| KeyError::Io(from, cause))?;
-            sync_dir(&aside)?;
+            sync_dir(&retired_dir)?;
             sync_dir(dir)?;
         }
         self.keys.remove(&id);
@@ -330,7 +330,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_ring_is_made_once_for_its_owner_only() {
+    fn the_first_key_is_created_once_and_only_its_owner_can_read_it() {
         let dir = tempfile::tempdir().unwrap();
         let keys = dir.path().join("keys");
         assert!(matches!(
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_key_is_held_then_chosen_then_the_old_one_put_aside() {
+    fn a_new_key_is_added_and_made_current_and_the_old_one_is_retired() {
         let dir = tempfile::tempdir().unwrap();
         let keys = dir.path().join("keys");
         let again = || KeyRing::open(&keys, false).unwrap();
@@ -373,17 +373,18 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_joins_uses_what_the_others_use() {
+    fn a_joining_server_adopts_the_keys_of_the_cluster() {
         let dir = tempfile::tempdir().unwrap();
-        let handed = BTreeMap::from([(1, [1; KEY]), (2, [2; KEY])]);
-        take_over(dir.path(), &handed, 1).unwrap();
+        let received = BTreeMap::from([(1, [1; KEY]), (2, [2; KEY])]);
+        take_over(dir.path(), &received, 1).unwrap();
         assert_eq!(KeyRing::open(dir.path(), false).unwrap().current(), 1);
-        take_over(dir.path(), &handed, 1).unwrap();
+        take_over(dir.path(), &received, 1).unwrap();
         let other = BTreeMap::from([(2, [3; KEY])]);
         assert!(take_over(dir.path(), &other, 2).is_err());
-        // A cluster from before key rotation names no current key.
+        // A release without key rotation sends 0 as the current key, and the highest ID is then
+        // used.
         let early = tempfile::tempdir().unwrap();
-        take_over(early.path(), &handed, 0).unwrap();
+        take_over(early.path(), &received, 0).unwrap();
         assert_eq!(KeyRing::open(early.path(), false).unwrap().current(), 2);
         fs::remove_file(dir.path().join("store-1.key")).unwrap();
         assert!(KeyRing::open(dir.path(), false).is_err());

@@ -18,13 +18,15 @@ pub(super) struct Reader<'a> {
     from: Box<dyn Read + Send + 'a>,
     sum: Sha256,
     encryptor: Encryptor,
+    /// Decodes the decrypted chunks into objects.
     assembly: Assembly,
     chunks: u64,
     objects: u64,
 }
 
 impl<'a> Reader<'a> {
-    /// Reads the header and the first chunk, which names the key and the level.
+    /// Reads the header and the first chunk, which names the encryption key and the feature level
+    /// (the version of the cluster's log formats).
     pub fn open(
         mut from: Box<dyn Read + Send + 'a>,
         keys: &Path,
@@ -80,7 +82,7 @@ impl<'a> Reader<'a> {
 
     fn finish(&mut self, head: &BackupHead) -> Result<(), BackupError> {
         let mut found = [0; 32];
-        exact(&mut self.from, &mut found, &mut Sha256::new())?;
+        read_and_hash(&mut self.from, &mut found, &mut Sha256::new())?;
         if self.sum.finalize_reset().as_slice() != found {
             return Err(BackupError::Damaged("its checksum does not match"));
         }
@@ -94,35 +96,39 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Returns `None` at the mark that follows the last chunk.
+/// Reads the next encrypted chunk. Returns `None` at the end mark, which is a length of zero.
 fn chunk(from: &mut impl Read, sum: &mut Sha256) -> Result<Option<Vec<u8>>, BackupError> {
     let mut encrypted = vec![0; length(from, sum)? as usize];
-    exact(from, &mut encrypted, sum)?;
+    read_and_hash(from, &mut encrypted, sum)?;
     Ok((!encrypted.is_empty()).then_some(encrypted))
 }
 
 pub(super) fn read_head(from: &mut impl Read, sum: &mut Sha256) -> Result<BackupHead, BackupError> {
     let mut magic = [0; 8];
-    exact(from, &mut magic, sum)?;
+    read_and_hash(from, &mut magic, sum)?;
     if &magic != MAGIC {
         return Err(BackupError::Foreign);
     }
     let length = length(from, sum)?;
     let mut text = vec![0; length as usize];
-    exact(from, &mut text, sum)?;
+    read_and_hash(from, &mut text, sum)?;
     serde_json::from_slice(&text).map_err(|_| BackupError::Foreign)
 }
 
 fn length(from: &mut impl Read, sum: &mut Sha256) -> Result<u32, BackupError> {
     let mut length = [0; 4];
-    exact(from, &mut length, sum)?;
+    read_and_hash(from, &mut length, sum)?;
     match u32::from_be_bytes(length) {
         length if length > MAX_CHUNK => Err(BackupError::Damaged("a chunk is too long")),
         length => Ok(length),
     }
 }
 
-fn exact(from: &mut impl Read, into: &mut [u8], sum: &mut Sha256) -> Result<(), BackupError> {
+fn read_and_hash(
+    from: &mut impl Read,
+    into: &mut [u8],
+    sum: &mut Sha256,
+) -> Result<(), BackupError> {
     from.read_exact(into).map_err(|error| match error.kind() {
         io::ErrorKind::UnexpectedEof => BackupError::Damaged("it is truncated"),
         _ => BackupError::Io(error),
@@ -131,7 +137,8 @@ fn exact(from: &mut impl Read, into: &mut [u8], sum: &mut Sha256) -> Result<(), 
     Ok(())
 }
 
-/// Of the keys with the number that the first chunk names, prefers the one that decrypts it.
+/// Returns an encryptor for the key whose ID `chunk` names, if the directory `keys` has one.
+/// Several keys may have that ID, so one that decrypts the chunk is preferred.
 fn encryptor_of(chunk: &[u8], keys: &Path) -> Result<Option<Encryptor>, KeyError> {
     let decrypts = |encryptor: &Encryptor| {
         encryptor

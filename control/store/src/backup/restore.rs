@@ -1,6 +1,7 @@
 //! Writes a backup to a new datastore, and opens the result as a starting server does (ADR 95).
 //!
-//! Objects are written as they are read, and are replaced with stubs when the result is opened, so they are never in memory together.
+//! The objects are never all in memory at once. They are written as they are read, and opening the
+//! result loads only *stubs*: placeholders with an object's key and revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -25,7 +26,8 @@ use crate::replication::level;
 use crate::state::State;
 use crate::stubs::Stubs;
 
-/// A rehearsal runs beside a server, and reads each page only once.
+/// The bytes of sled's page cache for [`rehearse`]. It is small, because a rehearsal shares the
+/// machine with a running server and reads each page only once.
 const REHEARSAL_CACHE: u64 = 1 << 20;
 
 /// A datastore that was written from a backup.
@@ -55,8 +57,9 @@ pub fn restore(
     })
 }
 
-/// As [`restore`], into the scratch directory `dir`. The datastore is encrypted with a key that is never stored, so nobody can read
-/// what a crash leaves of it. The restore stops if `progress` returns false.
+/// Tests a backup by restoring it, as [`restore`] does, into the scratch directory `dir`. The
+/// datastore is encrypted with a key that is never stored, so nobody can read what a crash leaves
+/// of it. The restore stops if `progress` returns false.
 ///
 /// # Errors
 /// See [`BackupError`].
@@ -146,14 +149,15 @@ pub(crate) fn write(
 ) -> Result<Restored, BackupError> {
     let mut writer = found.writer;
     let mut captured = BTreeMap::new();
-    // This state holds only the record of the generation, which is replaced.
-    let mut replaced = State::default();
+    // The cluster's *generation*, a number that rises with each restore, is stored as an object.
+    // That object is set aside in this state, and is written last with a higher number.
+    let mut generation_state = State::default();
     let (mut read, mut written) = (0, 0);
     while let Some(mut objects) = backup.next_objects()? {
         read += objects.len() as u64;
         objects.retain(|entry| !leave_out.iter().any(|range| range.contains(&entry.key)));
         for entry in objects.extract_if(.., |entry| entry.key == generation::KEY) {
-            replaced.load(entry);
+            generation_state.load(entry);
         }
         let wanted = objects
             .iter()
@@ -168,10 +172,14 @@ pub(crate) fn write(
         }
     }
     let cluster = format!("{:032x}", found.identity.cluster);
-    let next = generation::of(&replaced, &backup.head.cluster).saturating_add(1);
-    replaced.set_revision(Revision(backup.head.revision));
-    generation::set(&mut replaced, &cluster, next.max(backup.min_generation));
-    let record = Vec::from_iter(replaced.after(None).cloned());
+    let next = generation::of(&generation_state, &backup.head.cluster).saturating_add(1);
+    generation_state.set_revision(Revision(backup.head.revision));
+    generation::set(
+        &mut generation_state,
+        &cluster,
+        next.max(backup.min_generation),
+    );
+    let record = Vec::from_iter(generation_state.after(None).cloned());
     writer
         .restore_objects(&record)
         .map_err(BackupError::Write)?;

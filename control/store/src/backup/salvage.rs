@@ -1,10 +1,13 @@
 //! Reads a replica whose log is damaged as a backup, and lists what is lost (ADR 95).
 //!
-//! A stopped replica's state is its objects, and the log entries that follow their applied record. Entries are replayed up to the
-//! first one that is unreadable, the *gap*. Later ones are only reported, because their conflicts and revisions depend on the missing one.
+//! A stopped replica's state consists of its objects on disk and the log entries that they do not
+//! reflect yet. The *applied record* names the last entry that they do reflect. The later entries
+//! are replayed up to the first unreadable one, the *gap*. Entries after the gap are only reported,
+//! because their conflicts and revisions depend on the missing entry.
 //!
-//! If a write of objects was interrupted, and the gap is within its entries, some objects already have changes from beyond the gap. Their
-//! earlier versions are overwritten, so they are kept, and reported too.
+//! Objects are written to disk in batches that cover many entries. If a crash interrupted such a
+//! batch, and the gap is among its entries, some objects already have changes from beyond the gap.
+//! Their earlier versions were overwritten, so the newer ones are kept, and are reported too.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -40,6 +43,7 @@ mod tests;
 pub struct Salvage {
     /// The reason for which a server refuses the datastore.
     pub damage: String,
+    /// The salvaged objects as a backup, and the IDs of the other members.
     pub survivor: Survivor,
     pub loss: Loss,
 }
@@ -53,9 +57,11 @@ pub struct Loss {
     pub entries: u64,
     /// How many of those entries are unreadable, so that their keys are unknown.
     pub unreadable: u64,
-    /// Whether the guard file has confirmed where the log ended. If not, more entries may be lost.
+    /// Whether the guard file, which records the log's end outside the database, was readable. If
+    /// not, more entries may be lost.
     pub is_exact: bool,
-    /// The keys that the readable ones would have written or deleted, unless they conflicted.
+    /// The keys that the readable entries among them would have written or deleted, unless they
+    /// conflicted.
     pub keys: BTreeSet<Key>,
     /// Whether some changes of the lost entries may have reached the objects.
     pub is_partial: bool,
@@ -115,6 +121,7 @@ fn read(
         .or(guard.map(|guard| guard.identity))
         .ok_or_else(|| invalid("it does not say which server it belongs to"))?;
     let guard = guard.filter(|guard| guard.identity == identity);
+    // The database numbers its sets of objects, and this is the number of the current set.
     let generation = parse(meta(names::GENERATION)?, record::read_number)?.unwrap_or(0);
     let committed = parse(meta(names::COMMITTED)?, record::read_log_id)?;
     let applied = backend.applied(generation)?;
@@ -184,7 +191,8 @@ fn read(
     Ok((state, identity, members, loss))
 }
 
-/// `is_mixed` says that a write of objects was interrupted, so that their number is unknown.
+/// Loads the objects from the disk. `is_mixed` says that a write of objects was interrupted, so
+/// that their number cannot be checked against the applied record.
 fn load_objects(
     backend: &mut dyn Backend,
     encryptor: &Encryptor,
@@ -211,7 +219,8 @@ fn load_objects(
     Ok(state)
 }
 
-/// Applies an entry whose changes some objects already have.
+/// Applies an entry of the interrupted batch, whose changes some objects already have. `redo` is
+/// the record that describes the batch.
 fn redo_entry(state: &mut State, entry: &LogEntry, redo: &Redo) -> io::Result<()> {
     let EntryPayload::Normal(Command::Batch(batch)) = &entry.payload else {
         return Ok(());

@@ -1,7 +1,8 @@
 //! Reads a stopped replica's disk as a backup, for a cluster that has lost its quorum (ADR 50).
 //!
-//! The whole log is applied, also beyond the commit index: a follower has acknowledged writes before it learns that they are
-//! committed.
+//! The whole log is applied, also beyond the commit index. A follower stores an entry before it
+//! learns that the entry is committed, so entries beyond its commit index may have been
+//! acknowledged to clients.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,7 +31,7 @@ impl Survivor {
     /// Blocks while it reads. The store must not be open.
     ///
     /// # Errors
-    /// A store that is absent, empty or damaged.
+    /// The store is absent, empty or damaged.
     pub fn read(config: &StoreConfig) -> Result<Self, BackupError> {
         if !is_begun(&config.dir) {
             return Err(BackupError::Empty(config.dir.clone()));
@@ -38,8 +39,9 @@ impl Survivor {
         Self::of(open(config)?, config)
     }
 
-    /// As [`Survivor::read`], but the objects in `ranges` are left out, and never held in memory together. Returns their keys
-    /// and footprints.
+    /// As [`Survivor::read`], but the objects in `ranges` are left out, and never held in memory
+    /// together. Also returns the key of each such object, with the bytes that it counts towards
+    /// the datastore's quota.
     ///
     /// # Errors
     /// As [`Survivor::read`].
@@ -47,6 +49,7 @@ impl Survivor {
         config: &StoreConfig,
         ranges: Vec<KeyRange>,
     ) -> Result<(Self, Vec<(Key, u64)>), BackupError> {
+        // A stub is a placeholder that has only an object's key, revision and size.
         let stubs = Arc::new(Stubs::new(ranges));
         let mut survivor = Self::read(&StoreConfig {
             stubs: Some(stubs.clone()),
@@ -84,7 +87,8 @@ impl Survivor {
                 return Ok(());
             }
             let entry = open_log_entry(&encryptor, index, encrypted)?;
-            // A deposed leader's entries, left behind by an interrupted snapshot installation.
+            // This entry is a deposed leader's, and was left behind by an interrupted snapshot
+            // installation.
             if Some(entry.log_id) < found.applied {
                 return Ok(());
             }

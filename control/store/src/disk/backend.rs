@@ -53,8 +53,9 @@ pub(crate) trait Backend: Send + 'static {
     fn applied(&mut self, generation: u64) -> io::Result<Option<Vec<u8>>>;
     /// Calls `each` with every object of a generation, in an order that depends only on the keys.
     ///
-    /// A generation that was found on the disk must be scanned before any other use of its objects: the scan counts
-    /// their pieces, and migrates those in an earlier release's layout.
+    /// A generation that was found on the disk must be scanned before any other use of its objects:
+    /// sled splits a large object into pieces, which the scan counts. It also migrates objects that
+    /// have an earlier release's layout.
     fn scan_state(
         &mut self,
         generation: u64,
@@ -88,7 +89,8 @@ pub(crate) trait Backend: Send + 'static {
     /// Makes every appended log record durable, which is cheaper than `flush`. Of the other writes, any prefix may be
     /// durable.
     fn flush_log(&mut self) -> io::Result<()>;
-    /// Whether the work that `flush_log` defers is due. For sled, that is copying journal records into the database.
+    /// Whether the work that `flush_log` defers is due. For sled, that is copying log records into
+    /// the database from the journal files, to which they are first written.
     fn has_deferred(&self) -> bool {
         false
     }
@@ -109,8 +111,8 @@ pub(crate) trait Backend: Send + 'static {
         Ok(())
     }
 
-    /// Reports whether the disk has space for more writes, and refills the reserve. It is cheap enough to call before
-    /// every write.
+    /// Reports whether the disk has space for more writes, and refills the reserve of preallocated
+    /// blocks. It is cheap enough to call before every write.
     fn room(&mut self) -> DiskSpace {
         DiskSpace::Enough
     }

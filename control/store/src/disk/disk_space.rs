@@ -1,8 +1,10 @@
 //! Detects a disk that is filling up before a write fails.
 //!
-//! sled cannot continue after ENOSPC, so the disk thread keeps a reserve of preallocated blocks beyond the ends of the database's files
-//! (see `Backend::room`). While the reserve cannot be refilled, a leader refuses new writes and says why, and writes in flight use what is
-//! left. Near its end nothing is written, and writers wait. Reads need no disk. Writes resume when space is freed.
+//! sled cannot continue after ENOSPC, so the disk thread keeps a reserve of preallocated blocks
+//! beyond the ends of the database's files (see `Backend::room`). While the reserve cannot be
+//! refilled, a leader refuses new writes and says why, and writes in flight use what is left. Once
+//! the reserve is almost used up, nothing is written, and writers wait. Reads need no disk. Writes
+//! resume when space is freed.
 //!
 //! A follower reports a full disk in its responses. If the servers with space are not a quorum, the leader refuses writes too: nobody
 //! would acknowledge them.
@@ -74,8 +76,9 @@ pub(crate) fn is_short(left: u64) -> bool {
 
 /// Returns the error message for clients if the voters with free disk space are not a quorum.
 fn without_majority(voters: impl Iterator<Item = u64>, full: &BTreeSet<u64>) -> Option<String> {
-    let (short, roomy): (BTreeSet<u64>, BTreeSet<u64>) = voters.partition(|id| full.contains(id));
-    if roomy.len() > (short.len() + roomy.len()) / 2 {
+    let (short, with_space): (BTreeSet<u64>, BTreeSet<u64>) =
+        voters.partition(|id| full.contains(id));
+    if with_space.len() > (short.len() + with_space.len()) / 2 {
         return None;
     }
     let short: Vec<String> = short.iter().map(u64::to_string).collect();
@@ -94,6 +97,7 @@ fn without_majority(voters: impl Iterator<Item = u64>, full: &BTreeSet<u64>) -> 
 pub(crate) struct Alarm(Arc<Shared>);
 
 struct Shared {
+    /// Whether this replica's disk is full or nearly full.
     short: AtomicBool,
     usage: Mutex<DiskUsage>,
     dir: PathBuf,
@@ -117,8 +121,9 @@ impl Alarm {
         let _ = self.0.others.set(others);
     }
 
-    /// Returns why a leader must refuse new writes: its own disk is full, or the voters with free space are not a
-    /// quorum. A report from before it became the leader counts until the next heartbeat.
+    /// Returns why a leader must refuse new writes: its own disk is full, or the voters with free
+    /// space are not a quorum. A peer's report from before this replica became the leader counts
+    /// until the next heartbeat replaces it.
     pub fn refusal(
         &self,
         raft: &Raft<TypeConfig, impl RaftStateMachine<TypeConfig>>,
@@ -174,7 +179,7 @@ mod tests {
 
     #[test]
     fn the_remaining_reserve_decides_whether_writes_fit() {
-        for (left, extended, expected) in [
+        for (left, has_free_space, expected) in [
             (RESERVE, true, DiskSpace::Enough),
             (REFILL_BELOW, true, DiskSpace::Enough),
             (REFILL_BELOW - 1, false, DiskSpace::Little),
@@ -182,13 +187,17 @@ mod tests {
             (MIN_RESERVE - 1, false, DiskSpace::None),
             (0, false, DiskSpace::None),
         ] {
-            assert_eq!(room(left, extended), expected, "{left} {extended}");
+            assert_eq!(
+                room(left, has_free_space),
+                expected,
+                "{left} {has_free_space}"
+            );
         }
         assert!(!is_short(REFILL_BELOW) && is_short(REFILL_BELOW - 1));
     }
 
     #[test]
-    fn a_majority_with_room_is_enough() {
+    fn writes_are_accepted_while_a_majority_has_free_space() {
         let refused = |voters: &[u64], full: &[u64]| {
             let full = full.iter().copied().collect();
             without_majority(voters.iter().copied(), &full)

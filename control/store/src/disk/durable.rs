@@ -12,8 +12,8 @@ use std::path::Path;
 pub(crate) fn make_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     // Existing directories are synced too: the process that created them may have been killed before it did so.
-    for above in fs::canonicalize(dir)?.ancestors() {
-        match File::open(above).and_then(|above| above.sync_all()) {
+    for ancestor in fs::canonicalize(dir)?.ancestors() {
+        match File::open(ancestor).and_then(|ancestor| ancestor.sync_all()) {
             // A read-only file system may not support syncing, and a directory that this user cannot read was not
             // created here.
             Err(error) if matches!(error.kind(), InvalidInput | PermissionDenied) => {}
@@ -29,8 +29,8 @@ mod tests {
 
     #[test]
     fn a_directory_that_cannot_be_synced_is_accepted() {
-        let unable = Path::new("/proc/self/fd");
-        assert!(File::open(unable).unwrap().sync_all().is_err());
-        make_dir(unable).unwrap();
+        let unsyncable = Path::new("/proc/self/fd");
+        assert!(File::open(unsyncable).unwrap().sync_all().is_err());
+        make_dir(unsyncable).unwrap();
     }
 }

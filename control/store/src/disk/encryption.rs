@@ -1,8 +1,9 @@
 //! Encryption at rest: the envelope around every durable record.
 //!
-//! A record names its key, and its location is authenticated with it, so that no record can be put in another's place. The cipher is
-//! XChaCha20-Poly1305, whose nonces need no coordination. The key for new records may change at any time (`reencrypt`); any key of the
-//! ring decrypts.
+//! A record names its encryption key. Its location (a tree of the database, and a row in it) is
+//! authenticated with it, so that no record can be put in another's place. The cipher is
+//! XChaCha20-Poly1305, whose nonces are long enough to be chosen at random. The key for new records
+//! may change at any time, and any key of the key ring decrypts.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +15,7 @@ use rand::Rng;
 pub(crate) use crate::keys::KeyRing;
 use crate::keys::{KEY, KeyError};
 
-/// Layout of the envelope: version, key id, nonce, ciphertext, tag.
+/// The version of the envelope, whose layout is: version, key ID, nonce, ciphertext, tag.
 const VERSION: u8 = 1;
 const HEADER: usize = 1 + 4 + NONCE;
 
@@ -34,6 +35,7 @@ pub enum EncryptionError {
 pub struct EncryptionStatus {
     /// The ID of the key that encrypts new records.
     pub key: u32,
+    /// The IDs of all keys in the key ring.
     pub holds: Vec<u32>,
     /// Log records below this index may be encrypted with an older key. 0 if there are none.
     pub old_log_below: u64,
@@ -55,7 +57,7 @@ pub(crate) struct Encryptor {
     /// A nonce is this random prefix and a counter, so it is unique without new randomness for each record.
     prefix: [u8; 16],
     counter: AtomicU64,
-    /// The disk thread publishes these two for [`EncryptionStatus`].
+    /// The disk thread sets this field and the next, which [`EncryptionStatus`] describes.
     pub old_log_below: AtomicU64,
     pub old_state: std::sync::atomic::AtomicBool,
 }
@@ -89,6 +91,7 @@ impl Encryptor {
         (ring.bytes(), ring.current())
     }
 
+    /// Adds a key to the ring without making it the current one.
     pub fn hold(&self, id: u32, key: [u8; KEY]) -> Result<(), KeyError> {
         self.ring.write().hold(id, key)
     }
@@ -102,6 +105,7 @@ impl Encryptor {
         self.ring.write().retire(id)
     }
 
+    /// Returns an ID that no key has or had.
     pub fn unused(&self) -> Result<u32, KeyError> {
         self.ring.read().unused()
     }
@@ -125,11 +129,16 @@ impl Encryptor {
         let cipher = ring
             .cipher(ring.current())
             .expect("a ring always holds its current key");
-        let tag = cipher.encrypt(&nonce, &place(tree, key), &mut encrypted[HEADER..]);
+        let tag = cipher.encrypt(
+            &nonce,
+            &associated_data(tree, key),
+            &mut encrypted[HEADER..],
+        );
         encrypted.extend_from_slice(&tag);
         encrypted
     }
 
+    /// Decrypts a record that was encrypted for the row `key` of `tree`.
     pub fn open(
         &self,
         tree: &str,
@@ -146,7 +155,10 @@ impl Encryptor {
             .read()
             .cipher(id)
             .ok_or(EncryptionError::NoKey(id))?
-            .decrypt(&place(tree, key), &mut encrypted[HEADER - NONCE..])
+            .decrypt(
+                &associated_data(tree, key),
+                &mut encrypted[HEADER - NONCE..],
+            )
             .ok_or(EncryptionError::Broken)?;
         encrypted.truncate(encrypted.len() - TAG);
         encrypted.drain(..HEADER);
@@ -159,7 +171,7 @@ pub(crate) fn key_of(encrypted: &[u8]) -> Option<u32> {
     Some(u32::from_be_bytes(*encrypted.get(1..)?.first_chunk()?))
 }
 
-fn place(tree: &str, key: &[u8]) -> Vec<u8> {
+fn associated_data(tree: &str, key: &[u8]) -> Vec<u8> {
     [tree.as_bytes(), b"\0", key].concat()
 }
 
@@ -168,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_opens_only_in_its_place_and_whole() {
+    fn a_record_decrypts_only_unmodified_and_at_its_location() {
         let encryptor = Encryptor::new(KeyRing::ephemeral());
         let encrypted = encryptor.encrypt("state", b"k", b"hello");
         assert_eq!(

@@ -20,6 +20,7 @@ use crate::disk::record::{self, Identity};
 use crate::raft::Vote;
 
 const MAGIC: &[u8; 8] = b"CRVGUARD";
+/// The bytes of each of the two slots.
 const SLOT: usize = 4096;
 /// The longest time that a written log index stays unsynced.
 const SYNC_EVERY: Duration = Duration::from_millis(50);
@@ -35,6 +36,7 @@ pub(crate) struct GuardRecord {
 
 pub(crate) struct Guard {
     file: File,
+    /// The number of the last write. Of two intact slots, the one with the higher number is newer.
     sequence: u64,
     /// The slot for the next write. The other slot is synced.
     slot: u64,
@@ -208,26 +210,26 @@ mod tests {
     use super::*;
     use std::fs;
 
-    const OF: Identity = Identity {
+    const IDENTITY: Identity = Identity {
         cluster: 1,
         node: 2,
         incarnation: 3,
     };
 
     #[test]
-    fn the_newer_whole_slot_counts() {
+    fn the_newer_intact_slot_is_read() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("guard");
         let vote = Some(Vote::new(5, 2));
-        let mut guard = Guard::create(&path, OF).unwrap();
+        let mut guard = Guard::create(&path, IDENTITY).unwrap();
         guard.advance(10, vote).unwrap();
         guard.advance(11, vote).unwrap();
         drop(guard);
-        let whole = fs::read(&path).unwrap();
+        let intact = fs::read(&path).unwrap();
         assert_eq!(
             Guard::open(&path).unwrap().contents(),
             &GuardRecord {
-                identity: OF,
+                identity: IDENTITY,
                 vote,
                 flushed: 11
             }
@@ -236,7 +238,7 @@ mod tests {
         // The vote was synced before the index was written; damage to either slot leaves the other.
         let mut seen = Vec::new();
         for slot in [0, 1] {
-            let mut torn = whole.clone();
+            let mut torn = intact.clone();
             torn[slot * SLOT + 20] ^= 0xff;
             fs::write(&path, torn).unwrap();
             seen.push(Guard::open(&path).unwrap().contents().flushed);
@@ -251,11 +253,11 @@ mod tests {
     fn a_power_cut_finds_one_slot_untouched_since_it_was_synced() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("guard");
-        let mut guard = Guard::create(&path, OF).unwrap();
+        let mut guard = Guard::create(&path, IDENTITY).unwrap();
         let mut synced = fs::read(&path).unwrap();
         for index in 1..400 {
             match index % 50 {
-                // A reopened file may still have unsynced writes of the killed process.
+                // Reopening imitates a killed process, whose last writes may be unsynced.
                 7 => guard = Guard::open(&path).unwrap(),
                 20 => guard.sync().unwrap(),
                 30 => guard.lower(index - 5).unwrap(),

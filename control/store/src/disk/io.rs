@@ -1,7 +1,8 @@
 //! The disk's only writer, with group commit.
 //!
-//! It alternates between turns and steps. A *turn* writes all waiting jobs in order, flushes once, and only then
-//! acknowledges them. A *step* does a little of the long-running work: write-behind, purging, installing a snapshot,
+//! It alternates between turns and steps. A *turn* writes all waiting jobs in order, flushes once,
+//! and only then acknowledges them. A *step* does a little of the long-running work: *write-behind*
+//! (writing objects whose changes are already in the log), purging the log, installing a snapshot,
 //! re-encrypting, or reclaiming space.
 //!
 //! ```text
@@ -10,8 +11,12 @@
 //! turn: append 9, flush, acknowledge
 //! ```
 //!
-//! The log is written before `committed`, and that before anything that relies on it. Nothing is reported as durable
-//! before `flush`, which ends in fdatasync. After a failed write nothing more is attempted, least of all an fsync.
+//! The log is written before the commit index, and the commit index before anything that relies on
+//! it. Nothing is reported as durable before `flush`, which ends in fdatasync. After a failed write
+//! nothing more is attempted, because a later fsync could succeed although data was lost.
+//!
+//! A *generation* is one full set of objects; each installed snapshot gets a new one. The *guard*
+//! is a file beside the database that records the vote and the log's end, to detect lost data.
 
 use std::io;
 use std::ops::Range;
@@ -71,6 +76,7 @@ pub(crate) enum Wait {
 enum Done {
     Append(IOFlushed<TypeConfig>),
     Reply(Reply<()>),
+    /// The result of switching to another encryption key.
     Chosen(Result<(), KeyError>, Reply<Result<(), KeyError>>),
 }
 
@@ -110,8 +116,10 @@ pub(crate) struct Writer {
     /// The value of `log_end` at the last flush.
     flushed: u64,
     vote: Option<Vote>,
+    /// Encrypted log records that were not passed to the backend yet.
     records: Vec<(u64, Vec<u8>)>,
     behind: Behind,
+    /// Set while steps are removing the log records below this index.
     purge_below: Option<u64>,
     /// Whether the log's new start was written but not flushed. If a crash lost it, the next entry could follow a gap.
     purge_unflushed: bool,
@@ -126,7 +134,7 @@ pub(crate) struct Writer {
     appends: Arc<Durations>,
     alarm: Option<Alarm>,
     reclaim_at: Instant,
-    /// The most bytes of objects that sled may hold, while their deletions wait in the backlog.
+    /// The peak bytes of objects. sled may still hold that many, since deletions are written late.
     peak_objects: u64,
 }
 
@@ -229,8 +237,8 @@ impl Writer {
         let guard = self.guard.as_ref().and_then(Guard::due_in);
         let due = [self.behind.wait(), guard, self.reclaim_in()];
         match due.into_iter().flatten().min() {
-            // Jobs that nobody waits for do not wake the thread, and their own delays start only when they are taken.
-            // So the sleep is bounded.
+            // A job with a new commit index does not wake the thread, and the deadline for writing
+            // it starts only once the job is taken. So the thread must not sleep long.
             Some(time) => Wait::AtMost(time.min(COMMITTED_AFTER)),
             None => Wait::ForJob,
         }
@@ -321,8 +329,9 @@ impl Writer {
                 done.push(Done::Reply(reply));
                 *flush = Some(Flush::All);
                 self.write_log()?;
-                // A flush syncs the vote before the log. A new cluster's first server that had a vote but no first
-                // entry could never become the leader.
+                // A flush syncs the vote before the log. If a crash in between left a new cluster's
+                // first server with a vote but no entry, it could never become the leader. So the
+                // first entry is flushed first.
                 if self.flushed == 0 && self.log_end > 0 {
                     self.flush()?;
                 }
@@ -512,8 +521,8 @@ impl Writer {
         }
     }
 
-    /// Records the flushed log index and the vote in the guard file. Appends need not wait for this, because a guard
-    /// that lags only claims less.
+    /// Records the flushed log index and the vote in the guard file. Appends need not wait for
+    /// this, because a guard that lags only weakens the check at the next start.
     fn update_guard(&mut self) -> io::Result<()> {
         match &mut self.guard {
             Some(guard) => guard.advance(self.flushed, self.vote),
@@ -562,6 +571,8 @@ pub(crate) fn open_log_entry(
     }
 }
 
+/// Adds a job's acknowledgement to `done` without running the job, so that it gets the turn's
+/// error.
 fn refuse(job: Job, done: &mut Vec<Done>) {
     match job {
         Job::Append(_, callback) => done.push(Done::Append(callback)),

@@ -1,9 +1,14 @@
 //! Opens a data directory: reads everything back and checks its consistency. An error names the
 //! faulty file and the remedy.
 //!
-//! The first start creates the keys, then the database with its identity, then the guard file. If
-//! that is interrupted, nothing has been acknowledged, and it starts over. From then on the guard
-//! must exist and agree with the database.
+//! The *guard file* is stored beside the database, and records the replica's identity, its vote and
+//! the end of its log. It reveals data that the database has silently lost. The first start creates
+//! the keys, then the database with its identity, then the guard file. If that is interrupted,
+//! nothing has been acknowledged, and it starts over. From then on the guard must exist and agree
+//! with the database.
+//!
+//! The database holds the log, Raft's metadata, and numbered sets of objects, the *generations*, of
+//! which one is current.
 
 use std::fs;
 use std::io;
@@ -73,6 +78,7 @@ pub enum OpenError {
 /// A store as found on its disk.
 pub(crate) struct Recovered {
     pub writer: Writer,
+    /// The log's metadata and its newest entries.
     pub tail: Tail,
     pub state: State,
     pub applied: Option<LogId>,
@@ -162,7 +168,8 @@ enum GuardFile {
     ToCreate(PathBuf),
 }
 
-fn open_found(config: &StoreConfig, key: Option<[u8; KEY]>) -> Result<Recovered, OpenError> {
+/// Opens the datastore on disk as it is, without repairing it.
+fn open_unrepaired(config: &StoreConfig, key: Option<[u8; KEY]>) -> Result<Recovered, OpenError> {
     let (database, guard_file) = (config.dir.join(DATABASE), config.dir.join(GUARD));
     let fail = |file: &Path, cause| OpenError::Io {
         file: file.to_owned(),
@@ -175,10 +182,10 @@ fn open_found(config: &StoreConfig, key: Option<[u8; KEY]>) -> Result<Recovered,
         )));
     }
     make_dir(&config.dir).map_err(|cause| fail(&config.dir, cause))?;
-    let known = guard_file
+    let has_guard = guard_file
         .try_exists()
         .map_err(|cause| fail(&guard_file, cause))?;
-    if known && !database.join("db").exists() {
+    if has_guard && !database.join("db").exists() {
         return Err(damaged(
             &database,
             "it is missing, but this server has stored data here".into(),
@@ -186,9 +193,9 @@ fn open_found(config: &StoreConfig, key: Option<[u8; KEY]>) -> Result<Recovered,
     }
     let keys = match key {
         Some(key) => KeyRing::of(1, key),
-        None => KeyRing::open(&config.keys_dir, !known)?,
+        None => KeyRing::open(&config.keys_dir, !has_guard)?,
     };
-    let guard = match known {
+    let guard = match has_guard {
         true => GuardFile::Known(
             Guard::open(&guard_file).map_err(|cause| match cause.kind() {
                 io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
@@ -204,7 +211,7 @@ fn open_found(config: &StoreConfig, key: Option<[u8; KEY]>) -> Result<Recovered,
     backend.is_on_trial = config.is_on_trial;
     let unused = backend.unused_dir();
     let found = open_backend(config, Box::new(backend), keys, guard)?;
-    // Left by an interrupted defragmentation or repair.
+    // An interrupted defragmentation or repair may have left a second database.
     sled::remove_unused(&unused);
     Ok(found)
 }
@@ -215,18 +222,19 @@ pub(crate) fn open_directory(
     key: Option<[u8; KEY]>,
 ) -> Result<Recovered, OpenError> {
     let refused = |lost: &Lost| damaged(&lost.file, lost.what.clone());
-    let found = open_found(config, key)?;
+    let found = open_unrepaired(config, key)?;
     match &found.lost {
         // The log was never purged, so replaying it rebuilds all objects.
         Some(lost) if lost.since.is_none() => {
             tracing::warn!(what = %lost.what, "repaired: the objects were rebuilt from the log");
             rewrite_database(config, found.writer, None)?;
-            let found = open_found(config, key)?;
+            let found = open_unrepaired(config, key)?;
             match &found.lost {
                 Some(lost) => Err(refused(lost)),
                 None => Ok(found),
             }
         }
+        // No other replica is known that could supply the objects.
         Some(lost) if lost.members.is_empty() => Err(refused(lost)),
         _ => Ok(found),
     }
@@ -412,6 +420,8 @@ fn load_objects(
 ) -> Result<Objects, OpenError> {
     let file = config.dir.join(DATABASE);
     let (generation, purged) = (meta.generation, meta.purged);
+    // The redo record describes the last batch of objects that was written, which a crash may have
+    // interrupted.
     let redo = meta.redo(&file)?;
     let applied = load_applied(backend, encryptor, generation, old);
     let written = applied.as_ref().ok().and_then(|applied| applied.log_id);
@@ -438,7 +448,9 @@ fn load_objects(
                 what: cause.to_string(),
                 identity,
                 members: known.unwrap_or_default(),
-                // After a snapshot was installed, the objects may have been ahead of the log.
+                // Replacement objects must be at least as new as this entry. That is usually the
+                // start of the log, but after a snapshot was installed, the objects may have been
+                // ahead of its end.
                 since: match &applied {
                     Ok(applied) if applied.log_id > tail.last => applied.log_id,
                     _ => purged,

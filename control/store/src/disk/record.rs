@@ -20,7 +20,8 @@ mod bytes;
 pub use bytes::{In, Out};
 
 pub(crate) const VERSION: u8 = 1;
-/// The version of records that need feature level 2 to be read.
+/// The version of records that only a release with feature level 2 can read. A *feature level* is a
+/// version of the log entry formats that all members of a cluster support.
 pub(crate) const VERSION_2: u8 = 2;
 
 /// Why a record cannot be decoded.
@@ -222,11 +223,13 @@ pub(crate) fn read_applied(record: &[u8]) -> Result<Applied, RecordError> {
     })
 }
 
-/// The redo record, which is written before a checkpoint. Objects may be newer than the applied record, up to `until`.
-/// Recovery replays the log over them, except for the changes in `skipped`.
+/// The redo record, which is written before each checkpoint (a batch of changed objects). If the
+/// checkpoint is interrupted, objects may be newer than the applied record, up to `until`. Recovery
+/// replays the log over them, except for the changes in `skipped`.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Redo {
-    /// The generation of objects that is being written.
+    /// The number of the set of objects that is being written. Each installed snapshot gets a new
+    /// set.
     pub generation: u64,
     pub until: Applied,
     pub skipped: Vec<Skipped>,
@@ -365,7 +368,8 @@ mod tests {
         }]))
     }
 
-    /// The commands that level 2 introduced: a splice, and raising the level.
+    /// The commands that level 2 introduced: a splice (an update as a delta), and raising the
+    /// level.
     fn of_level_2() -> [Command; 2] {
         let txn = Txn::new().with(Change::Splice {
             key: Key::from("k"),
@@ -538,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn records_read_back_and_cut_ones_are_refused() {
+    fn records_round_trip_and_truncated_ones_are_refused() {
         let [spliced, raise] = of_level_2();
         for command in [spliced, raise, Command::Batch(sample_batch())] {
             let record = log_entry(&entry_of(command));

@@ -1,8 +1,10 @@
 //! Repairs a replica whose objects are unreadable while its log, vote and identity are intact.
 //!
-//! Its promises to other servers are in the log and the vote, so it keeps its ID, and rebuilds its objects from its whole log or from
-//! another replica. Damaged objects are dropped only once intact ones are available: if all replicas found theirs damaged at once, as
-//! after a downgrade, nothing must be lost. A database with unreadable pages is rewritten, because sled fails on them for ever.
+//! Raft requires only that a replica keeps its log and its vote. This one therefore keeps its ID,
+//! and rebuilds its objects from its whole log or from another replica. Damaged objects are dropped
+//! only once intact ones are available, so that nothing is lost if all replicas find theirs
+//! unreadable at once, as after a downgrade. The database is rewritten instead of being repaired in
+//! place, because sled keeps failing on an unreadable page.
 
 use std::fs::{self, File};
 use std::io;
@@ -28,6 +30,7 @@ const COPY_BATCH: usize = 512;
 #[derive(Debug)]
 pub struct Lost {
     pub file: PathBuf,
+    /// The description of the damage.
     pub what: String,
     pub identity: Identity,
     /// The other replicas, as this one last knew them.
@@ -44,6 +47,7 @@ pub struct Received {
 }
 
 impl Received {
+    /// Whether this state is new enough to replace the lost objects.
     pub(crate) fn serves(&self, lost: &Lost) -> bool {
         self.meta.last_log_id >= lost.since
     }
@@ -86,7 +90,7 @@ pub(crate) fn write_anew(
         Ok(())
     })?;
     backend.append(records)?;
-    // The redo record describes the old objects, so it is not copied.
+    // The redo record describes the last write of the old objects, so it is not copied.
     for (name, record) in damaged.meta()? {
         if name != names::REDO {
             backend.put_meta(&name, &record)?;
@@ -172,7 +176,7 @@ mod tests {
     }
 
     /// Overwrites an object with a record that no key decrypts.
-    fn spoil(config: &StoreConfig) {
+    fn corrupt_object(config: &StoreConfig) {
         let mut backend = SledBackend::open(&config.dir.join("sled"), 1 << 20).unwrap();
         let generation = *backend.generations().unwrap().last().unwrap();
         let record = Some(vec![9; 100]);
@@ -191,7 +195,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_whole_log_makes_the_objects_again() {
+    async fn objects_are_rebuilt_from_a_complete_log() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = StoreConfig {
             bootstrap: true,
@@ -204,7 +208,7 @@ mod tests {
         }
         let before = all(&store);
         store.shutdown().await;
-        spoil(&config);
+        corrupt_object(&config);
         let store = Store::open(config.clone()).await.unwrap();
         assert_eq!(all(&store), before);
         store.commit(put(30)).await.unwrap();
@@ -215,14 +219,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_the_whole_log_a_lone_server_refuses_and_one_of_several_asks_another() {
+    async fn without_a_complete_log_objects_are_copied_from_another_replica() {
         let dir = tempfile::tempdir().unwrap();
         let short = Limits {
             log_bytes: 3_000,
             trim_every: Duration::from_millis(10),
             ..Limits::default()
         };
-        let of = |id| StoreConfig {
+        let config_of = |id| StoreConfig {
             limits: short,
             ..config(dir.path(), id)
         };
@@ -230,7 +234,9 @@ mod tests {
         let links = Links::default();
         let mut stores = BTreeMap::new();
         for id in 1..=3 {
-            let opened = Store::open_with(of(id), links.transport(id)).await.unwrap();
+            let opened = Store::open_with(config_of(id), links.transport(id))
+                .await
+                .unwrap();
             links.join(id, opened.peer());
             stores.insert(id, opened);
         }
@@ -258,8 +264,8 @@ mod tests {
         links.leave(3);
         third.shutdown().await;
         drop(third);
-        spoil(&of(3));
-        let lost = match Store::open_with(of(3), links.transport(3)).await {
+        corrupt_object(&config_of(3));
+        let lost = match Store::open_with(config_of(3), links.transport(3)).await {
             Err(OpenError::Lost(lost)) => lost,
             Err(other) => panic!("{other}"),
             Ok(_) => panic!("damaged objects are served"),
@@ -279,9 +285,9 @@ mod tests {
             },
             ..received.clone()
         };
-        let refused = Store::open_mended(of(3), links.transport(3), old).await;
+        let refused = Store::open_mended(config_of(3), links.transport(3), old).await;
         assert!(matches!(refused, Err(OpenError::Lost(_))));
-        let third = Store::open_mended(of(3), links.transport(3), received)
+        let third = Store::open_mended(config_of(3), links.transport(3), received)
             .await
             .unwrap();
         links.join(3, third.peer());
@@ -295,7 +301,9 @@ mod tests {
         third.at_least(committed.revision, deadline).await.unwrap();
         third.shutdown().await;
         drop(third);
-        let third = Store::open_with(of(3), links.transport(3)).await.unwrap();
+        let third = Store::open_with(config_of(3), links.transport(3))
+            .await
+            .unwrap();
         assert!(all(&third).len() >= before.len());
     }
 }

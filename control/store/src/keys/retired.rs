@@ -1,4 +1,6 @@
-//! Keys that only snapshots need (ADR 75). Two may have the same number, as after a restore with an outdated copy of the keys.
+//! Reads and stores *retired* encryption keys: those that the datastore no longer uses, but that
+//! older backups still need (ADR 75). Two different keys may have the same number, for example
+//! after a restore with an outdated copy of the keys.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -14,7 +16,8 @@ pub type Keys = BTreeSet<(u32, [u8; KEY])>;
 /// # Errors
 /// A key cannot be read.
 pub fn all(dir: &Path) -> Result<Keys, KeyError> {
-    // In this order, since a rotation may retire a key meanwhile.
+    // The active keys are read first. A rotation may retire one meanwhile, and the other order
+    // would miss it.
     let mut keys = Keys::from_iter(read_all(dir)?);
     let retired = dir.join(RETIRED);
     let failed = |cause| KeyError::Io(retired.clone(), cause);
@@ -61,7 +64,7 @@ mod tests {
     use crate::keys::{KeyRing, take_over};
 
     #[test]
-    fn no_key_replaces_another_of_its_number() {
+    fn keys_with_the_same_number_do_not_overwrite_each_other() {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path();
         let [a, b, c, d] = [1, 2, 3, 4].map(|byte| [byte; KEY]);

@@ -1,7 +1,9 @@
-//! Collects the readable log entries of a damaged replica from its database and its journals, and puts them in order.
+//! Collects the readable log entries of a damaged replica, and puts them in order. They come from
+//! its database and from its *journals*, the two files to which new entries are first written.
 //!
-//! A journal also holds stale entries, which a later leader has truncated. An entry of a later term therefore replaces one with the
-//! same index, and terms never fall along the log.
+//! A journal also holds stale entries, which a later leader has truncated. An entry of a later term
+//! therefore replaces one with the same index, and an entry whose term is lower than its
+//! predecessor's is ignored.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,15 +18,17 @@ use crate::disk::io::open_log_entry;
 use crate::raft::{LogEntry, LogId};
 
 pub(super) struct Entries {
-    /// The last entry that the state has.
+    /// The last entry that was applied to the salvaged state.
     last: Option<LogId>,
     readable: BTreeMap<u64, LogEntry>,
-    /// Intact entries that need a missing key or a newer release. They must not be given up as damaged.
+    /// The errors of intact entries that need a missing key or a newer release. Such an entry fails
+    /// the salvage, because treating it as damaged would discard recoverable data.
     refused: BTreeMap<u64, io::Error>,
 }
 
 impl Entries {
-    /// Reads the entries after `applied`. The log is known to have had those before the index `end`.
+    /// Reads the entries after `applied`. The log is known to have reached at least the index `end
+    /// - 1`.
     pub fn read(
         backend: &mut dyn Backend,
         database: &Path,
@@ -88,7 +92,9 @@ impl Entries {
         let Some(entry) = self.readable.get(&index) else {
             return self.refused.remove(&index).map_or(Ok(None), Err);
         };
-        // A leader's first entry is blank. Without that, the last entry was stale, and this one followed another.
+        // An entry continues the log if it has the same leader as the last one, or if it is the
+        // blank entry with which a newer leader begins. Otherwise the last entry was stale, and
+        // this one followed a different entry with that index.
         let continues = self.last.is_none_or(|last| {
             let is_blank = matches!(entry.payload, EntryPayload::Blank);
             entry.log_id.leader_id == last.leader_id || (is_blank && entry.log_id > last)

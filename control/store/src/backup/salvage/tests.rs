@@ -1,4 +1,5 @@
-//! Damages the journal of a known history, and compares what is salvaged with that history.
+//! Tests the salvage of a damaged replica. Each test writes a known history of log entries, damages
+//! the *journal* (the file that holds them), and compares what is salvaged with that history.
 
 use std::fs;
 use std::path::Path;
@@ -40,7 +41,8 @@ fn entry(term: u64, index: usize, txn: Option<Txn>) -> LogEntry {
 }
 
 impl History {
-    /// Each entry puts, splices or deletes one object. The first object is never deleted.
+    /// Each entry puts, splices (updates by a delta) or deletes one object. The first object is
+    /// never deleted.
     fn new(random: &mut StdRng) -> Self {
         let mut state = State::default();
         state.raise(level::Level::SPLICES);
@@ -75,8 +77,9 @@ impl History {
         }
     }
 
-    /// Writes a replica whose objects are as of the entry `applied`, except that those with an even number are as of `until`.
-    /// Returns the offset at which each entry ends in the journal.
+    /// Writes a replica whose objects are as of the entry `applied`, except that those with an even
+    /// number are as of `until`. A crash while objects are being written leaves such a mix. Returns
+    /// the offset at which each entry ends in the journal.
     fn write(&self, config: &StoreConfig, applied: usize, until: usize) -> Vec<usize> {
         let (mut backend, encryptor) = open(config).unwrap().writer.into_parts();
         let ends = append(&mut *backend, &encryptor, &self.log);
@@ -107,6 +110,7 @@ fn append(backend: &mut dyn Backend, encryptor: &Encryptor, log: &[LogEntry]) ->
     for entry in log {
         let index = entry.log_id.index;
         let record = encryptor.encrypt("log", &index.to_be_bytes(), &record::log_entry(entry));
+        // In the journal, each record has a header of 20 bytes.
         ends.push(ends.last().unwrap_or(&0) + 20 + record.len());
         records.push((index, record));
     }
@@ -128,7 +132,7 @@ fn state(salvage: &Salvage) -> &State {
 
 #[test]
 fn the_readable_prefix_is_kept_and_the_rest_is_reported() {
-    let mut partial = 0;
+    let mut objects_ahead = 0;
     for seed in 0..24 {
         let mut random = StdRng::seed_from_u64(seed);
         let dir = tempfile::tempdir().unwrap();
@@ -140,7 +144,9 @@ fn the_readable_prefix_is_kept_and_the_rest_is_reported() {
         let mut bytes = fs::read(&journal).unwrap();
         bytes.truncate(ends[ENTRIES - 1]);
         let at = random.random_range(0..bytes.len());
-        let hit = ends.partition_point(|end| *end <= at);
+        let damaged_entry = ends.partition_point(|end| *end <= at);
+        // The journal is removed, truncated, or has one bit flipped. This is the range of the
+        // entries that become unreadable.
         let unreadable = match seed % 4 {
             0 => {
                 fs::remove_file(&journal).unwrap();
@@ -148,12 +154,12 @@ fn the_readable_prefix_is_kept_and_the_rest_is_reported() {
             }
             1 => {
                 fs::write(&journal, &bytes[..at]).unwrap();
-                hit..ENTRIES
+                damaged_entry..ENTRIES
             }
             _ => {
                 bytes[at] ^= 1 << random.random_range(0..8);
                 fs::write(&journal, bytes).unwrap();
-                hit..hit + 1
+                damaged_entry..damaged_entry + 1
             }
         };
 
@@ -168,7 +174,11 @@ fn the_readable_prefix_is_kept_and_the_rest_is_reported() {
         let mut ahead = BTreeSet::new();
         for number in 0..8 {
             let key = key(number);
-            let version = |state: &State| state.get(&key).map(|it| (it.revision, it.json.clone()));
+            let version = |state: &State| {
+                state
+                    .get(&key)
+                    .map(|entry| (entry.revision, entry.json.clone()))
+            };
             let found = version(state(&salvage));
             let is_newer = is_partial && number % 2 == 0 && found == version(newer);
             assert!(found == version(kept) || is_newer, "seed {seed}: {key}");
@@ -176,7 +186,7 @@ fn the_readable_prefix_is_kept_and_the_rest_is_reported() {
                 ahead.insert(key);
             }
         }
-        partial += ahead.len();
+        objects_ahead += ahead.len();
         let keys = readable
             .iter()
             .flat_map(|at| changed_keys(&history.log[*at]));
@@ -191,7 +201,7 @@ fn the_readable_prefix_is_kept_and_the_rest_is_reported() {
         };
         assert_eq!(salvage.loss, expected, "seed {seed}");
     }
-    assert!(partial > 0, "no seed damaged an interrupted write");
+    assert!(objects_ahead > 0, "no seed damaged an interrupted write");
 }
 
 #[tokio::test]

@@ -1,5 +1,8 @@
 //! An in-memory backend. It can simulate a power failure: unflushed writes are lost, and flushed
 //! ones can be opened again.
+//!
+//! Objects are stored in numbered sets, the *generations*. A generation's *applied record* names
+//! the log entry up to which its objects are complete.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,6 +29,7 @@ pub(crate) struct MemoryDisk {
     written: Arc<Mutex<Trees>>,
     /// The contents at the last flush. Kept only by tests that simulate a power failure.
     flushed: Option<Arc<Mutex<Trees>>>,
+    /// The error with which every write fails, if a test has set one.
     failing: Arc<Mutex<Option<String>>>,
     /// Whether objects are discarded. The store already has them in memory, and this disk is never
     /// reopened.
@@ -80,7 +84,7 @@ impl MemoryDisk {
         *self.failing.lock() = Some(why.to_owned());
     }
 
-    fn ready(&self) -> io::Result<()> {
+    fn check_writable(&self) -> io::Result<()> {
         match &*self.failing.lock() {
             Some(why) => Err(io::Error::other(why.clone())),
             None => Ok(()),
@@ -90,19 +94,19 @@ impl MemoryDisk {
 
 impl Backend for MemoryDisk {
     fn append(&mut self, records: Vec<(u64, Vec<u8>)>) -> io::Result<()> {
-        self.ready()?;
+        self.check_writable()?;
         self.written.lock().log.extend(records);
         Ok(())
     }
 
     fn truncate(&mut self, from: u64) -> io::Result<()> {
-        self.ready()?;
+        self.check_writable()?;
         self.written.lock().log.split_off(&from);
         Ok(())
     }
 
     fn purge(&mut self, below: u64, limit: usize) -> io::Result<bool> {
-        self.ready()?;
+        self.check_writable()?;
         let log = &mut self.written.lock().log;
         for _ in 0..limit {
             match log.first_entry() {
@@ -132,7 +136,7 @@ impl Backend for MemoryDisk {
     }
 
     fn put_meta(&mut self, name: &str, record: &[u8]) -> io::Result<()> {
-        self.ready()?;
+        self.check_writable()?;
         self.written
             .lock()
             .meta
@@ -150,7 +154,7 @@ impl Backend for MemoryDisk {
         ops: Vec<StateOp>,
         applied: Option<&[u8]>,
     ) -> io::Result<()> {
-        self.ready()?;
+        self.check_writable()?;
         if self.volatile {
             return Ok(());
         }
@@ -195,7 +199,7 @@ impl Backend for MemoryDisk {
     }
 
     fn drop_state(&mut self, generation: u64, limit: usize) -> io::Result<bool> {
-        self.ready()?;
+        self.check_writable()?;
         let mut written = self.written.lock();
         let Some((objects, applied)) = written.state.get_mut(&generation) else {
             return Ok(true);
@@ -215,7 +219,7 @@ impl Backend for MemoryDisk {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.ready()?;
+        self.check_writable()?;
         if let Some(flushed) = &self.flushed {
             *flushed.lock() = self.written.lock().clone();
         }
@@ -223,7 +227,7 @@ impl Backend for MemoryDisk {
     }
 
     fn flush_log(&mut self) -> io::Result<()> {
-        self.ready()?;
+        self.check_writable()?;
         if let Some(flushed) = &self.flushed {
             flushed.lock().log = self.written.lock().log.clone();
         }

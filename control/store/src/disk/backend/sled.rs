@@ -1,8 +1,16 @@
 //! The on-disk backend: sled 0.34 in one directory, with the fdatasync that sled's flush omits.
 //!
-//! `barrier.c` and `disk` sync sled's file, and `pieces` keeps all data in that one file. New log records are
-//! written to journals beside it (`log`), which takes a third of the time. sled panics on some
-//! corruption when it opens; the panic is caught and reported as corruption. `reclaim` returns unused space.
+//! sled stores *rows* (key-value pairs) in named trees: one for the log, one for Raft's metadata,
+//! and one for each *generation*, which is a full set of objects. A generation's *applied record*
+//! names the log entry up to which its objects are complete.
+//!
+//! - `barrier.c` and `disk` sync sled's main file.
+//! - `pieces` splits long records into several rows, which keeps all data in that one file.
+//! - `log` first writes new log records to two plain files, the *journals*. That takes a third of
+//!   the time of a write to sled.
+//! - `reclaim` returns unused space.
+//!
+//! sled panics on some corruption. The panic is caught and reported as corruption.
 
 use std::collections::{BTreeMap, btree_map};
 use std::fs::File;
@@ -47,13 +55,14 @@ mod spawn;
 mod state;
 mod tree;
 
-/// The row of a state tree's applied record. The other rows belong to `objects`.
+/// The row of a generation's applied record. The module `objects` lays out the other rows.
 const APPLIED: &[u8] = b"a";
 /// How long the result of a check for free disk space is reused.
 const SPACE_CHECK_EVERY: Duration = Duration::from_millis(50);
 /// The bytes of log records that one step copies from a journal to sled.
 const STEP: usize = 32 << 10;
-/// The upper limit of a step under heavy writes, which is enough to keep up with the largest turns.
+/// The most bytes that one step copies under heavy writes. It keeps up with the largest batches of
+/// commits.
 const MAX_STEP: usize = 4 << 20;
 /// The maximum size of each journal file.
 const JOURNAL_SIZE: usize = 128 << 20;
@@ -61,7 +70,8 @@ const JOURNAL_SIZE: usize = 128 << 20;
 pub(crate) struct SledBackend {
     dir: PathBuf,
     cache_bytes: u64,
-    /// See `StoreConfig::is_on_trial`.
+    /// Whether an upgrade may still be rolled back, so that the earlier release must be able to
+    /// read all rows.
     pub is_on_trial: bool,
     log: Log,
     meta: Tree,
@@ -156,7 +166,7 @@ fn remove_some(rows: sled::Iter, tree: &mut Tree, limit: usize) -> io::Result<us
     let mut count = 0;
     for key in rows.keys().take(limit) {
         let key = key.map_err(failed)?;
-        // A batch would hold all of an earlier release's long rows in memory.
+        // An earlier release wrote rows with very long keys. A batch would hold them all in memory.
         if key.len() > PIECE {
             tree.remove(key)?;
         } else {
@@ -173,19 +183,20 @@ fn remove_some(rows: sled::Iter, tree: &mut Tree, limit: usize) -> io::Result<us
 /// Refills the preallocated reserve beyond the end of `file` if it is low, and reports the remaining space.
 /// The caller treats a file system that cannot preallocate as having enough.
 fn refill_reserve(file: &File) -> io::Result<DiskSpace> {
-    let known = file.metadata()?;
-    let left = (known.blocks() * 512).saturating_sub(known.len());
+    let metadata = file.metadata()?;
+    let left = (metadata.blocks() * 512).saturating_sub(metadata.len());
     if !disk_space::is_short(left) {
-        let whole = fstatvfs(file)?;
+        let file_system = fstatvfs(file)?;
         // A file system that does not report its size returns zeros.
-        let full = whole.f_blocks > 0 && whole.f_bavail * whole.f_frsize < disk_space::SPARE;
+        let full = file_system.f_blocks > 0
+            && file_system.f_bavail * file_system.f_frsize < disk_space::SPARE;
         return Ok(disk_space::room(left, !full));
     }
-    match fallocate(file, FallocateFlags::KEEP_SIZE, known.len(), RESERVE) {
+    match fallocate(file, FallocateFlags::KEEP_SIZE, metadata.len(), RESERVE) {
         Ok(()) => Ok(disk_space::room(RESERVE, true)),
         // Blocks that were allocated before the space ran out still count.
         Err(Errno::NOSPC | Errno::DQUOT) => {
-            let left = (file.metadata()?.blocks() * 512).saturating_sub(known.len());
+            let left = (file.metadata()?.blocks() * 512).saturating_sub(metadata.len());
             Ok(disk_space::room(left, false))
         }
         Err(error) => Err(error.into()),
@@ -248,7 +259,7 @@ impl Backend for SledBackend {
         ops: Vec<StateOp>,
         applied: Option<&[u8]>,
     ) -> io::Result<()> {
-        let together = applied.is_some() && !ops.is_empty();
+        let is_atomic = applied.is_some() && !ops.is_empty();
         let state = match self.states.entry(generation) {
             btree_map::Entry::Occupied(known) => known.into_mut(),
             btree_map::Entry::Vacant(new) => {
@@ -267,7 +278,7 @@ impl Backend for SledBackend {
             };
             // A batch costs three extra writes and blocks all other writers, so a single row is written
             // directly.
-            if !together && old.max(new) == 1 {
+            if !is_atomic && old.max(new) == 1 {
                 match record {
                     Some(record) => state.tree.insert(row, first(1, &record))?,
                     None => state.tree.remove(row)?,
@@ -286,13 +297,13 @@ impl Backend for SledBackend {
             if new > 1 {
                 state.pieces.insert(key, new);
             }
-            if !together {
+            if !is_atomic {
                 state.tree.apply_batch(take(&mut batch))?;
                 self.disk.count_write(take(&mut bytes))?;
             }
         }
         match applied {
-            Some(applied) if together => {
+            Some(applied) if is_atomic => {
                 batch.insert(APPLIED, applied);
                 state.tree.apply_batch(batch)?;
             }
@@ -329,8 +340,8 @@ impl Backend for SledBackend {
                 let object = object?;
                 let key = object.key;
                 match object.old_row {
-                    // An old row with an unescaped NUL may collide with another object's row, so it is
-                    // migrated now.
+                    // An earlier release did not escape NUL, so its row may collide with another
+                    // object's. It is migrated now, as is one whose migration was interrupted.
                     Some(row) if key.contains('\0') || object.record.is_none() => {
                         migrations.push((key.clone(), row));
                     }
@@ -484,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn all_that_is_large_stays_in_the_file_that_is_synced() {
+    fn large_records_stay_in_the_file_that_is_synced() {
         let dir = tempfile::tempdir().unwrap();
         let mut backend = SledBackend::open(dir.path(), 16 << 20).unwrap();
         let record = |n: u64| (0..200_000_u64).map(move |i| (i * 31 + n * 7 + i / 256) as u8);
@@ -510,10 +521,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         drop(SledBackend::open(dir.path(), 1 << 20).unwrap());
         let conf = dir.path().join("conf");
-        let whole = fs::read(&conf).unwrap();
+        let intact = fs::read(&conf).unwrap();
         let mut noticed = 0;
-        for (at, bit) in (0..whole.len()).flat_map(|at| [(at, 1), (at, 0x80)]) {
-            let mut bytes = whole.clone();
+        for (at, bit) in (0..intact.len()).flat_map(|at| [(at, 1), (at, 0x80)]) {
+            let mut bytes = intact.clone();
             bytes[at] ^= bit;
             fs::write(&conf, bytes).unwrap();
             if let Err(error) = SledBackend::open(dir.path(), 1 << 20) {
@@ -522,7 +533,7 @@ mod tests {
             }
         }
         assert!(noticed > 0);
-        fs::write(&conf, whole).unwrap();
+        fs::write(&conf, intact).unwrap();
         drop(SledBackend::open(dir.path(), 1 << 20).unwrap());
     }
 

@@ -1,4 +1,7 @@
 //! The contract of a storage backend, tested on the real one and on its fakes.
+//!
+//! The objects are stored in numbered sets, the *generations*. A generation's *applied record*
+//! names the log entry up to which its objects are complete.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,6 +16,8 @@ use super::memory::MemoryDisk;
 use super::sled::SledBackend;
 use crate::simulation::Disk;
 
+/// Runs `test` on each backend. Its argument opens the backend, and a later call reopens the same
+/// data.
 fn on_each(test: impl Fn(&mut dyn FnMut() -> Box<dyn Backend>)) {
     let disk = MemoryDisk::default();
     test(&mut || Box::new(disk.clone()));
@@ -23,6 +28,7 @@ fn on_each(test: impl Fn(&mut dyn FnMut() -> Box<dyn Backend>)) {
     test(&mut || Box::new(open(dir.path())));
 }
 
+/// Returns the index and the length of each log record, and checks its contents.
 fn log(backend: &mut dyn Backend) -> Vec<(u64, usize)> {
     let mut found = Vec::new();
     backend
@@ -77,7 +83,7 @@ fn the_log_keeps_its_order_and_its_long_records() {
 }
 
 #[test]
-fn objects_change_together_with_what_was_applied() {
+fn objects_change_together_with_their_applied_record() {
     on_each(|open| {
         let mut backend = open();
         let objects = |backend: &mut dyn Backend| {
@@ -164,7 +170,7 @@ fn assert_holds(backend: &mut dyn Backend, model: &BTreeMap<Key, Vec<u8>>) {
 }
 
 #[test]
-fn objects_with_any_keys_stay_apart() {
+fn objects_with_similar_keys_do_not_collide() {
     const LENGTHS: [usize; 5] = [1, 100, 4096, 4097, 9000];
     on_each(|open| {
         let mut random = StdRng::seed_from_u64(1);
@@ -195,7 +201,7 @@ fn objects_with_any_keys_stay_apart() {
 }
 
 #[test]
-fn meta_is_a_small_map() {
+fn metadata_keeps_the_last_value_of_each_name() {
     on_each(|open| {
         let mut backend = open();
         backend.put_meta("vote", b"1").unwrap();
@@ -211,6 +217,7 @@ fn meta_is_a_small_map() {
 
 #[test]
 fn the_fake_forgets_what_was_not_flushed() {
+    // This disk can simulate a power failure.
     let disk = MemoryDisk::careful();
     let mut backend = disk.clone();
     backend.append(vec![record(1, 1)]).unwrap();

@@ -1,7 +1,8 @@
 //! Write-behind: persists objects after their writes were acknowledged, and only the newest version of each key.
 //!
-//! The log already has every change. Changes are collected in *checkpoints*, and [`backlog`] decides when one is due.
-//! It is then written in small steps between jobs:
+//! The log already has every change. Changes are collected in *checkpoints*, and [`backlog`]
+//! decides when one is due. The disk thread then writes it in small *steps* between its other jobs,
+//! enclosed by two records:
 //!
 //! ```text
 //! redo record:      "objects may be as new as entry 120"
@@ -9,9 +10,10 @@
 //! applied record:   "objects are complete up to entry 120"
 //! ```
 //!
-//! A crash in between leaves a mix of old and new objects. The next start replays the log over them up to the entry
-//! that the redo record names (`state::redo`). That record also lists the changes that had no effect, which cannot be
-//! derived from the log. A small checkpoint is written atomically and needs no replay.
+//! A crash in between leaves a mix of old and new objects. The next start replays the log over them
+//! up to the entry that the redo record names (`state::redo`). The redo record also lists the
+//! changes that had no effect, which cannot be derived from the log. A small checkpoint is written
+//! atomically and needs no replay.
 
 use std::collections::{BTreeMap, btree_map};
 use std::io;
@@ -33,16 +35,17 @@ use backlog::{Backlog, Checkpoint, cost};
 
 mod backlog;
 
-/// A step writes at least the backlog's bytes divided by this, so that the backlog cannot grow without bound.
+/// A step writes at least this fraction (1/64) of the *backlog*, the bytes of all unwritten
+/// checkpoints, so that the backlog cannot grow without bound.
 const BACKLOG_STEPS: usize = 64;
 /// The most steps for one checkpoint, which take a few seconds at the default pace.
 const PACED_STEPS: usize = 512;
-/// A checkpoint of at most this many steps is written atomically, in one.
+/// A checkpoint that would take at most this many steps is written in one atomic step instead.
 const ATOMIC_STEPS: usize = 4;
 /// The longest redo record. sled would put a longer value in a blob file, which our fdatasync does not cover.
 const MAX_REDO_RECORD: usize = 64 << 10;
-/// How long a new commit index may stay unwritten. A restart applies the log up to the written index without a leader,
-/// and may need those entries to find one.
+/// How long a new commit index may stay unwritten. A restart applies the log up to the written
+/// index without a leader, and may need the objects from those entries to reach one.
 pub(crate) const COMMITTED_AFTER: Duration = Duration::from_millis(100);
 
 /// The state of write-behind: the pending checkpoints, and the one that is being written.
@@ -50,6 +53,7 @@ pub(crate) const COMMITTED_AFTER: Duration = Duration::from_millis(100);
 pub(crate) struct Behind {
     limits: WriteBehind,
     backlog: Backlog,
+    /// The commit index that is not written yet, and since when one has been waiting.
     committed: Option<(LogId, Instant)>,
     writing: Option<Writing>,
     /// The last log entry up to which the objects on disk are complete.
@@ -65,8 +69,8 @@ struct Writing {
     /// The bytes of the whole checkpoint.
     bytes: usize,
     applied: Applied,
-    /// The earliest time of the next step. A flush moves it forward to now. Without the pause, unflushed steps would
-    /// pile up and delay the next commit.
+    /// The earliest time of the next step. A flush resets it to the present. Without the pause,
+    /// unflushed steps would pile up and delay the next commit.
     next: Instant,
 }
 
@@ -96,7 +100,8 @@ impl Behind {
         self.committed = Some((id, since));
     }
 
-    fn committed_in(&self) -> Option<Duration> {
+    /// The time until the commit index must be written, if there is a new one.
+    fn commit_index_due_in(&self) -> Option<Duration> {
         self.committed
             .map(|(_, since)| COMMITTED_AFTER.saturating_sub(since.elapsed()))
     }
@@ -124,13 +129,14 @@ impl Behind {
 
     /// The time until work is due, or `None` if nothing is pending.
     pub fn wait(&self) -> Option<Duration> {
-        self.objects_in()
+        self.objects_due_in()
             .into_iter()
-            .chain(self.committed_in())
+            .chain(self.commit_index_due_in())
             .min()
     }
 
-    fn objects_in(&self) -> Option<Duration> {
+    /// The time until the next step of objects is due, if any are pending.
+    fn objects_due_in(&self) -> Option<Duration> {
         match &self.writing {
             _ if self.backlog.bytes > self.limits.bytes => Some(Duration::ZERO),
             Some(writing) => Some(writing.next.saturating_duration_since(Instant::now())),
@@ -146,10 +152,10 @@ impl Behind {
 impl Writer {
     /// Writes the commit index and the next step of a checkpoint, each if it is due.
     pub(super) fn step_behind(&mut self) -> io::Result<()> {
-        if self.behind.committed_in() == Some(Duration::ZERO) {
+        if self.behind.commit_index_due_in() == Some(Duration::ZERO) {
             self.write_committed()?;
         }
-        if self.behind.objects_in() != Some(Duration::ZERO) {
+        if self.behind.objects_due_in() != Some(Duration::ZERO) {
             return Ok(());
         }
         self.write_next()
@@ -158,7 +164,7 @@ impl Writer {
     fn write_next(&mut self) -> io::Result<()> {
         match self.behind.writing {
             Some(_) => self.write_some(),
-            None => self.begin_behind(),
+            None => self.begin_checkpoint(),
         }
     }
 
@@ -187,7 +193,7 @@ impl Writer {
             return self.backend.state(self.generation, ops, None);
         }
         match self.behind.writing.take() {
-            Some(writing) => self.end_behind(Vec::new(), &writing.applied),
+            Some(writing) => self.end_checkpoint(Vec::new(), &writing.applied),
             None => Ok(()),
         }
     }
@@ -197,14 +203,15 @@ impl Writer {
         if self.backend.room() != DiskSpace::Enough {
             return Ok(());
         }
-        while self.behind.writing.is_some() || self.behind.objects_in() == Some(Duration::ZERO) {
+        while self.behind.writing.is_some() || self.behind.objects_due_in() == Some(Duration::ZERO)
+        {
             self.write_next()?;
         }
         self.write_committed()
     }
 
     /// Begins to write the oldest checkpoint.
-    fn begin_behind(&mut self) -> io::Result<()> {
+    fn begin_checkpoint(&mut self) -> io::Result<()> {
         let Some(Checkpoint {
             changed,
             skipped,
@@ -228,7 +235,7 @@ impl Writer {
         if is_small || record.len() > MAX_REDO_RECORD {
             let ops = changed.into_iter();
             let ops = ops.map(|(key, entry)| self.object(key, entry)).collect();
-            return self.end_behind(ops, &redo.until);
+            return self.end_checkpoint(ops, &redo.until);
         }
         self.put_meta(names::REDO, &record)?;
         self.behind.writing = Some(Writing {
@@ -247,7 +254,7 @@ impl Writer {
         }
     }
 
-    fn end_behind(&mut self, ops: Vec<StateOp>, applied: &Applied) -> io::Result<()> {
+    fn end_checkpoint(&mut self, ops: Vec<StateOp>, applied: &Applied) -> io::Result<()> {
         let encrypted = self
             .encryptor
             .encrypt("applied", b"", &record::applied(applied));
@@ -264,6 +271,7 @@ impl Writer {
         self.purge_waiting()
     }
 
+    /// Starts the deferred purge if the objects on disk have caught up with it.
     fn purge_waiting(&mut self) -> io::Result<()> {
         match self.behind.purge {
             Some(up_to) if self.behind.purge <= self.behind.written => self.purge(up_to),
@@ -309,7 +317,7 @@ mod tests {
     use crate::disk::io::Resume;
 
     #[test]
-    fn long_objects_are_removed_one_in_a_step() {
+    fn each_step_removes_only_one_large_object() {
         let dir = tempfile::tempdir().unwrap();
         let mut backend = SledBackend::open(dir.path(), 1 << 20).unwrap();
         let keys = || (0..5).map(|number| Key::from(format!("/registry/core/secrets/a/{number}")));
@@ -319,7 +327,7 @@ mod tests {
         let mut writer = Writer::new(Box::new(backend), encryptor, None, Resume::default());
         let removals = keys().map(|key| (key, None));
         writer.behind.add(removals, Vec::new(), Applied::default());
-        writer.begin_behind().unwrap();
+        writer.begin_checkpoint().unwrap();
         for left in (0..=5).rev() {
             let found = writer.backend.some_state(0, None, usize::MAX).unwrap();
             assert_eq!(found.len(), left);

@@ -21,6 +21,8 @@ use crate::state::redo::Skipped;
 
 /// The most jobs in one turn, which is a batch of jobs that share a flush.
 const MAX_TURN_JOBS: usize = 4096;
+/// A job with this many bytes of changed objects wakes the disk thread, although nobody waits for
+/// it.
 const WAITING_BYTES: usize = 256 << 10;
 
 pub(crate) type Reply<T> = oneshot::Sender<io::Result<T>>;
@@ -29,7 +31,7 @@ pub(crate) enum Job {
     /// Appends log entries. The callback is called once they are flushed.
     Append(Vec<LogEntry>, IOFlushed<TypeConfig>),
     Vote(Vote, Reply<()>),
-    /// Records the commit index. It is written later, by write-behind.
+    /// Records the commit index. It is written later, in the background.
     Committed(LogId),
     Truncate {
         from: u64,
@@ -39,7 +41,8 @@ pub(crate) enum Job {
         up_to: LogId,
         reply: Reply<()>,
     },
-    /// The changes of applied entries. They are written later, by write-behind.
+    /// The changes of applied entries. They are written later, in the background, since the log
+    /// already has them. `skipped` lists the changes that had no effect.
     State {
         changed: Vec<(Key, Option<Arc<Entry>>)>,
         skipped: Vec<Skipped>,

@@ -1,4 +1,6 @@
-//! Writes a received snapshot to a new generation on disk in small steps, then switches to it atomically.
+//! Writes a received Raft snapshot to disk in small steps. Its objects go into a new *generation*,
+//! a full set of objects beside the current one, and the writer then switches to that set
+//! atomically.
 
 use std::io;
 use std::sync::Arc;
@@ -18,6 +20,7 @@ pub(super) struct Install {
     pub generation: u64,
     /// The last key written.
     pub after: Option<Key>,
+    /// The log position of the snapshot.
     pub applied: Applied,
     pub reply: Reply<()>,
 }

@@ -21,13 +21,13 @@ struct Shared {
 struct State {
     jobs: VecDeque<Job>,
     asleep: SleepState,
-    /// When the thread began its current turn.
+    /// When the thread began its current batch of jobs.
     busy_since: Option<Instant>,
     /// Whether the sender or the receiver has been dropped.
     closed: bool,
 }
 
-/// Whether the I/O thread is sleeping, and until when.
+/// Whether the disk thread is sleeping, and until when.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum SleepState {
     #[default]
@@ -50,7 +50,7 @@ pub(crate) fn queue() -> (Sender, Receiver) {
 }
 
 impl Sender {
-    /// How long the thread's current turn has taken so far.
+    /// How long the thread's current batch of jobs has taken so far.
     pub fn busy_for(&self) -> Duration {
         let state = self.0.state.lock();
         let since = state.busy_since.filter(|_| !state.closed);
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn in_order_and_no_more_than_is_wanted() {
+    fn jobs_are_taken_in_order_and_up_to_the_limit() {
         let (sender, receiver) = queue();
         for job in [lazy(1), lazy(2), urgent()] {
             assert!(sender.send(job));
@@ -201,6 +201,6 @@ mod tests {
         }
         sender.send(lazy(1));
         assert_eq!(thread.unwrap().join().unwrap(), 1);
-        assert!(!sender.send(lazy(2)), "nobody is there to take it");
+        assert!(!sender.send(lazy(2)), "the receiver was dropped");
     }
 }

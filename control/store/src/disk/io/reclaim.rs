@@ -1,4 +1,5 @@
-//! Paces the backend's steps that return disk space (ADR 56).
+//! Returns unused disk space to the file system (ADR 56). The storage backend does that in small
+//! steps, and this module spaces them out so that commits are not delayed.
 
 use std::io;
 use std::time::Duration;
@@ -13,7 +14,8 @@ const PACE: Duration = Duration::from_millis(2);
 
 impl Writer {
     pub(super) fn check_waste(&mut self, in_use: InUse, min_waste: u64) {
-        // A defragmentation would copy the objects whose deletions are not written yet.
+        // Deletions are written to the database with a delay. If many objects were deleted, write
+        // the pending changes now, or a defragmentation would copy those objects.
         if in_use.objects + min_waste / 2 < self.peak_objects {
             self.behind.hurry();
             self.peak_objects = 0;

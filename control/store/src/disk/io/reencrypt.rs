@@ -1,8 +1,9 @@
 //! Rotates the encryption key while the store keeps serving.
 //!
-//! From [`Writer::choose_key`] on, every record is encrypted with the new key. Older records are re-encrypted in small steps between
-//! jobs: objects, then the applied index, then `meta`. The log is not rewritten; its old entries are removed by the next purge, which
-//! housekeeping requests. A restart resumes the work.
+//! From [`Writer::choose_key`] on, every record is encrypted with the new key. The disk thread
+//! re-encrypts older records in small steps between its jobs: first the objects, then the record of
+//! the last applied entry, then Raft's metadata. The log is not rewritten: its old entries are
+//! removed by the next purge, which `replication::retention` requests. A restart resumes the work.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -19,7 +20,7 @@ const STEP_BYTES: usize = 64 << 10;
 /// The records that may still be encrypted with an older key.
 #[derive(Default)]
 pub(crate) struct OldRecords {
-    /// Log records below this index. 0 if there are none.
+    /// Log records below this index may have an older key. It is 0 if there are none.
     pub log_below: u64,
     /// The position of the scan that re-encrypts objects and metadata, or `None` if none is needed.
     pub state: Option<After>,
@@ -59,7 +60,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Restarts a running scan after a snapshot was installed, because that may hold records of both keys.
+    /// Restarts a running scan after a snapshot was installed, because the key may have changed
+    /// while the snapshot's objects were being written.
     pub(super) fn reencrypt_from_start(&mut self) {
         if self.old.state.is_some() {
             self.old.state = Some(After::default());
@@ -136,17 +138,17 @@ impl Writer {
 fn reencrypted(
     encryptor: &Encryptor,
     tree: &str,
-    place: &[u8],
+    row: &[u8],
     encrypted: Vec<u8>,
 ) -> io::Result<Vec<u8>> {
-    let opened = encryptor
-        .open(tree, place, encrypted)
+    let plain = encryptor
+        .open(tree, row, encrypted)
         .map_err(|error: EncryptionError| {
-            let what = String::from_utf8_lossy(place).into_owned();
+            let what = String::from_utf8_lossy(row).into_owned();
             io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!("{tree} {what}: {error}"),
             )
         })?;
-    Ok(encryptor.encrypt(tree, place, &opened))
+    Ok(encryptor.encrypt(tree, row, &plain))
 }

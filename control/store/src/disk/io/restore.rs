@@ -14,7 +14,7 @@ impl Writer {
         self.backend.state(self.generation, ops, None)
     }
 
-    /// Marks the objects as complete.
+    /// Marks the objects as complete, by writing the log position that they correspond to.
     pub fn restore_applied(&mut self, applied: &Applied) -> io::Result<()> {
         let record = record::applied(applied);
         let encrypted = self.encryptor.encrypt("applied", b"", &record);

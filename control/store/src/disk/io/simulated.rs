@@ -1,4 +1,4 @@
-//! The disk thread as a task on a paused clock, for simulations. Never used by a server.
+//! The disk thread as a task on a paused clock, for simulations. A server never uses it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +14,7 @@ pub type Latency = Arc<dyn Fn() -> Duration + Send + Sync>;
 /// The body of the disk thread, as a task.
 pub(crate) async fn run(mut writer: Writer, mut jobs: UnboundedReceiver<Job>, latency: Latency) {
     loop {
+        // `None` is a timeout, and `Some(None)` a closed queue.
         let first = match writer.wait() {
             Wait::ForJob => Some(jobs.recv().await),
             Wait::AtMost(time) => timeout(time, jobs.recv()).await.ok(),

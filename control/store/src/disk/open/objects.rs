@@ -1,5 +1,10 @@
-//! Loads the objects as of their applied record. After a crash during write-behind, replays the log
-//! up to the end of that write.
+//! Loads a replica's objects from its disk.
+//!
+//! Objects are written later than the log, in batches called *checkpoints*. The *applied record*
+//! names the last log entry of the last complete checkpoint, and the *redo record* that of the
+//! checkpoint that was begun last. If they differ, a crash has left a mix of old and new objects,
+//! and the log entries between the two are replayed. `generation` selects one of the database's
+//! sets of objects, and `old` notes whether any record has an outdated encryption key.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -16,8 +16,9 @@ const MAX_THREADS: usize = 8;
 pub(super) type Batch = Vec<(Key, Vec<u8>)>;
 type Sink<'a> = &'a mut dyn FnMut(Key, Vec<u8>) -> io::Result<()>;
 
-/// Calls `process` for batches of what `scan` yields, in any order, and stops at the first error. The scanning thread processes a
-/// batch itself while the others are busy, and in a simulation, where there are no others.
+/// Calls `process` for batches of what `scan` yields, in any order, and stops at the first error.
+/// The scanning thread processes a batch itself while all helper threads are busy. In a simulation
+/// it processes all of them, because no thread is started.
 pub(super) fn process_in_parallel(
     scan: impl FnOnce(Sink<'_>) -> io::Result<()>,
     process: impl Fn(Batch) -> io::Result<()> + Sync,

@@ -56,6 +56,7 @@ impl Out {
         self.u8(vote.committed.into());
     }
 
+    /// Writes an optional log ID.
     pub fn some_log_id(&mut self, id: &Option<LogId>) {
         match id {
             None => self.u8(0),
@@ -117,6 +118,7 @@ impl Out {
         }
     }
 
+    /// Writes the command that raises the cluster's feature level.
     pub fn raise(&mut self, raise: &Raise) {
         self.u64(raise.epoch.term);
         self.u64(raise.epoch.node);
@@ -175,6 +177,7 @@ impl<'a> In<'a> {
         self.take(length)
     }
 
+    /// Fails unless the whole record has been read.
     pub fn end(&self) -> Result<(), RecordError> {
         if self.0.is_empty() {
             Ok(())
@@ -284,6 +287,7 @@ impl<'a> In<'a> {
         })
     }
 
+    /// As `u32`, but without converting the value to a length.
     pub fn number(&mut self) -> Result<u32, RecordError> {
         Ok(u32::from_be_bytes(self.array()?))
     }

@@ -1,4 +1,5 @@
-//! Checks that `barrier.c` is linked in place of the C library's function.
+//! Checks that `barrier.c` is linked in place of the C library's `sync_file_range`. The replacement
+//! calls `fdatasync`, which makes sled's writes durable.
 #![allow(unsafe_code)]
 
 use std::ffi::{c_int, c_uint};

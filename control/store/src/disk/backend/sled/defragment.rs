@@ -1,8 +1,9 @@
 //! Defragments the database: copies it to a new directory in small steps, and then exchanges the two directories (ADR
 //! 56). sled reuses free space, but rarely returns it to the file system.
 //!
-//! The exchange is the commit point. Until then the copy is never read, and any failure only discards it. The journals
-//! are not copied: both directories have hard links to the same files.
+//! The exchange is the commit point. Until then the copy is never read, and any failure only
+//! discards it. The journals, which are the two files with the newest log records, are not copied:
+//! both directories have hard links to the same files.
 
 use std::fs::{self, File};
 use std::io;
@@ -21,7 +22,8 @@ use crate::disk::disk_space::{DiskSpace, RESERVE};
 
 /// The bytes that one step copies.
 const STEP: usize = 64 << 10;
-/// Free space that a copy leaves to the live database and to others.
+/// The free bytes that a copy must leave on the file system, for the live database and for other
+/// programs.
 pub const HEADROOM: u64 = 2 * RESERVE;
 
 /// A copy in progress.
@@ -104,7 +106,8 @@ impl SledBackend {
         let Some(copy) = &self.defragmentation else {
             return Ok(false);
         };
-        // sled cannot continue after ENOSPC, so the copy has a reserve too, if the file system can make one.
+        // sled cannot continue after ENOSPC, so the copy gets preallocated blocks, as the live
+        // database does, if the file system supports that.
         let space = refill_reserve(&copy.disk.file).unwrap_or(DiskSpace::Enough);
         if space != DiskSpace::Enough || copy.disk.free_bytes()? < HEADROOM {
             return Err(io::ErrorKind::StorageFull.into());

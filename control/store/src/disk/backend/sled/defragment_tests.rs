@@ -1,4 +1,6 @@
-//! Defragmentation and shrinking journals, beside random writes that also go to a model.
+//! Tests that defragmenting the database, and shrinking the log's two journal files, lose no data.
+//! Random writes continue meanwhile. They also go to an in-memory model, with which the database is
+//! compared.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,6 +15,7 @@ use crate::disk::backend::memory::MemoryDisk;
 
 const CACHE: u64 = 1 << 20;
 
+/// The contents of a backend. Log records and objects are represented by their checksums.
 #[derive(Debug, Default, PartialEq)]
 struct Contents {
     log: Vec<(u64, u32)>,
@@ -38,28 +41,30 @@ fn contents(backend: &mut dyn Backend, log_from: u64) -> Contents {
     found
 }
 
-struct Bench {
+struct Harness {
     backend: SledBackend,
     model: MemoryDisk,
     random: StdRng,
+    /// The indexes that the log has.
     log: std::ops::Range<u64>,
     dir: tempfile::TempDir,
 }
 
-impl Bench {
+impl Harness {
     fn new(seed: u64) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut bench = Bench {
+        let mut harness = Harness {
             backend: SledBackend::open(&dir.path().join("sled"), CACHE).unwrap(),
             model: MemoryDisk::default(),
             random: StdRng::seed_from_u64(seed),
             log: 0..0,
             dir,
         };
-        bench.write(150);
-        bench
+        harness.write(150);
+        harness
     }
 
+    /// Applies `change` to the backend and to the model.
     fn both(&mut self, change: impl Fn(&mut dyn Backend) -> io::Result<()>) {
         change(&mut self.backend).unwrap();
         change(&mut self.model).unwrap();
@@ -73,18 +78,18 @@ impl Bench {
             let (start, end) = (self.log.start, self.log.end);
             let put = || vec![(key.clone(), Some(record.clone()))];
             match self.random.random_range(0..20) {
-                0..4 => self.both(|it| it.state(0, put(), None)),
-                4..7 => self.both(|it| it.state(0, put(), Some(&record[..1]))),
-                7..9 => self.both(|it| it.state(0, vec![(key.clone(), None)], None)),
-                9 => self.both(|it| it.put_meta("vote", &record[..1])),
+                0..4 => self.both(|database| database.state(0, put(), None)),
+                4..7 => self.both(|database| database.state(0, put(), Some(&record[..1]))),
+                7..9 => self.both(|database| database.state(0, vec![(key.clone(), None)], None)),
+                9 => self.both(|database| database.put_meta("vote", &record[..1])),
                 10 if end > start + 1 => {
                     self.log.end -= 1;
-                    self.both(|it| it.truncate(end - 1));
+                    self.both(|database| database.truncate(end - 1));
                 }
                 11..13 => {
                     self.log.start = end.min(start + 3);
                     let below = self.log.start;
-                    self.both(|it| it.purge(below, 1000).map(drop));
+                    self.both(|database| database.purge(below, 1000).map(drop));
                 }
                 13 => {
                     let SledBackend { log, disk, .. } = &mut self.backend;
@@ -92,15 +97,16 @@ impl Bench {
                 }
                 _ => {
                     self.log.end += 1;
-                    self.both(|it| it.append(vec![(end, record.clone())]));
-                    self.both(|it| it.flush_log());
+                    self.both(|database| database.append(vec![(end, record.clone())]));
+                    self.both(|database| database.flush_log());
                 }
             }
         }
-        self.both(|it| it.flush());
+        self.both(|database| database.flush());
     }
 
-    /// Compares the backend with the model, and also what a killed process would leave.
+    /// Compares the backend with the model. Then compares a copy of its files, which is what a
+    /// killed process would leave.
     fn check(&mut self, when: &str) {
         let expected = contents(&mut self.model, self.log.start);
         let found = contents(&mut self.backend, self.log.start);
@@ -114,6 +120,7 @@ impl Bench {
         assert_eq!(found, expected, "{when}, after a kill");
     }
 
+    /// Runs the reclamation to its end, and waits until the unused directory is deleted.
     fn finish(&mut self) {
         while self.backend.is_reclaiming() {
             self.backend.step_reclaim().unwrap();
@@ -129,48 +136,48 @@ fn inode(path: &Path) -> u64 {
 
 #[test]
 fn writes_during_a_copy_are_kept_and_a_kill_at_any_step_loses_nothing() {
-    let mut bench = Bench::new(1);
+    let mut harness = Harness::new(1);
     for round in 1..=2 {
-        let old = inode(&bench.backend.dir);
-        bench.backend.begin_defragmentation();
+        let old = inode(&harness.backend.dir);
+        harness.backend.begin_defragmentation();
         let mut steps = 0;
-        while bench.backend.is_reclaiming() {
-            bench.write(10);
-            bench.backend.step_reclaim().unwrap();
+        while harness.backend.is_reclaiming() {
+            harness.write(10);
+            harness.backend.step_reclaim().unwrap();
             steps += 1;
-            bench.check(&format!("round {round}, step {steps}"));
+            harness.check(&format!("round {round}, step {steps}"));
         }
         assert!(steps > 2);
-        assert_eq!(bench.backend.policy.completions, round);
-        assert_ne!(inode(&bench.backend.dir), old);
-        bench.finish();
-        bench.write(20);
-        bench.check("after the exchange");
+        assert_eq!(harness.backend.policy.completions, round);
+        assert_ne!(inode(&harness.backend.dir), old);
+        harness.finish();
+        harness.write(20);
+        harness.check("after the exchange");
     }
-    assert!(SledBackend::open(&bench.backend.dir, CACHE).is_err());
+    assert!(SledBackend::open(&harness.backend.dir, CACHE).is_err());
 }
 
 #[test]
 fn a_failed_copy_is_deleted_and_changes_nothing() {
     let disturbances: [fn(&mut SledBackend); 3] = [
-        |it| it.state(1, Vec::new(), Some(b"a snapshot")).unwrap(),
-        |it| fs::write(it.unused_dir().join(JOURNALS[1]), "in the way").unwrap(),
-        |it| fs::remove_dir_all(it.unused_dir()).unwrap(),
+        |database| database.state(1, Vec::new(), Some(b"a snapshot")).unwrap(),
+        |database| fs::write(database.unused_dir().join(JOURNALS[1]), "in the way").unwrap(),
+        |database| fs::remove_dir_all(database.unused_dir()).unwrap(),
     ];
-    let mut bench = Bench::new(2);
-    let old = inode(&bench.backend.dir);
+    let mut harness = Harness::new(2);
+    let old = inode(&harness.backend.dir);
     for (case, disturb) in disturbances.iter().enumerate() {
-        bench.backend.begin_defragmentation();
-        bench.backend.step_reclaim().unwrap();
-        disturb(&mut bench.backend);
-        bench.finish();
-        bench.write(5);
-        bench.check(&format!("case {case}"));
-        assert_eq!(inode(&bench.backend.dir), old, "case {case}");
+        harness.backend.begin_defragmentation();
+        harness.backend.step_reclaim().unwrap();
+        disturb(&mut harness.backend);
+        harness.finish();
+        harness.write(5);
+        harness.check(&format!("case {case}"));
+        assert_eq!(inode(&harness.backend.dir), old, "case {case}");
     }
-    bench.backend.begin_defragmentation();
-    drop(bench.backend);
-    assert_eq!(fs::read_dir(bench.dir.path()).unwrap().count(), 1);
+    harness.backend.begin_defragmentation();
+    drop(harness.backend);
+    assert_eq!(fs::read_dir(harness.dir.path()).unwrap().count(), 1);
 }
 
 #[test]
@@ -185,41 +192,41 @@ fn a_database_stays_on_the_disk_that_its_link_points_to() {
 
 #[test]
 fn a_large_value_is_found_after_the_directory_was_renamed() {
-    let mut bench = Bench::new(3);
-    bench.backend.begin_defragmentation();
-    bench.finish();
-    // sled keeps it in a file of its own, which it opens by path.
-    bench.both(|backend| backend.put_meta("large", &vec![7; 600_000]));
-    bench.both(|backend| backend.flush());
+    let mut harness = Harness::new(3);
+    harness.backend.begin_defragmentation();
+    harness.finish();
+    // sled keeps so large a value in a file of its own, which it opens by path.
+    harness.both(|backend| backend.put_meta("large", &vec![7; 600_000]));
+    harness.both(|backend| backend.flush());
     assert!(
-        fs::read_dir(bench.backend.dir.join("blobs"))
+        fs::read_dir(harness.backend.dir.join("blobs"))
             .unwrap()
             .count()
             > 0
     );
-    drop(bench.backend);
-    let mut backend = SledBackend::open(&bench.dir.path().join("sled"), CACHE).unwrap();
-    assert_eq!(backend.meta().unwrap(), bench.model.meta().unwrap());
+    drop(harness.backend);
+    let mut backend = SledBackend::open(&harness.dir.path().join("sled"), CACHE).unwrap();
+    assert_eq!(backend.meta().unwrap(), harness.model.meta().unwrap());
 }
 
 #[test]
 fn journals_shrink_and_a_kill_at_any_step_loses_nothing() {
     const SLACK: usize = 300_000;
-    let mut bench = Bench::new(4);
+    let mut harness = Harness::new(4);
     for round in 0..3 {
-        let first = bench.log.end;
-        bench.log = first + 98..first + 100;
+        let first = harness.log.end;
+        harness.log = first + 98..first + 100;
         let records = (first..first + 100).map(|index| (index, vec![round; 10_000]));
-        bench.both(|it| it.append(records.clone().collect()));
-        bench.both(|it| it.flush());
-        bench.both(|it| it.purge(first + 98, 10_000).map(drop));
-        bench.backend.journal_slack = Some(SLACK);
-        while bench.backend.is_reclaiming() {
-            bench.backend.step_reclaim().unwrap();
-            bench.check(&format!("round {round}"));
-            bench.write(usize::from(round));
+        harness.both(|database| database.append(records.clone().collect()));
+        harness.both(|database| database.flush());
+        harness.both(|database| database.purge(first + 98, 10_000).map(drop));
+        harness.backend.journal_slack = Some(SLACK);
+        while harness.backend.is_reclaiming() {
+            harness.backend.step_reclaim().unwrap();
+            harness.check(&format!("round {round}"));
+            harness.write(usize::from(round));
         }
-        for journal in bench.backend.log.files() {
+        for journal in harness.backend.log.files() {
             assert!(journal.metadata().unwrap().len() <= SLACK as u64);
         }
     }

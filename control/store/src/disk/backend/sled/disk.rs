@@ -1,7 +1,9 @@
 //! Opens a sled database, and makes its files durable.
 //!
-//! `barrier.c` makes each write to `db` durable. A flush is still followed by `fdatasync` on a descriptor of our own: the kernel reports
-//! a failed write once per descriptor, and sled's background thread only logs it. sled does not sync `conf`, which is written once and
+//! sled's directory has the data file `db` and the settings file `conf`. `barrier.c` turns sled's
+//! own syncs of `db` into `fdatasync`. A flush is still followed by `fdatasync` on a descriptor of
+//! our own, because the kernel reports a failed write once per descriptor, and sled's background
+//! thread only logs that report. `conf` is synced here because sled does not sync it, although it
 //! is needed to read everything else.
 
 use std::fs::{File, OpenOptions, TryLockError};
@@ -25,7 +27,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct Disk {
     pub db: Db,
-    /// Dropped after `db`.
+    /// This field must follow `db`, so that it is dropped after it.
     _release: Release,
     /// Our own descriptor of sled's file `db`, for syncing it and for preallocating space beyond its end.
     pub file: File,
@@ -114,15 +116,15 @@ impl Disk {
 
     /// The length of sled's file, without the preallocated reserve.
     pub fn length(&self) -> u64 {
-        self.file.metadata().map_or(0, |known| known.len())
+        self.file.metadata().map_or(0, |metadata| metadata.len())
     }
 
     /// The free bytes of the file system, or `u64::MAX` if it does not report its size.
     pub fn free_bytes(&self) -> io::Result<u64> {
-        let whole = fstatvfs(&self.file)?;
-        Ok(match whole.f_blocks {
+        let file_system = fstatvfs(&self.file)?;
+        Ok(match file_system.f_blocks {
             0 => u64::MAX,
-            _ => whole.f_bavail * whole.f_frsize,
+            _ => file_system.f_bavail * file_system.f_frsize,
         })
     }
 

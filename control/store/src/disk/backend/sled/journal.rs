@@ -31,7 +31,9 @@ pub struct Journal {
     file: File,
     /// The size at which the journal is full.
     size: usize,
+    /// The length of the file.
     length: usize,
+    /// The offset at which the next record is written.
     end: usize,
     /// The newest record's checksum, or a random number if this round has no record yet.
     last: u32,
@@ -40,6 +42,7 @@ pub struct Journal {
 /// The location of a record in its journal.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Extent {
+    /// The offset of the record's body, which follows its header.
     at: usize,
     length: usize,
     /// The previous record's checksum.
@@ -77,11 +80,12 @@ impl Journal {
             end: 0,
             last: caravel_host::random::value(),
         };
-        let found = journal.find()?;
+        let found = journal.read_chain()?;
         Ok((journal, found))
     }
 
-    fn find(&mut self) -> io::Result<Vec<(u64, Extent)>> {
+    /// Reads the chain of records from the start of the file, and sets the write position after it.
+    fn read_chain(&mut self) -> io::Result<Vec<(u64, Extent)>> {
         let mut file = BufReader::with_capacity(1 << 20, &self.file);
         let mut found = Vec::new();
         let mut record = Vec::new();
@@ -120,7 +124,7 @@ impl Journal {
 
     /// Appends `records` and syncs them. The caller has checked that they fit.
     pub fn write(&mut self, records: &[(u64, Vec<u8>)]) -> io::Result<Vec<Extent>> {
-        let (mut bytes, mut places) = (Vec::with_capacity(size(records)), Vec::new());
+        let (mut bytes, mut extents) = (Vec::with_capacity(size(records)), Vec::new());
         let mut last = self.last;
         for (index, record) in records {
             let (length, before) = (record.len(), last);
@@ -130,7 +134,7 @@ impl Journal {
             bytes.put_u32(before);
             bytes.put_u32(last);
             let at = self.end + bytes.len();
-            places.push(Extent { at, length, before });
+            extents.push(Extent { at, length, before });
             bytes.put_slice(record);
         }
         while self.length < self.end + bytes.len() {
@@ -141,7 +145,7 @@ impl Journal {
         self.file.sync_data()?;
         self.end += bytes.len();
         self.last = last;
-        Ok(places)
+        Ok(extents)
     }
 
     pub fn file(&self) -> &File {
@@ -170,9 +174,9 @@ impl Journal {
         (self.length < self.size).then_some(&self.file)
     }
 
-    pub fn read(&self, place: &Extent) -> io::Result<Vec<u8>> {
-        let mut record = vec![0; place.length];
-        self.file.read_exact_at(&mut record, place.at as u64)?;
+    pub fn read(&self, extent: &Extent) -> io::Result<Vec<u8>> {
+        let mut record = vec![0; extent.length];
+        self.file.read_exact_at(&mut record, extent.at as u64)?;
         Ok(record)
     }
 
@@ -182,15 +186,15 @@ impl Journal {
     }
 
     /// Durably discards the record at `place` and all later ones.
-    pub fn cut(&mut self, place: &Extent) -> io::Result<()> {
-        (self.end, self.last) = (place.start(), place.before);
-        self.forget()
+    pub fn cut(&mut self, extent: &Extent) -> io::Result<()> {
+        (self.end, self.last) = (extent.start(), extent.before);
+        self.end_chain()
     }
 
     /// Durably discards all records.
     pub fn clear(&mut self) -> io::Result<()> {
         self.restart();
-        self.forget()
+        self.end_chain()
     }
 
     /// Makes every later write fail, by reopening the file read-only.
@@ -199,7 +203,8 @@ impl Journal {
         self.file = File::open(path).expect("it is there");
     }
 
-    fn forget(&mut self) -> io::Result<()> {
+    /// Zeroes the header at the write position, so that a restart reads no record from there on.
+    fn end_chain(&mut self) -> io::Result<()> {
         if self.end + HEADER <= self.length {
             self.file.write_all_at(&[0; HEADER], self.end as u64)?;
             self.file.sync_data()?;
@@ -208,8 +213,9 @@ impl Journal {
     }
 }
 
-/// Calls `each` with every intact record in the journals of the database `dir`, also with those behind damage. Some may be stale:
-/// from an earlier round, or truncated by a leader. A missing file has no records.
+/// Calls `each` with every intact record in the journals of the database `dir`, including those
+/// that follow a damaged part. Some may be stale: from an earlier round, or truncated by a leader.
+/// A missing file has no records.
 pub fn scavenge(dir: &Path, each: &mut dyn FnMut(u64, &[u8])) -> io::Result<()> {
     for name in JOURNALS {
         let bytes = match std::fs::read(dir.join(name)) {
@@ -234,7 +240,7 @@ pub fn scavenge(dir: &Path, each: &mut dyn FnMut(u64, &[u8])) -> io::Result<()> 
 fn intact_record(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (mut fields, rest) = bytes.split_at_checked(HEADER)?;
     let (index, length) = (fields.get_u64(), fields.get_u32() as usize);
-    // This spares nearly every offset a checksum.
+    // These cheap tests reject nearly every offset without computing a checksum.
     if length == 0 || index > MAX_INDEX {
         return None;
     }
@@ -269,13 +275,13 @@ mod tests {
 
     type Records = Vec<(u64, Vec<u8>)>;
 
-    fn some(indexes: std::ops::Range<u64>) -> Records {
+    fn sample_records(indexes: std::ops::Range<u64>) -> Records {
         indexes
             .map(|index| (index, vec![index as u8; 40 + index as usize % 7]))
             .collect()
     }
 
-    fn at(dir: &tempfile::TempDir) -> (PathBuf, Journal) {
+    fn new_journal(dir: &tempfile::TempDir) -> (PathBuf, Journal) {
         let path = dir.path().join("journal");
         let (journal, none) = Journal::open(&path, SIZE).unwrap();
         assert!(none.is_empty());
@@ -285,24 +291,24 @@ mod tests {
     fn found(path: &Path) -> Records {
         let (journal, found) = Journal::open(path, SIZE).unwrap();
         let read = found.iter();
-        read.map(|(index, place)| (*index, journal.read(place).unwrap()))
+        read.map(|(index, extent)| (*index, journal.read(extent).unwrap()))
             .collect()
     }
 
     #[test]
     fn stale_records_of_an_earlier_round_are_not_read() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, mut journal) = at(&dir);
-        journal.write(&some(1..30)).unwrap();
-        journal.write(&some(30..40)).unwrap();
-        assert_eq!(found(&path), some(1..40));
+        let (path, mut journal) = new_journal(&dir);
+        journal.write(&sample_records(1..30)).unwrap();
+        journal.write(&sample_records(30..40)).unwrap();
+        assert_eq!(found(&path), sample_records(1..40));
         journal.restart();
         // These have the same length as the first three, so the stale fourth record follows directly.
-        journal.write(&some(8..11)).unwrap();
-        assert_eq!(found(&path), some(8..11));
+        journal.write(&sample_records(8..11)).unwrap();
+        assert_eq!(found(&path), sample_records(8..11));
         let (mut journal, _) = Journal::open(&path, SIZE).unwrap();
-        journal.write(&some(11..13)).unwrap();
-        assert_eq!(found(&path), some(8..13));
+        journal.write(&sample_records(11..13)).unwrap();
+        assert_eq!(found(&path), sample_records(8..13));
         journal.clear().unwrap();
         assert!(found(&path).is_empty());
         assert!(!journal.fits(&[(1, vec![0; SIZE])]));
@@ -311,33 +317,33 @@ mod tests {
     #[test]
     fn truncated_records_do_not_reappear() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, mut journal) = at(&dir);
-        let places = journal.write(&some(1..30)).unwrap();
-        journal.cut(&places[9]).unwrap();
-        assert_eq!(found(&path), some(1..10));
+        let (path, mut journal) = new_journal(&dir);
+        let extents = journal.write(&sample_records(1..30)).unwrap();
+        journal.cut(&extents[9]).unwrap();
+        assert_eq!(found(&path), sample_records(1..10));
         // The new record has the same length as the old one, so the stale records follow directly.
-        let other = (10, vec![0xff; some(10..11)[0].1.len()]);
+        let other = (10, vec![0xff; sample_records(10..11)[0].1.len()]);
         journal.write(std::slice::from_ref(&other)).unwrap();
-        assert_eq!(found(&path), [some(1..10), vec![other]].concat());
+        assert_eq!(found(&path), [sample_records(1..10), vec![other]].concat());
     }
 
     #[test]
-    fn damage_leaves_a_beginning_and_changes_nothing() {
+    fn a_damaged_journal_yields_an_unchanged_prefix_of_its_records() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, mut journal) = at(&dir);
-        let all = some(250..262);
+        let (path, mut journal) = new_journal(&dir);
+        let all = sample_records(250..262);
         journal.write(&all).unwrap();
-        let whole = fs::read(&path).unwrap()[..journal.end + 100].to_vec();
+        let intact = fs::read(&path).unwrap()[..journal.end + 100].to_vec();
         for at in 0..journal.end {
             for damage in [1, 0x80] {
-                let mut bytes = whole.clone();
+                let mut bytes = intact.clone();
                 bytes[at] ^= damage;
                 fs::write(&path, &bytes).unwrap();
                 let found = found(&path);
                 assert!(found.len() < all.len(), "{at}");
                 assert_eq!(found, all[..found.len()], "{at}");
             }
-            fs::write(&path, &whole[..at]).unwrap();
+            fs::write(&path, &intact[..at]).unwrap();
             let found = found(&path);
             assert_eq!(found, all[..found.len()], "{at}");
         }

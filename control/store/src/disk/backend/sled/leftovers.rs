@@ -1,4 +1,7 @@
 //! Removes the half-written files of an interrupted start, which sled would report as corruption.
+//!
+//! sled's directory has the data file `db`, the settings file `conf`, and *snapshots* of its page
+//! table. sled writes a snapshot as `snap.*.generating`, and renames it when it is complete.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,7 +21,8 @@ pub fn remove(dir: &Path) -> io::Result<()> {
     if db.try_lock().is_err() {
         return Ok(());
     }
-    // sled's next snapshot may refer to what a killed process left unsynced.
+    // `db` is synced first, because sled's next snapshot may refer to data that a killed process
+    // left unsynced.
     let removed = db.sync_all().and_then(|()| remove_files(dir));
     // Closing the file would not release the lock: a child process that is being started shares it.
     db.unlock()?;
@@ -26,8 +30,9 @@ pub fn remove(dir: &Path) -> io::Result<()> {
 }
 
 fn remove_files(dir: &Path) -> io::Result<()> {
-    // The journals are created after `conf` is synced, so without them `conf` may be torn. It holds only constants, and
-    // sled writes it again.
+    // The journals (the files for new log records) are created after `conf` is synced, so without
+    // them `conf` may be torn. It is safe to remove, because it holds only constants, and sled
+    // writes it again.
     let is_new = !dir.join(JOURNALS[0]).try_exists()?;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;

@@ -1,8 +1,9 @@
 //! The Raft log on disk: two alternating journals, and sled for the entries that outlive them.
 //!
-//! A commit waits for one write to the *active* journal. When that is full, the *other* journal is overwritten from its
-//! start. Most entries are purged before then and never reach sled. The rest are copied to sled in small steps, once
-//! the active journal is half full. For example:
+//! A *journal* is a plain file to which log records are appended. A commit waits for one write to
+//! the *active* journal. When that is full, the *other* journal is overwritten from its start. Most
+//! entries are purged before then and never reach sled. The rest are copied to sled in small steps,
+//! once the active journal is half full. For example:
 //!
 //! ```text
 //! sled      other journal    active journal    memory
@@ -37,7 +38,7 @@ const PACE: usize = 3;
 struct JournalRecord {
     index: u64,
     journal: usize,
-    place: Extent,
+    extent: Extent,
 }
 
 pub struct Log {
@@ -48,14 +49,14 @@ pub struct Log {
     /// Appended records that are not on the disk yet.
     new: Vec<Record>,
     /// The records that are only in a journal, in order. They follow those in sled.
-    late: VecDeque<JournalRecord>,
+    journal_only: VecDeque<JournalRecord>,
     /// Whether sled has unsynced changes of the log that no journal has. New records must not become durable before
     /// them.
     sled_is_ahead: bool,
     /// The bytes that should have been copied to sled by now, according to `PACE`.
     owed: usize,
-    /// Whether records were copied to sled or purged since its last sync. Their journal must not be reused before the
-    /// next one.
+    /// Whether records were copied to sled or purged since sled's last sync. Their journal must not
+    /// be reused before the next sync.
     copied: bool,
     /// The bytes written to the journals since the last call of `take_written`.
     written: usize,
@@ -71,22 +72,23 @@ impl Log {
         let (second, of_second) = Journal::open(&dir.join(JOURNALS[1]), size)?;
         let found = [of_first, of_second].into_iter().enumerate();
         let found = found.flat_map(|(journal, records)| {
-            let late = move |(index, place)| JournalRecord {
+            let to_record = move |(index, extent)| JournalRecord {
                 index,
                 journal,
-                place,
+                extent,
             };
-            records.into_iter().map(late)
+            records.into_iter().map(to_record)
         });
         // Journal records below `end` were already copied to sled completely.
-        let mut late: Vec<JournalRecord> = found.filter(|late| late.index >= end).collect();
-        late.sort_by_key(|late| late.index);
+        let mut journal_only: Vec<JournalRecord> =
+            found.filter(|record| record.index >= end).collect();
+        journal_only.sort_by_key(|record| record.index);
         Ok(Log {
             tree,
             journals: [first, second],
-            active: late.last().map_or(0, |late| late.journal),
+            active: journal_only.last().map_or(0, |record| record.journal),
             new: Vec::new(),
-            late: late.into(),
+            journal_only: journal_only.into(),
             sled_is_ahead: false,
             owed: 0,
             copied: false,
@@ -107,19 +109,19 @@ impl Log {
         if self.new.is_empty() {
             return Ok(true);
         }
-        let places = self.journals[self.active].write(&self.new)?;
+        let extents = self.journals[self.active].write(&self.new)?;
         let journal = self.active;
-        let bytes: usize = places.iter().map(Extent::length).sum();
+        let bytes: usize = extents.iter().map(Extent::length).sum();
         self.written += bytes;
         if self.is_copy_due() {
             self.owed += PACE * bytes;
         }
-        let written = self.new.drain(..).zip(places);
-        self.late
-            .extend(written.map(|((index, _), place)| JournalRecord {
+        let written = self.new.drain(..).zip(extents);
+        self.journal_only
+            .extend(written.map(|((index, _), extent)| JournalRecord {
                 index,
                 journal,
-                place,
+                extent,
             }));
         Ok(true)
     }
@@ -143,8 +145,8 @@ impl Log {
 
     /// Whether the other journal still has records that sled lacks.
     pub fn has_older(&self) -> bool {
-        let front = self.late.front();
-        front.is_some_and(|late| late.journal != self.active)
+        let front = self.journal_only.front();
+        front.is_some_and(|record| record.journal != self.active)
     }
 
     /// Whether it is time to copy the other journal's records to sled.
@@ -152,8 +154,9 @@ impl Log {
         self.has_older() && self.journals[self.active].is_half_full()
     }
 
-    /// Takes up to `most` of the bytes that are due to be copied to sled. Copying early keeps a later commit from
-    /// waiting for all of them, and the limit keeps the next commit from waiting long.
+    /// Returns how many bytes to copy to sled now, at most `most`, and subtracts them from the
+    /// bytes that are owed. Without early copies, the commit that fills the active journal would
+    /// wait for all of them. The limit keeps the next commit from waiting long.
     pub fn owed(&mut self, most: usize) -> usize {
         let now = self.owed.min(most);
         self.owed -= now;
@@ -164,11 +167,11 @@ impl Log {
     pub fn copy_to_sled(&mut self, limit: usize, disk: &mut Disk) -> io::Result<usize> {
         let mut copied = 0;
         while copied < limit
-            && let Some(late) = self.late.pop_front()
+            && let Some(oldest) = self.journal_only.pop_front()
         {
-            let record = self.journals[late.journal].read(&late.place)?;
+            let record = self.journals[oldest.journal].read(&oldest.extent)?;
             self.copied = true;
-            insert(&mut self.tree, late.index, &record, disk)?;
+            insert(&mut self.tree, oldest.index, &record, disk)?;
             copied += record.len();
         }
         Ok(copied)
@@ -192,21 +195,23 @@ impl Log {
     /// Removes every record from `from` on. The caller has synced sled.
     pub fn truncate(&mut self, from: u64) -> io::Result<()> {
         self.new.retain(|(index, _)| *index < from);
-        let kept = self.late.partition_point(|late| late.index < from);
+        let kept = self
+            .journal_only
+            .partition_point(|record| record.index < from);
         if kept == 0 {
             // Records that were copied to sled are still in the journals, and a restart would restore them from there.
             // The newer journal is cleared first, so that an interruption leaves no gap.
             for journal in [self.active, 1 - self.active] {
                 self.journals[journal].clear()?;
             }
-        } else if let Some(first) = self.late.get(kept) {
+        } else if let Some(first) = self.journal_only.get(kept) {
             if first.journal != self.active {
                 self.journals[self.active].clear()?;
                 self.active = first.journal;
             }
-            self.journals[first.journal].cut(&first.place)?;
+            self.journals[first.journal].cut(&first.extent)?;
         }
-        self.late.truncate(kept);
+        self.journal_only.truncate(kept);
         // Remove records from the end backwards, so that an interruption leaves no gap. Each record's first piece is
         // removed first, because the other pieces are ignored without it.
         while let Some(key) = self.tree.last_key()? {
@@ -226,8 +231,10 @@ impl Log {
 
     /// Removes the records below `below`, but at most `limit` rows of sled. Returns the number of rows removed.
     pub fn purge(&mut self, below: u64, limit: usize) -> io::Result<usize> {
-        let gone = self.late.partition_point(|late| late.index < below);
-        self.late.drain(..gone);
+        let gone = self
+            .journal_only
+            .partition_point(|record| record.index < below);
+        self.journal_only.drain(..gone);
         // Their journal must not be reused until the purge is durable.
         self.copied = true;
         let rows = self.tree.range(..below.to_be_bytes());
@@ -243,12 +250,17 @@ impl Log {
     ) -> io::Result<()> {
         let to = to.unwrap_or(u64::MAX);
         self.each_of_sled(from, to, each)?;
-        let start = self.late.partition_point(|late| late.index < from);
-        for late in self.late.range(start..) {
-            if late.index >= to {
+        let start = self
+            .journal_only
+            .partition_point(|record| record.index < from);
+        for record in self.journal_only.range(start..) {
+            if record.index >= to {
                 return Ok(());
             }
-            each(late.index, self.journals[late.journal].read(&late.place)?)?;
+            each(
+                record.index,
+                self.journals[record.journal].read(&record.extent)?,
+            )?;
         }
         let new = self.new.iter();
         new.filter(|(index, _)| (from..to).contains(index))
@@ -265,7 +277,7 @@ impl Log {
         for row in self.tree.scan(from.to_be_bytes()..to.to_be_bytes()) {
             let (key, value) = row.map_err(failed)?;
             let index = index_of(&key)?;
-            let whole = if key.len() == 8 {
+            let complete = if key.len() == 8 {
                 joiner.first(index, &value)?
             } else if joiner.is_open() {
                 joiner.further(&value)?
@@ -274,7 +286,7 @@ impl Log {
                 // indexes.
                 None
             };
-            if let Some((index, record)) = whole {
+            if let Some((index, record)) = complete {
                 each(index, record)?;
             }
         }
@@ -336,7 +348,7 @@ mod tests {
     use crate::disk::backend::Backend;
 
     #[test]
-    fn entries_taken_back_from_both_journals_leave_no_hole_when_interrupted() {
+    fn an_interrupted_truncation_of_both_journals_leaves_no_gap() {
         let dir = tempfile::tempdir().unwrap();
         let db = sled::Config::new().temporary(true).open().unwrap();
         let open = || Log::open(db.open_tree("log").unwrap().into(), dir.path(), 1 << 10).unwrap();
@@ -360,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_is_half_purged_or_half_written_is_none() {
+    fn a_half_purged_or_half_written_record_is_not_read() {
         let dir = tempfile::tempdir().unwrap();
         let mut backend = SledBackend::open(dir.path(), 1 << 20).unwrap();
         let long = vec![7; 3 * PIECE];

@@ -1,6 +1,7 @@
 //! Lays out objects as the rows (key-value pairs) of a sled tree, and reads them back (ADR 93 and 94).
 //!
-//! An object's record is split into pieces, and each piece has a row:
+//! An object's encrypted record is split into pieces, and each piece has a row. Below, a "row" also
+//! means the row's own name in sled, and "key" always means the object's key:
 //!
 //! ```text
 //! first piece, short key:   'k', the key with FF after each NUL
@@ -8,11 +9,12 @@
 //! each further piece:       the first piece's row, NUL, the piece's number
 //! ```
 //!
-//! UTF-8 has no `FF` and no number begins with it, so two objects never share a row.
+//! UTF-8 has no `FF` and no piece's number begins with it, so two objects never share a row.
 //!
-//! Releases up to 0.5.0 put every key in its rows, and did not escape NUL. Their first rows can look like pieces, or
-//! sort between another object's pieces. The reader therefore finds pieces by the count in the first row, and never by
-//! their order.
+//! Releases up to 0.5.0 put even long keys into their rows, and did not escape NUL. Rewriting such
+//! an object in the current layout is a *migration*. In the old layout, a first row can look like a
+//! further piece, or sort between another object's pieces. The reader therefore finds pieces by the
+//! count in the first row, and never by their order.
 
 use std::collections::HashMap;
 use std::io;
@@ -26,20 +28,24 @@ use super::failed;
 use super::pieces::{PIECE, damaged, first, pieces, split_header};
 use super::tree::Tree;
 
-/// Every row of an object begins with one of these, and sorts after the applied record.
+/// Every row of an object begins with `SHORT` or `LONG`. It therefore sorts after the tree's one
+/// other row, `a`, which holds the last applied log entry.
 const SHORT: u8 = b'k';
 const LONG: u8 = b'l';
 const ESCAPE: u8 = 0xff;
-/// The longest key in a row, in escaped bytes. An index page of sled has about 256 rows' names, and must stay below 128 KiB.
+/// The longest key that is part of its rows, in escaped bytes. An index page of sled holds the
+/// names of about 256 rows. It must stay below 128 KiB, or sled moves it to a file that is never
+/// synced.
 const MAX_SHORT_KEY: usize = 400;
 
 /// An object as it was read from a tree.
 pub struct Object {
     pub key: Key,
-    /// `None` for the remains of an interrupted migration: the object is whole in its current rows.
+    /// The object's record. It is `None` if these rows are left over from an interrupted migration,
+    /// in which case the object is complete in its current rows.
     pub record: Option<Vec<u8>>,
     pub pieces: u32,
-    /// Its first row, if that belongs to an earlier layout.
+    /// The object's first row, if that has the old layout.
     pub old_row: Option<IVec>,
 }
 
@@ -121,12 +127,12 @@ pub fn scan(tree: &Tree, after: Option<&Key>) -> impl Iterator<Item = io::Result
         Some(key) => [&first_row(key)[..], &[0, ESCAPE]].concat(),
         None => vec![SHORT],
     };
-    let mut joined = Joined::default();
+    let mut read_objects = ReadObjects::default();
     tree.scan(start..).filter_map(move |row| match row {
-        Ok((row, _)) if joined.passes(&row) => None,
+        Ok((row, _)) if read_objects.skip_piece(&row) => None,
         Ok((row, value)) => Some(read(tree, row.clone(), &value).inspect(|object| {
             if object.pieces > 1 {
-                joined.0.insert(row, object.pieces);
+                read_objects.0.insert(row, object.pieces);
             }
         })),
         Err(error) => Some(Err(failed(error))),
@@ -135,11 +141,12 @@ pub fn scan(tree: &Tree, after: Option<&Key>) -> impl Iterator<Item = io::Result
 
 /// The first rows and the numbers of pieces of objects that were read, until a scan has passed their last piece.
 #[derive(Default)]
-struct Joined(HashMap<IVec, u32>);
+struct ReadObjects(HashMap<IVec, u32>);
 
-impl Joined {
-    /// Whether `row` is a further piece of one of them.
-    fn passes(&mut self, row: &[u8]) -> bool {
+impl ReadObjects {
+    /// Returns whether `row` is a further piece of one of these objects. After an object's last
+    /// piece, the object is forgotten.
+    fn skip_piece(&mut self, row: &[u8]) -> bool {
         let Some((first_row, [0, number @ ..])) = row.split_last_chunk::<5>() else {
             return false;
         };

@@ -1,8 +1,8 @@
 //! Splits long records into pieces and joins them again.
 //!
-//! sled moves large pages to separate files, which our fdatasync does not cover, and a page holds
-//! up to about 26 values before it is split. The first piece has a header with the number of
-//! pieces.
+//! sled moves a large page to a separate file, which our fdatasync does not cover. A page holds up
+//! to about 26 values before it is split, so short values keep every page small. The first piece
+//! has a header with the number of pieces.
 
 use std::io;
 
@@ -46,6 +46,8 @@ pub fn split_header(value: &[u8]) -> io::Result<(u32, &[u8])> {
 /// Reassembles records from their pieces. `first` and `further` return a record once its last piece has
 /// arrived.
 pub struct Joiner<K> {
+    /// The incomplete record: its key, the number of pieces that it still lacks, and its bytes so
+    /// far.
     open: Option<(K, u32, Vec<u8>)>,
 }
 
@@ -83,6 +85,7 @@ impl<K> Joiner<K> {
         Some((key, record))
     }
 
+    /// Fails if a record still lacks pieces.
     pub fn end(&self) -> io::Result<()> {
         if self.open.is_some() {
             Err(damaged("a record is missing chunks".into()))

@@ -3,25 +3,30 @@
 use super::defragment::HEADROOM;
 use crate::disk::disk_space::RESERVE;
 
-/// The lower and upper bound of a fresh database's size, in percent of the bytes of its rows.
+/// The lower and upper bound of the expected size of a defragmented database, in percent of the
+/// bytes of its rows (keys and values).
 const OVERHEAD: (u64, u64) = (200, 400);
-/// Heavy writes would soon use the free space again, so then this many times `min_waste` is tolerated.
+/// Under heavy writes, this many times `min_waste` unused bytes are tolerated, because the writes
+/// would soon use that space again.
 const BUSY_WASTE: u64 = 32;
 /// The pause after a defragmentation, in checks: at least `PAUSE`, and `PAUSE_PER_CHECK` for each
 /// check that it lasted.
 const PAUSE: u64 = 6;
 const PAUSE_PER_CHECK: u64 = 10;
-/// The pause doubles with each failure, up to a day by default.
+/// The longest pause, in checks, which is a day at the default interval. The pause doubles with
+/// each failure.
 const LONGEST_PAUSE: u64 = 17_280;
 
 /// The sizes that a check observes, in bytes.
 #[derive(Clone, Copy)]
 pub struct Observed {
+    /// The length of the database's file.
     pub file: u64,
     /// The live rows in the file.
     pub live: u64,
     /// The free space of the file system.
     pub free: u64,
+    /// Whether little was written since the last check.
     pub is_quiet: bool,
 }
 
@@ -37,9 +42,13 @@ pub enum Decision {
 pub struct Policy {
     /// The size of the last copy, in percent of the bytes of its rows.
     overhead: u64,
+    /// Whether the previous check found a defragmentation due.
     was_due: bool,
+    /// The number of checks that are still to be skipped.
     pause: u64,
+    /// The number of checks since the current defragmentation began.
     running: u64,
+    /// The pause after the last failure, in checks.
     backoff: u64,
     pub completions: u64,
 }
@@ -53,8 +62,8 @@ impl Policy {
         let expected = seen.live * self.overhead.clamp(OVERHEAD.0, OVERHEAD.1) / 100;
         let tolerated = min_waste * if seen.is_quiet { 1 } else { BUSY_WASTE };
         let is_due = seen.file > expected + expected / 2 + tolerated;
-        // It must be due in two checks in a row, so that write-behind has caught up with the
-        // deletions.
+        // A defragmentation must be due in two checks in a row. Deletions reach the database with a
+        // delay, and this gives them the time.
         if !std::mem::replace(&mut self.was_due, is_due) || !is_due {
             return Decision::Wait;
         }
@@ -92,7 +101,8 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// The first decision other than `Wait`, and the checks before it. Sizes are in MiB.
+    /// The first decision other than `Wait`, and the number of checks before it. `sizes` are the
+    /// file, its live rows and the free space, in MiB.
     fn next(policy: &mut Policy, sizes: [u64; 3], is_quiet: bool) -> Option<(usize, Decision)> {
         let [file, live, free] = sizes.map(|size| size * MIB);
         let seen = Observed {
@@ -102,7 +112,9 @@ mod tests {
             is_quiet,
         };
         let decisions = (0..1000).map(|_| policy.check(seen, 16 * MIB));
-        decisions.enumerate().find(|(_, it)| *it != Decision::Wait)
+        decisions
+            .enumerate()
+            .find(|(_, decision)| *decision != Decision::Wait)
     }
 
     #[test]

@@ -1,4 +1,6 @@
 //! Returns unused disk space: a periodic check starts to shrink the journals or to defragment the database, in small steps (ADR 56).
+//!
+//! The *journals* are the two files to which new log records are first written.
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -18,7 +20,8 @@ impl SledBackend {
         self.journal_slack = is_quiet.then_some(2 * min_waste as usize);
         if self.defragmentation.is_some() {
             self.policy.still_running();
-        // A second generation means that a snapshot is being installed, or that its predecessor is being removed.
+        // `states` has a second set of objects while a Raft snapshot is being installed, or while
+        // the set that it replaced is being removed.
         } else if self.states.len() == 1 && !self.disposal.is_running() {
             let seen = Observed {
                 file: self.disk.length(),
@@ -55,10 +58,12 @@ impl SledBackend {
             self.journal_slack = None;
             return Ok(());
         };
-        // A journal may drop records only after their purge, or their copy in sled, is durable.
+        // A journal may drop a record only after the record's purge, or its copy in sled, is
+        // durable.
         self.sync()?;
         self.log.shrink(shrink, STEP, &mut self.disk)?;
-        // Truncating a file also frees its reserve.
+        // Truncating a file also frees its preallocated blocks, so the next write must check the
+        // free space again.
         self.space_checked_at = None;
         Ok(())
     }

@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 
 use super::disk::Disk;
 
-/// Waits for the thread when dropped.
+/// The thread that closes and deletes a database. Dropping this waits for the thread.
 #[derive(Default)]
 pub struct Disposal(Option<JoinHandle<()>>);
 

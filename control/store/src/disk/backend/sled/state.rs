@@ -1,4 +1,8 @@
-//! One generation of objects in sled: its tree, and what is known of each object's rows.
+//! One full set of objects in sled: its tree, and what is known of each object's layout.
+//!
+//! An object is split into *pieces*, and each is one *row* (key-value pair) of the tree. Earlier
+//! releases put even a long key into each of the object's rows, where the current layout has its
+//! hash. Converting an object to the current layout is a *migration*.
 
 use std::collections::HashMap;
 use std::io;
@@ -12,9 +16,10 @@ use super::{caught, objects};
 
 pub struct State {
     pub tree: Tree,
-    /// Objects that have more than one piece, and how many.
+    /// The number of pieces of each object that has more than one.
     pub pieces: HashMap<Key, u32>,
-    /// The first rows of objects whose long keys are still in their rows. An upgrade that is rolled back needs them there.
+    /// The first row of each object that still has the old layout. These are not migrated when the
+    /// database is opened, because the upgrade may be rolled back.
     pub unmigrated: HashMap<Key, IVec>,
 }
 
@@ -33,8 +38,9 @@ impl State {
         Ok(())
     }
 
-    /// Returns the first row and the content with which an object is written, or removed if `record` is `None`. During an upgrade's
-    /// trial, a long key keeps the layout that the earlier release can read.
+    /// Returns the first row and the content with which an object is written, or removed if
+    /// `record` is `None`. While an upgrade may be rolled back (`is_on_trial`), a long key keeps
+    /// the layout that the earlier release can read.
     pub fn lay_out(
         &mut self,
         disk: &mut Disk,

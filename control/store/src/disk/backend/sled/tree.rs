@@ -10,13 +10,15 @@ use sled::{Batch, Db, IVec, Iter};
 
 use super::{caught, failed};
 
-/// A scan accesses a row's page once more for every so many bytes of the row.
+/// A scan reads a row (a key-value pair) once more for every so many bytes of its value.
 const BYTES_PER_ACCESS: usize = 512;
 
 pub type Row = sled::Result<(IVec, IVec)>;
 
-/// Scans without filling the memory. Each of the 256 shards of sled's cache evicts only at every 64th access, and sled's iterator
-/// accesses a page once. A plain scan therefore keeps up to 16,384 pages, or 500 MiB, whatever the cache's capacity.
+/// Scans `range` without filling the memory. sled's cache has 256 shards, and each evicts pages
+/// only at every 64th access. sled's iterator accesses a page only once, so a plain scan keeps up
+/// to 16,384 pages, or 500 MiB, whatever the cache's capacity. The extra reads here make the cache
+/// evict in time.
 fn scan<K: AsRef<[u8]>>(
     tree: &sled::Tree,
     range: impl RangeBounds<K>,
@@ -35,6 +37,7 @@ pub struct Tree {
     mirror: Option<Mirror>,
 }
 
+/// The copy that is being made.
 struct Mirror {
     tree: sled::Tree,
     /// The first and the last key of the rows that remain to be copied.

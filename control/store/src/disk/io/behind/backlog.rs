@@ -1,4 +1,5 @@
-//! The changes that the log has and the objects on disk lack, and when they are due.
+//! The backlog: changes that are in the Raft log, but are not yet written to the objects on disk.
+//! This module decides when they are written.
 //!
 //! A *checkpoint* collects the newest version of each object that changes within [`WriteBehind::span`]. It is written once its last
 //! change is [`WriteBehind::lag`] old. A start replays the log from the last written checkpoint, and so rebuilds the watch history of at
@@ -17,17 +18,24 @@ use crate::entry::Entry;
 use crate::raft::LogId;
 use crate::state::redo::Skipped;
 
-/// A checkpoint with at most this many changes, which fit one step, spans twice the time. An idle cluster then spares its SD card syncs.
+/// A checkpoint is quiet if it has at most this many changes, and at most [`WriteBehind::step`]
+/// bytes. It then collects changes for twice as long, so that an idle cluster syncs less often and
+/// wears an SD card less.
 const QUIET_CHANGES: usize = 64;
-/// A checkpoint is closed at this many changes without effect, since its redo record lists them.
+/// A checkpoint takes no more changes once it has more than this many that had no effect, such as
+/// refused writes. Crash recovery needs a list of those, which must fit into one small record.
 const MAX_SKIPPED: usize = 1024;
-/// A replay makes every version of an object again, however small the log entries are. Their bytes are limited to this many times
-/// [`WriteBehind::bytes`], which bounds the time of a start.
+/// A replay rebuilds every version of an object, however small the log entries are. The bytes of
+/// those versions are limited to this many times [`WriteBehind::bytes`], which bounds the time of a
+/// start.
 const REPLAY_FACTOR: usize = 8;
 
 pub(super) struct Checkpoint {
+    /// The newest version of each changed object, or `None` if it was deleted.
     pub changed: BTreeMap<Key, Option<Arc<Entry>>>,
+    /// The changes that had no effect.
     pub skipped: Vec<Skipped>,
+    /// The log position after the checkpoint's last change.
     pub applied: Applied,
     pub bytes: usize,
     /// `changes` and `replay_bytes` also count changes that a later one has replaced.
@@ -133,7 +141,7 @@ mod tests {
     use caravel_api::{Encoded, Revision};
 
     #[test]
-    fn the_versions_that_a_replay_makes_are_bounded() {
+    fn the_versions_that_a_replay_rebuilds_are_bounded() {
         let (mut backlog, limits) = (Backlog::default(), WriteBehind::default());
         let json = format!(r#"{{"metadata":{{}},"x":"{}"}}"#, "x".repeat(1 << 20));
         let key = Key::from("/registry/large");
@@ -147,8 +155,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_checkpoint_is_written_once_its_last_change_has_left_the_history() {
-        // The changes in every tenth second, and the seconds at which checkpoints are written.
+    async fn a_checkpoint_is_written_once_its_last_change_is_older_than_the_lag() {
+        // Each case has the number of changes that are made every ten seconds, and the seconds at
+        // which checkpoints are written.
         for (changes, expected) in [(1, &[125, 185][..]), (100, &[95, 125, 155, 185])] {
             let (mut backlog, limits) = (Backlog::default(), WriteBehind::default());
             let mut written = Vec::new();

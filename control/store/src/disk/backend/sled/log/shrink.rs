@@ -1,11 +1,16 @@
-//! Shrinks the journals of a quiet store. Each step leaves the files as ordinary use could, only shorter.
+//! Shrinks the journals of a store that has few writes.
+//!
+//! The *journals* are two files to which new log records are appended alternately: one is *active*,
+//! and the other may still hold older records. After each step the files are in a state that
+//! ordinary writes could also produce, only shorter, so a crash needs no special recovery.
 
 use std::fs::File;
 use std::io;
 
 use super::{Disk, Journal, Log};
 
-/// Records are moved to sled if they keep a journal that is this many times their size.
+/// The older journal is drained if its file is this many times the size of the records that are
+/// still needed in it.
 const SPARSE: usize = 8;
 /// The bytes that one step cuts off a long journal, so that no commit waits long.
 const CUT: usize = 32 << 20;
@@ -36,7 +41,10 @@ impl Log {
             (unused > slack).then_some(Shrink::Trim { journal, length })
         };
         let end = self.journals[active].end();
-        let first_needed = self.late.front().map_or(end, |late| late.place.start());
+        let first_needed = self
+            .journal_only
+            .front()
+            .map_or(end, |record| record.extent.start());
         let next = if self.has_older() {
             let older = &self.journals[other];
             let is_sparse = (older.end() - first_needed) * SPARSE <= older.length();
@@ -69,8 +77,12 @@ impl Log {
         std::mem::take(&mut self.written)
     }
 
+    /// The bytes of the records that are in a journal and not in sled.
     pub fn only_in_journals(&self) -> u64 {
-        let sizes = self.late.iter().map(|late| late.place.length() as u64);
+        let sizes = self
+            .journal_only
+            .iter()
+            .map(|record| record.extent.length() as u64);
         sizes.sum()
     }
 

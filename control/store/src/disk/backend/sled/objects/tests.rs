@@ -1,4 +1,9 @@
-//! Compatibility with the rows of release 0.5.0, which these tests build without the product's code.
+//! Tests that objects which release 0.5.0 stored in sled can still be read and changed.
+//!
+//! An object is split into *pieces* of 4 KiB, and each is one *row* (key-value pair) of sled. 0.5.0
+//! put the object's whole key into each row, without escaping NUL. The current layout escapes NUL
+//! and hashes long keys, and converting an object to it is a *migration*. The tests build the old
+//! rows without the product's code.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,7 +17,7 @@ use crate::disk::backend::sled::SledBackend;
 type Objects = BTreeMap<Key, Vec<u8>>;
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// No two pieces of one record are equal.
+/// Returns a key, and a record of this many pieces, no two of which are equal.
 fn object(name: &str, pieces: usize) -> (Key, Vec<u8>) {
     let record = (0..pieces * 4096 - 7).map(|at| (at % 263 + name.len()) as u8);
     let key = format!("/registry/rbac.authorization.k8s.io/roles/default/{name}");
@@ -115,9 +120,9 @@ fn names_without_nul_keep_the_rows_of_0_5() {
 
 #[test]
 fn a_missing_row_is_damage_and_nothing_is_migrated() {
-    let whole = rows_of_0_5(&Objects::from([object("a\0", 1), object("b", 3)]));
-    for missing in whole.keys().skip(1) {
-        let mut rows = whole.clone();
+    let intact = rows_of_0_5(&Objects::from([object("a\0", 1), object("b", 3)]));
+    for missing in intact.keys().skip(1) {
+        let mut rows = intact.clone();
         rows.remove(missing);
         let dir = tempfile::tempdir().unwrap();
         write_rows(dir.path(), rows.clone());
@@ -158,11 +163,12 @@ fn long_names_that_0_5_wrote_keep_their_rows_until_they_are_written() {
 
     let removals = expected.into_keys().map(|key| (key, None)).collect();
     backend.state(0, removals, None).unwrap();
+    // Only the row `a` is left, which records the last applied log entry.
     assert_eq!(Vec::from_iter(read_rows(&backend).into_keys()), [b"a"]);
 }
 
 #[test]
-fn during_an_upgrades_trial_long_names_are_written_as_0_5_reads_them() {
+fn while_an_upgrade_can_be_rolled_back_long_names_keep_the_old_layout() {
     let name = |end: &str| "r".repeat(500) + end;
     let [changed, removed, added] = ["", "a", "b"].map(|end| object(&name(end), 3));
     let dir = tempfile::tempdir().unwrap();
@@ -215,7 +221,9 @@ fn no_length_of_keys_makes_sled_write_a_blob() {
     for (key_bytes, objects) in [(400, 1500), (401, 100), (700, 1500), (100_000, 5)] {
         let dir = tempfile::tempdir().unwrap();
         let mut backend = open(dir.path());
-        // Keys that differ at their start share no prefix in a page, and pages are split between their pieces.
+        // This is the worst case for the size of a page. The keys differ in their first bytes, so
+        // sled cannot compress a common prefix. Each object has two pieces, and sled may split a
+        // page between them.
         let key =
             |number: u32| format!("{:08x}", number.reverse_bits()) + &"k".repeat(key_bytes - 8);
         let ops = (0..objects).map(|number| (Key::from(key(number)), Some(vec![1; 4097])));
