@@ -51,7 +51,8 @@ pub(crate) const NOBODY: u64 = 0;
 /// One transaction in a log entry.
 #[derive(Clone, Debug)]
 pub struct Proposal {
-    /// If set, the transaction is refused unless its log entry belongs to this epoch.
+    /// If set, the transaction is refused unless its log entry was written in this epoch (one
+    /// leader's term).
     pub epoch: Option<Epoch>,
     pub txn: Txn,
 }
@@ -76,7 +77,8 @@ impl fmt::Debug for Batch {
 #[derive(Clone, Debug)]
 pub enum Command {
     Batch(Batch),
-    /// Raises the cluster's feature level.
+    /// Raises the cluster's feature level, the version of the log entry formats that all members
+    /// support.
     Raise(Raise),
 }
 
@@ -92,7 +94,9 @@ impl fmt::Display for Command {
 /// Why a proposal changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
+    /// The key was at this revision, which the transaction did not expect.
     Conflict(Key, Revision),
+    /// The proposal's epoch was over.
     Deposed,
 }
 
@@ -105,8 +109,9 @@ pub(crate) fn raft_config(config: &StoreConfig) -> Result<Config, openraft::Conf
     Config {
         cluster_name: "caravel".into(),
         heartbeat_interval: millis(config.timing.heartbeat),
-        // openraft's timers are fixed, so they are set for the most distant peer that is supported. The failure
-        // detector acts before them (ADR 72).
+        // openraft's timers are fixed, so they are set for the most distant peer that is supported.
+        // The store's own failure detector (`detector`) normally starts an election before they
+        // expire (ADR 72).
         election_timeout_min: millis(config.timing.election_min + config.timing.election_max),
         election_timeout_max: millis(config.timing.deadline()),
         install_snapshot_timeout: millis(config.timing.snapshot),

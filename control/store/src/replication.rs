@@ -1,4 +1,5 @@
-//! Replication between servers: proposals, membership, feature levels, snapshot transfer and the wire format.
+//! Replication between servers: proposals, membership, elections, log retention, snapshot transfer,
+//! and feature levels (versions of the log entry formats).
 
 pub(crate) mod digests;
 pub(crate) mod election;

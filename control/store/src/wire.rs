@@ -18,9 +18,9 @@ use crate::txn::Committed;
 
 /// A message between replicas.
 pub trait Wire: Sized {
-    /// The newest version of this message that can be decoded. `version` returns the oldest one that can express a
-    /// given message, so that older servers can read it.
+    /// The newest version of this message that can be decoded.
     const NEWEST: u8 = record::VERSION;
+    /// The oldest version that can express this message, so that older servers can read it.
     fn version(&self) -> u8 {
         record::VERSION
     }
@@ -141,7 +141,9 @@ impl Wire for VoteRequest<TypeConfig> {
 
     fn take(input: &mut In<'_>) -> Result<Self, RecordError> {
         let vote = input.vote()?;
-        // The message does not name the leader that began a transfer, but it led the previous term.
+        // The message says only whether the vote is for a leadership transfer, while openraft wants
+        // the vote of the leader that began it. That leader had the previous term, and its ID is
+        // not needed.
         let from = Vote::new_committed(vote.leader_id.term.saturating_sub(1), NOBODY);
         Ok(Self {
             vote,
@@ -371,7 +373,7 @@ mod tests {
     }
 
     /// Encodes and decodes a message, and pins its length: a changed layout needs a new version.
-    fn pinned<T: Wire>(message: &T, length: usize) -> T {
+    fn assert_round_trip<T: Wire>(message: &T, length: usize) -> T {
         let bytes = encode(message);
         assert_eq!((bytes[0], bytes.len()), (1, length));
         for cut in 0..bytes.len() {
@@ -402,16 +404,16 @@ mod tests {
                 },
             ],
         };
-        let again = pinned(&append, 170);
+        let again = assert_round_trip(&append, 170);
         assert_eq!(again.entries.len(), 2);
         assert_eq!(again.prev_log_id, Some(id(3)));
-        for (answer, length) in [
+        for (response, length) in [
             (AppendResponse::Success, 2),
             (AppendResponse::PartialSuccess(Some(id(1))), 27),
             (AppendResponse::Conflict, 2),
             (AppendResponse::HigherVote(vote(6, false)), 19),
         ] {
-            assert_eq!(pinned(&answer, length), answer);
+            assert_eq!(assert_round_trip(&response, length), response);
         }
         let streamed: [(AppendResult<TypeConfig>, usize); 3] = [
             (Ok(Some(id(1))), 27),
@@ -424,14 +426,14 @@ mod tests {
             ),
             (Err(AppendError::HigherVote(vote(9, true))), 19),
         ];
-        for (answer, length) in streamed {
-            assert_eq!(pinned(&answer, length), answer);
+        for (response, length) in streamed {
+            assert_eq!(assert_round_trip(&response, length), response);
         }
-        let mut asked = VoteRequest::new(vote(8, false), Some(id(2)));
-        asked.leadership_transfer_from = Some(Vote::new_committed(7, NOBODY));
-        assert_eq!(pinned(&asked, 44), asked);
-        let given = VoteResponse::new(vote(8, false), None, true);
-        assert_eq!(pinned(&given, 20), given);
+        let mut vote_request = VoteRequest::new(vote(8, false), Some(id(2)));
+        vote_request.leadership_transfer_from = Some(Vote::new_committed(7, NOBODY));
+        assert_eq!(assert_round_trip(&vote_request, 44), vote_request);
+        let vote_response = VoteResponse::new(vote(8, false), None, true);
+        assert_eq!(assert_round_trip(&vote_response, 20), vote_response);
         let head = SnapshotHead {
             vote: vote(5, true),
             meta: SnapshotMetaOf::<TypeConfig> {
@@ -443,13 +445,13 @@ mod tests {
             },
         };
         let length = encode(&head).len();
-        assert_eq!(pinned(&head, length), head);
+        assert_eq!(assert_round_trip(&head, length), head);
         let transfer: TransferLeaderResponse<TypeConfig> =
             Err(TransferLeaderError::LogNotFlushed {
                 expected: Some(id(1)),
                 actual: None,
             });
-        assert_eq!(pinned(&transfer, 28), transfer);
+        assert_eq!(assert_round_trip(&transfer, 28), transfer);
         let outcomes = Outcomes(vec![
             Ok(Committed {
                 revision: Revision(4),
@@ -458,11 +460,11 @@ mod tests {
             Err(Refusal::Conflict(Key::from("/a"), Revision(1))),
             Err(Refusal::Deposed),
         ]);
-        assert_eq!(pinned(&outcomes, 50), outcomes);
+        assert_eq!(assert_round_trip(&outcomes, 50), outcomes);
     }
 
     #[test]
-    fn a_message_is_only_as_new_as_it_must_be() {
+    fn a_message_has_the_oldest_version_that_can_express_it() {
         assert_eq!(encode(&batch())[0], 1);
         let spliced = Txn::new().with(Change::Splice {
             key: Key::from("/registry/core/pods/a/b"),

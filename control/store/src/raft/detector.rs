@@ -1,7 +1,7 @@
 //! The failure detector: whether a follower hears its leader, and whether a leader hears a quorum (ADR 72).
 //!
-//! A peer may be silent for the configured timeout plus a multiple of its measured round trip. The verdicts only delay messages and
-//! votes, so a wrong one cannot make Raft unsafe.
+//! A peer may be silent for the configured timeout plus a multiple of its measured round trip. The
+//! detector's results only delay messages and votes, so a wrong result cannot make Raft unsafe.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::OnceLock;
@@ -20,8 +20,8 @@ use crate::config::Timing;
 const SAMPLES: usize = 5;
 /// A peer's timeout is extended by this many round trips, enough for a heartbeat that TCP retransmits twice.
 const ROUND_TRIPS: u32 = 6;
-/// A peer is distant if this many round trips in a row took at least this long. A peer that is only busy sometimes
-/// responds quickly.
+/// A peer is distant if its last 20 round trips each took at least 50 ms. A nearby peer that is
+/// merely busy does not count, because some of its responses are quick.
 const DISTANT: (u32, Duration) = (20, Duration::from_millis(50));
 
 #[derive(Default)]
@@ -29,6 +29,7 @@ struct PeerState {
     round_trips: VecDeque<Duration>,
     slow_in_a_row: u32,
     responded: Option<Instant>,
+    /// When the peer's last heartbeat arrived, if it is or was the leader.
     heartbeat: Option<Instant>,
 }
 
@@ -78,7 +79,8 @@ impl Detector {
         }
     }
 
-    /// `peer` has responded. `sent` is the time of the request, if that was small enough to measure the distance.
+    /// Records that `peer` has responded. `sent` is the time of the request. It is `None` for a
+    /// request that may have been too large to measure the round trip.
     pub fn record_response(&self, peer: u64, sent: Option<Instant>) {
         let mut state = self.state.lock();
         let peer = state.peers.entry(peer).or_default();
@@ -160,7 +162,8 @@ impl Detector {
             .is_some_and(|age| age < self.timing.election_max || age < self.timeout(peer))
     }
 
-    /// Whether `peer` has responded within the deadline of a heartbeat. A follower whose disk hangs has not.
+    /// Whether `peer` has responded within the deadline of a heartbeat. A follower whose disk hangs
+    /// stops responding.
     pub fn responds(&self, peer: u64) -> bool {
         let responded = self
             .state
@@ -196,6 +199,8 @@ impl Detector {
         })
     }
 
+    /// Whether a majority of each voter set responds. There are two sets during a membership
+    /// change.
     fn hears_majorities(&self, configs: &[BTreeSet<u64>]) -> bool {
         let responded = |id| self.state.lock().peers.get(&id)?.responded;
         let responds = |id: &&u64| **id == self.me || self.is_recent(**id, responded(**id));
@@ -212,7 +217,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn distance_lengthens_the_timeout_and_an_outage_does_not() {
-        // Milliseconds between heartbeats, and the resulting timeout.
+        // Each case has the intervals between heartbeats, and the resulting timeout, in
+        // milliseconds.
         for (gaps, timeout) in [
             (&[][..], 495),
             (&[65, 65, 65], 495),

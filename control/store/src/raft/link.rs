@@ -1,4 +1,8 @@
 //! openraft's network, on top of a `Transport`: one link to each other replica.
+//!
+//! The *rollback guard* withholds this replica's votes while its disk may have lost entries, as
+//! after a restore of its virtual machine. A *probe* is a pre-vote for term 0, which changes
+//! nothing and returns the peer's vote and the end of its log.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -48,8 +52,8 @@ async fn heartbeat(
     }
 }
 
-/// Fails the stream once retention decides to trim the next entry that the follower needs. openraft then purges the
-/// log, and sends a snapshot.
+/// Fails the stream once `log_start`, the first index that the leader keeps, has passed the next
+/// entry that the follower needs. openraft then purges the log, and sends a snapshot.
 fn until_trimmed(
     responses: Responses<'_>,
     first_index: u64,
@@ -111,7 +115,7 @@ pub(crate) struct Link {
 impl Link {
     /// Fails if the rollback guard would refuse this candidate. A candidate votes for itself, so the guard applies to
     /// it too.
-    fn may_campaign(
+    fn check_may_campaign(
         &self,
         request: &VoteRequest<TypeConfig>,
     ) -> Result<(), Unreachable<TypeConfig>> {
@@ -124,7 +128,7 @@ impl Link {
 
     /// Fails while this leader has no quorum. It then sends only probes, because followers that still heard it would
     /// never elect another leader.
-    fn may_lead(&self) -> Result<(), Unreachable<TypeConfig>> {
+    fn check_quorum(&self) -> Result<(), Unreachable<TypeConfig>> {
         if self.detector.has_quorum() {
             return Ok(());
         }
@@ -133,14 +137,14 @@ impl Link {
         )))
     }
 
-    /// Like `may_lead`, but waits for a quorum first. openraft would retry and log an immediate failure several times a
-    /// second.
+    /// Like `check_quorum`, but waits for a quorum first. openraft would retry and log an immediate
+    /// failure several times a second.
     async fn wait_for_quorum(&self) -> Result<(), Unreachable<TypeConfig>> {
         let deadline = Instant::now() + self.detector.timing.deadline();
         while !self.detector.has_quorum() && Instant::now() < deadline {
             sleep(self.detector.timing.heartbeat).await;
         }
-        self.may_lead()
+        self.check_quorum()
     }
 
     /// Sends the requests without waiting for each response.
@@ -168,7 +172,8 @@ impl Link {
             .await
     }
 
-    /// Replaces the deadline that openraft suggests, which is its sending interval.
+    /// The deadline of a request. openraft suggests its sending interval, which is too short for a
+    /// distant peer.
     fn deadline(&self) -> RPCOption {
         RPCOption::new(self.detector.timing.deadline())
     }
@@ -203,9 +208,10 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
-        // A follower with a newer vote gets its heartbeat anyway, so that its response deposes this leader.
+        // A leader without a quorum sends no heartbeats. The exception is a follower with a newer
+        // vote, whose response makes this leader step down.
         if !self.detector.has_quorum() && self.probe().await?.vote <= rpc.vote {
-            self.may_lead()?;
+            self.check_quorum()?;
         }
         let previous = rpc.prev_log_id;
         let last = rpc.entries.last().map(|entry| entry.log_id);
@@ -246,7 +252,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.may_campaign(&rpc)?;
+        self.check_may_campaign(&rpc)?;
         self.timed(self.transport.vote(&self.target(), rpc, self.deadline()))
             .await
     }
@@ -256,7 +262,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.may_campaign(&rpc)?;
+        self.check_may_campaign(&rpc)?;
         self.timed(
             self.transport
                 .pre_vote(&self.target(), rpc, self.deadline()),
@@ -272,7 +278,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         self.wait_for_quorum().await?;
-        // A transfer keeps the old objects in memory, and the log on disk.
+        // A transfer keeps old objects in memory and extra log on disk, so it is started only for a
+        // follower that responds.
         if !self.detector.responds(self.to.id) {
             let why = AnyError::error("the follower does not respond to heartbeats");
             return Err(Unreachable::new(&why).into());
@@ -304,7 +311,7 @@ mod tests {
     use openraft::entry::RaftEntry;
 
     #[tokio::test]
-    async fn only_a_request_without_entries_that_nothing_follows_needs_no_stream() {
+    async fn only_a_single_request_without_entries_is_a_heartbeat() {
         let vote = Vote::new(1, 1);
         let request = move |entries: u64| AppendEntriesRequest {
             vote,
@@ -314,6 +321,8 @@ mod tests {
                 .collect(),
             leader_commit: None,
         };
+        // Each case has the number of entries in each request, whether the stream stays open
+        // afterwards, and the expected result.
         for (sent, more, is_heartbeat) in [
             (&[0][..], false, true),
             (&[1], false, false),

@@ -31,14 +31,19 @@ pub(crate) struct Tail {
     pub committed: Option<LogId>,
     pub purged: Option<LogId>,
     pub last: Option<LogId>,
-    /// The last index that was sent to the disk under `vote`. openraft counts flushes for each vote, so it may never report `last`.
+    /// The last index that was sent to the disk since `vote` was saved. A stalled disk is detected
+    /// by comparing this with the index that openraft reports as flushed. `last` would not do:
+    /// openraft reports only flushes under the current vote, so it may never report `last`.
     pub appended: Option<u64>,
     /// The newest entries with their sizes, consecutive up to `last`.
     pub entries: BTreeMap<u64, (LogEntry, usize)>,
+    /// The sum of the sizes in `entries`.
     pub bytes: usize,
     /// Sizes of all entries after `purged`, for bounding the log in bytes.
     pub sizes: BTreeMap<u64, u32>,
+    /// The sum of `sizes`.
     pub total: u64,
+    /// The most bytes that `entries` may have.
     pub limit: usize,
 }
 
@@ -136,7 +141,8 @@ pub(crate) fn is_consecutive(entries: &[LogEntry], first: u64) -> bool {
 pub(crate) struct LogStore {
     pub tail: Arc<Mutex<Tail>>,
     io: IoHandle,
-    /// An entry above this feature level is never appended.
+    /// The highest feature level (version of the entry formats) that this release supports. An
+    /// entry above it is never appended.
     supports: Level,
 }
 
@@ -243,7 +249,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
             }
             until
         };
-        // The caller takes the result to begin at `start`, which may be purged.
+        // openraft assumes that the result begins at `start`. If that entry was purged, nothing is
+        // returned.
         let entries = self.read(start, end).await?;
         Ok(match is_consecutive(&entries, start) {
             true => entries,
@@ -270,6 +277,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = *vote;
         self.tail.lock().appended = None;
+        // This deliberate bug exists only in test builds.
         if sabotage::on(Sabotage::EarlyVote) {
             self.tail.lock().vote = Some(vote);
             return self.io.send(Job::Vote(vote, oneshot::channel().0));

@@ -3,6 +3,10 @@
 //! Apply is deterministic and never waits for the disk: it updates memory, responds, and passes the
 //! changes to the disk thread. A snapshot is an O(1) handle on the state, and is serialized only
 //! for a transfer.
+//!
+//! An *epoch* is one leader's term. A write that is *fenced* by an epoch is refused if its log
+//! entry belongs to another. A *splice* is an update that is encoded as a delta. The *level* is the
+//! version of the log entry formats that all members support.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,15 +39,18 @@ use crate::watch::Hub;
 
 /// The most entries that are applied before the result is published to readers.
 const BATCH_ENTRIES: usize = 64;
-/// The result is published earlier once the changed objects have this many bytes. A small splice of a large object
-/// takes a thousand times its own size.
+/// The result is published earlier once the changed objects have this many bytes. The number of
+/// entries is no bound on memory: a small splice of a large object produces a thousand times its
+/// own size.
 const BATCH_BYTES: usize = 2 << 20;
-/// The minimum cost of a transaction. A deletion or a splice carries a few bytes, but handles a whole object.
+/// The fewest bytes that a transaction counts as. A deletion or a splice carries only a few bytes,
+/// but applying it handles a whole object.
 const MIN_COST: usize = 512;
 
 /// The state that this replica's readers share with the state machine.
 pub(crate) struct SharedState {
     pub state: RwLock<Arc<State>>,
+    /// The watch history.
     pub hub: Arc<Hub>,
     /// The epoch of the last applied entry.
     pub applied_under: watch::Sender<Option<Epoch>>,
@@ -57,11 +64,11 @@ pub(crate) struct SharedState {
 
 impl SharedState {
     pub fn new(state: State, hub: Hub, applied: Option<LogId>) -> Self {
-        let under = applied.as_ref().map(epoch);
+        let entry_epoch = applied.as_ref().map(epoch);
         SharedState {
             state: RwLock::new(Arc::new(state)),
             hub: Arc::new(hub),
-            applied_under: watch::Sender::new(under),
+            applied_under: watch::Sender::new(entry_epoch),
             applied: watch::Sender::new(applied),
             forwarded: Forwarded::default(),
             undecided: watch::Sender::default(),
@@ -69,9 +76,9 @@ impl SharedState {
     }
 
     fn record_applied(&self, applied: LogId) {
-        let under = Some(epoch(&applied));
+        let entry_epoch = Some(epoch(&applied));
         self.applied_under
-            .send_if_modified(|last| std::mem::replace(last, under) != under);
+            .send_if_modified(|last| std::mem::replace(last, entry_epoch) != entry_epoch);
         self.applied.send_replace(Some(applied));
     }
 }
@@ -137,22 +144,24 @@ impl Machine {
             && let Some((entry, responder)) = chunk.next()
         {
             let known = changed.len();
-            let under = epoch(&entry.log_id);
+            let entry_epoch = epoch(&entry.log_id);
             required_level::applicable(&entry, state.level(), self.supports)?;
             let outcomes = match &entry.payload {
                 EntryPayload::Blank => Outcomes::default(),
                 EntryPayload::Normal(Command::Batch(batch)) => {
-                    let judged = batch.0.iter();
-                    let judged = judged
-                        .map(|proposal| apply_proposal(&mut state, proposal, under, &mut changed))
+                    let results = batch.0.iter();
+                    let results = results
+                        .map(|proposal| {
+                            apply_proposal(&mut state, proposal, entry_epoch, &mut changed)
+                        })
                         .collect::<Result<_, _>>();
-                    let outcomes = Outcomes(judged.map_err(io::Error::other)?);
+                    let outcomes = Outcomes(results.map_err(io::Error::other)?);
                     skipped.extend(without_effect(entry.log_id.index, batch, &outcomes));
                     self.served.forwarded.record_outcomes(batch, &outcomes);
                     outcomes
                 }
                 EntryPayload::Normal(Command::Raise(raise)) => {
-                    if raise.epoch == under {
+                    if raise.epoch == entry_epoch {
                         state.raise(raise.to);
                         tracing::info!(level = %state.level(), "raised the level of the cluster");
                     }
@@ -222,17 +231,17 @@ pub(crate) fn replay(
     entry: &super::LogEntry,
     supports: Level,
 ) -> io::Result<()> {
-    let under = epoch(&entry.log_id);
+    let entry_epoch = epoch(&entry.log_id);
     required_level::applicable(entry, state.level(), supports)?;
     match &entry.payload {
         EntryPayload::Normal(Command::Batch(batch)) => {
             for proposal in batch.0.iter() {
                 // No client waits for the outcome.
-                let _ = apply_proposal(state, proposal, under, &mut Vec::new())
+                let _ = apply_proposal(state, proposal, entry_epoch, &mut Vec::new())
                     .map_err(io::Error::other)?;
             }
         }
-        EntryPayload::Normal(Command::Raise(raise)) if raise.epoch == under => {
+        EntryPayload::Normal(Command::Raise(raise)) if raise.epoch == entry_epoch => {
             state.raise(raise.to)
         }
         EntryPayload::Normal(Command::Raise(_))
@@ -253,17 +262,18 @@ fn cost(entry: &super::LogEntry) -> usize {
     }
 }
 
-/// Applies one proposal of a log entry that belongs to the epoch `under`, and returns its outcome.
+/// Applies one proposal of a log entry that belongs to the epoch `entry_epoch`, and returns its
+/// outcome.
 ///
 /// # Errors
 /// This replica's state has diverged from the others', so it must stop.
 fn apply_proposal(
     state: &mut State,
     proposal: &Proposal,
-    under: Epoch,
+    entry_epoch: Epoch,
     changed: &mut Vec<Changed>,
 ) -> Result<Result<Committed, Refusal>, NotDone> {
-    if proposal.epoch.is_some_and(|epoch| epoch != under) {
+    if proposal.epoch.is_some_and(|epoch| epoch != entry_epoch) {
         return Ok(Err(Refusal::Deposed));
     }
     match state.apply(&proposal.txn, changed) {
@@ -275,15 +285,16 @@ fn apply_proposal(
     }
 }
 
-/// Lists the entry's refused proposals and its deletions of absent keys. A redo after a crash cannot derive them from
-/// the entry.
+/// Lists the entry's refused proposals and its deletions of absent keys. Crash recovery needs this
+/// list, because it replays entries over objects that may be newer, and so cannot check their
+/// expectations.
 fn without_effect<'a>(
     index: u64,
     batch: &'a Batch,
     outcomes: &'a Outcomes,
 ) -> impl Iterator<Item = Skipped> + use<'a> {
-    let judged = batch.0.iter().zip(&outcomes.0).zip(0..);
-    judged.flat_map(move |((proposal, outcome), number)| {
+    let results = batch.0.iter().zip(&outcomes.0).zip(0..);
+    results.flat_map(move |((proposal, outcome), number)| {
         let skipped = move |change| Skipped {
             index,
             proposal: number,
@@ -292,14 +303,16 @@ fn without_effect<'a>(
         let refused = outcome.is_err().then(|| skipped(None));
         let changes = proposal.txn.changes.iter();
         let found = outcome.iter().flat_map(|done| &done.revisions);
-        let nothing = changes
-            .zip(found)
-            .zip(0..)
-            .filter_map(move |((change, found), at)| {
-                let was_absent = matches!(change, Change::Delete { .. }) && *found == Revision(0);
-                was_absent.then(|| skipped(Some(at)))
-            });
-        refused.into_iter().chain(nothing)
+        let absent_deletions =
+            changes
+                .zip(found)
+                .zip(0..)
+                .filter_map(move |((change, found), at)| {
+                    let was_absent =
+                        matches!(change, Change::Delete { .. }) && *found == Revision(0);
+                    was_absent.then(|| skipped(Some(at)))
+                });
+        refused.into_iter().chain(absent_deletions)
     })
 }
 
@@ -336,7 +349,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 // Large batches must not block this worker, which also handles heartbeats.
                 bytes += blocking_if_large(bytes, || self.apply_some(&mut rest))?;
             }
-            // At a start, openraft applies the log in many small calls within one poll.
+            // At a start, openraft applies the log in many small calls within one poll. Yielding
+            // lets other tasks run meanwhile.
             if self.served.hub.is_replaying() {
                 tokio::task::yield_now().await;
             }
@@ -373,7 +387,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.served.forwarded.record_snapshot();
-        // This frees the whole previous state.
+        // This is blocking work, because it frees the whole previous state.
         blocking(|| {
             self.served
                 .hub

@@ -1,7 +1,10 @@
 //! Keeps a replica whose disk was rolled back from electing a leader that lacks acknowledged writes (ADR 51).
 //!
-//! A replica cannot tell a rollback from a restart. So in elections, its own included, it does not rely on its log alone: a candidate
-//! must also have what the other replicas have reported. The guard only withholds votes, so it cannot make Raft unsafe.
+//! A disk is rolled back when, for example, a virtual machine is restored from a snapshot. The
+//! replica cannot tell that from a restart. So at each start it asks the other voters where their
+//! logs end, which is the *survey*. It then supports a candidate, itself included, only if the
+//! candidate has the entries that other replicas have reported. The guard only withholds votes, so
+//! it cannot make Raft unsafe.
 
 use std::time::Duration;
 
@@ -13,13 +16,14 @@ use super::LogId;
 use crate::sabotage::{self, Sabotage};
 
 pub(crate) struct RollbackGuard {
-    /// False from the start until the other voters have responded, or have had time to.
+    /// Whether the survey is over: the other voters have responded, or have had time to.
     is_open: watch::Sender<bool>,
     /// The newest entry that a leader has reported as committed.
     committed: Mutex<Option<LogId>>,
     /// The newest entry that another voter had at the start.
     surveyed: Mutex<Option<LogId>>,
-    /// `surveyed` expires, because it may be uncommitted and its only holder may be gone.
+    /// When `surveyed` stops counting. That entry may be uncommitted, and the only replica that has
+    /// it may never return, which would block all elections.
     pub survey_expires: Instant,
 }
 
@@ -37,7 +41,8 @@ impl RollbackGuard {
         self.is_open.send_replace(true);
     }
 
-    /// Waits until the guard opens. Before that, this replica could follow a leader that it has helped to depose.
+    /// Waits until the guard opens. Until then this replica must accept no entries: it may have
+    /// forgotten a vote, and would follow a leader that this vote has deposed.
     pub async fn opened(&self) {
         // `self` holds the sender, so this cannot fail.
         let _ = self.is_open.subscribe().wait_for(|is_open| *is_open).await;

@@ -1,4 +1,4 @@
-//! openraft's own storage suite, on the real disk and on its fake.
+//! Runs openraft's own storage test suite on the real disk and on the in-memory fake.
 
 use std::sync::Arc;
 
@@ -103,6 +103,7 @@ async fn replication_reads_nothing_where_the_first_entries_are_purged() {
     let entries = (0..10).map(|index| RaftEntry::new_blank(id(index)));
     log.blocking_append(entries).await.unwrap();
     log.purge(id(4)).await.unwrap();
+    // Each case has the first index that is requested, and the number of entries that are returned.
     for (start, count) in [(0, 0), (4, 0), (5, 5), (7, 3)] {
         let entries = log.limited_get_log_entries(start, 10).await.unwrap();
         assert_eq!(entries.len(), count, "from {start}");

@@ -69,12 +69,14 @@ impl AppendResponse {
     }
 }
 
-/// A request that changes nothing, to which every release responds with its vote and log: a pre-vote for term 0.
+/// Builds a pre-vote for term 0. It changes nothing, and every release responds to it with its vote
+/// and the end of its log.
 pub(crate) fn probe(from: u64) -> VoteRequest<TypeConfig> {
     VoteRequest::new(Vote::new(0, from), None)
 }
 
-/// The responses to a stream of appends: in order, and at most one for each. It ends when the requests end.
+/// The responses to a stream of appends: in order, and at most one for each request. The stream
+/// ends when the requests end.
 pub type Appended = BoxStream<'static, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 /// Sends RPCs to other replicas. Each call returns within `option.hard_ttl()`, or within the transport's own
@@ -104,7 +106,7 @@ pub trait Transport: Send + Sync + 'static {
         option: RPCOption,
     ) -> Result<Appended, RPCError<TypeConfig>> {
         let (_, _) = (requests, option);
-        Err(nobody(to))
+        Err(no_connection(to))
     }
     async fn vote(
         &self,
@@ -140,7 +142,7 @@ pub trait Transport: Send + Sync + 'static {
 /// The transport of a single-server cluster.
 pub struct NoPeers;
 
-fn nobody<E: From<Unreachable<TypeConfig>>>(to: &Target) -> E {
+fn no_connection<E: From<Unreachable<TypeConfig>>>(to: &Target) -> E {
     Unreachable::new(&AnyError::error(format!(
         "there is no connection to replica {}",
         to.id
@@ -156,7 +158,7 @@ impl Transport for NoPeers {
         _: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<AppendResponse, RPCError<TypeConfig>> {
-        Err(nobody(to))
+        Err(no_connection(to))
     }
     async fn vote(
         &self,
@@ -164,7 +166,7 @@ impl Transport for NoPeers {
         _: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        Err(nobody(to))
+        Err(no_connection(to))
     }
     async fn pre_vote(
         &self,
@@ -172,7 +174,7 @@ impl Transport for NoPeers {
         _: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        Err(nobody(to))
+        Err(no_connection(to))
     }
     async fn snapshot(
         &self,
@@ -181,7 +183,7 @@ impl Transport for NoPeers {
         _: SnapshotOf<TypeConfig, Image>,
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        Err(nobody(to))
+        Err(no_connection(to))
     }
     async fn transfer_leader(
         &self,
@@ -189,7 +191,7 @@ impl Transport for NoPeers {
         _: TransferLeaderRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        Err(nobody(to))
+        Err(no_connection(to))
     }
     async fn propose(&self, _: &Target, _: Batch) -> Result<Outcomes, ForwardError> {
         Err(ForwardError::Nothing)

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// The index of each entry that a replica has applied, with the [`crate::State::digest`] after it, in order. Each
-/// digest reads the whole state.
+/// The index of each entry that a replica has applied, with the hash of the state after it
+/// ([`crate::State::digest`]), in order. Computing a hash reads the whole state.
 #[derive(Clone, Debug, Default)]
 pub struct Digests(Arc<Mutex<Vec<(u64, u64)>>>);
 

@@ -1,4 +1,5 @@
-//! The election timer, which follows the failure detector (ADR 72).
+//! The election timer. It replaces openraft's fixed timeout with that of the failure detector,
+//! which allows for each peer's round-trip time (ADR 72).
 
 use std::sync::Arc;
 
@@ -23,6 +24,7 @@ pub(crate) async fn run(raft: Raft, mut metrics: Roles, detector: Arc<Detector>)
             let farthest = voters.map(|id| detector.round_trip(id)).max();
             sleep(random + farthest.unwrap_or_default() * 2).await;
             let leader = server.vote.leader_id.node_id;
+            // Keep waiting as long as the leader was heard within its timeout.
             while let Some(silence) = detector.leader_silence()
                 && let left = (detector.timeout(leader) + random).saturating_sub(silence)
                 && !left.is_zero()
@@ -44,11 +46,13 @@ pub(crate) async fn run(raft: Raft, mut metrics: Roles, detector: Arc<Detector>)
 
 /// Requests pre-votes, unless this replica's vote is no longer `vote`.
 pub(crate) async fn campaign(raft: &Raft, vote: Vote) -> Result<(), Fatal<TypeConfig>> {
-    // The metrics lag while a slow disk stores a newer vote.
+    // `vote` comes from openraft's metrics, which lag while a slow disk stores a newer vote.
     if raft.with_raft_state(|state| *state.vote_ref()).await? != vote {
         return Ok(());
     }
-    // This ends openraft's lease on the leader. Only the target of a transfer can refuse it.
+    // openraft starts no election while it considers the leader's lease valid. A leadership
+    // transfer to nobody ends that lease. The result is ignored, because only the target of a
+    // transfer can refuse it.
     let transfer = TransferLeaderRequest::new(vote, NOBODY, None);
     let _ = raft.handle_transfer_leader(transfer).await?;
     raft.trigger().elect(true).await

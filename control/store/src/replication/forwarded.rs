@@ -1,6 +1,7 @@
 //! Determines from the log the outcome of writes that were forwarded to a leader that never responded.
 //!
-//! The writes are sent in one entry, fenced by that leader's epoch and followed by a *marker*: a check of a unique key,
+//! The writes are sent in one entry, *fenced* by that leader's *epoch* (its term), which means that
+//! they take effect in no other epoch. They are followed by a *marker*: a check of a unique key,
 //! which changes nothing. This replica applies the same log, and so sees one of these:
 //!
 //! ```text
@@ -41,8 +42,10 @@ pub(crate) struct Forwarded {
 
 #[derive(Default)]
 struct Waiting {
+    /// The number of batches that were forwarded so far.
     sent: u64,
-    marks: BTreeMap<Key, oneshot::Sender<Outcomes>>,
+    /// The sender that waits for each marker's outcomes.
+    markers: BTreeMap<Key, oneshot::Sender<Outcomes>>,
 }
 
 impl Default for Forwarded {
@@ -58,19 +61,19 @@ impl Default for Forwarded {
 impl Forwarded {
     /// Builds the batch to forward: the transactions and a marker, all fenced by `leader_epoch`.
     pub fn send(&self, leader_epoch: Epoch, txns: impl Iterator<Item = Txn>) -> (Batch, Sent<'_>) {
-        let (told, outcomes) = oneshot::channel();
-        let mark = {
+        let (sender, outcomes) = oneshot::channel();
+        let marker = {
             let mut waiting = self.waiting.lock();
             waiting.sent += 1;
-            let mark = Key::from(format!(
+            let marker = Key::from(format!(
                 "{MARKER_PREFIX}{:016x}/{}",
                 self.process_id, waiting.sent
             ));
-            waiting.marks.insert(mark.clone(), told);
-            mark
+            waiting.markers.insert(marker.clone(), sender);
+            marker
         };
         let check = Txn::new().with(Change::Check {
-            key: mark.clone(),
+            key: marker.clone(),
             expect: Expect::Absent,
         });
         let under = |txn| Proposal {
@@ -80,7 +83,7 @@ impl Forwarded {
         let batch = Batch(Arc::new(txns.chain([check]).map(under).collect()));
         let sent = Sent {
             forwarded: self,
-            mark,
+            marker,
             leader_epoch,
             outcomes: Some(outcomes),
         };
@@ -97,9 +100,9 @@ impl Forwarded {
         if !key.starts_with(MARKER_PREFIX) {
             return;
         }
-        if let Some(told) = self.waiting.lock().marks.remove(key) {
+        if let Some(sender) = self.waiting.lock().markers.remove(key) {
             // The leader's response may have arrived first.
-            let _ = told.send(outcomes.clone());
+            let _ = sender.send(outcomes.clone());
         }
     }
 
@@ -111,14 +114,14 @@ impl Forwarded {
     /// Called when a snapshot was installed. The skipped entries may include any pending batch, so their outcomes
     /// become unknown.
     pub fn record_snapshot(&self) {
-        self.waiting.lock().marks.clear();
+        self.waiting.lock().markers.clear();
     }
 }
 
 /// A forwarded batch that waits for its outcome.
 pub(crate) struct Sent<'a> {
     forwarded: &'a Forwarded,
-    mark: Key,
+    marker: Key,
     leader_epoch: Epoch,
     outcomes: Option<oneshot::Receiver<Outcomes>>,
 }
@@ -137,31 +140,31 @@ impl Sent<'_> {
     ) -> Result<Outcomes, CommitError> {
         let found = self.find(applied_under, within).await;
         if found != Err(CommitError::Unknown) {
-            self.settled();
+            self.count_settled();
         }
         found
     }
 
-    /// Returns the outcomes from the log if the leader's response is late. It never returns if the log cannot reveal
-    /// them.
+    /// Waits `LATE` for the leader's response, with which the caller races this future, and then
+    /// returns the outcomes from the log. It never returns if the log cannot reveal them.
     pub async fn judged(&mut self) -> Outcomes {
         sleep(LATE).await;
-        let Some(outcomes) = self.told().await else {
+        let Some(outcomes) = self.take_outcomes().await else {
             return std::future::pending().await;
         };
-        self.settled();
+        self.count_settled();
         outcomes
     }
 
     /// Waits for the outcomes from the log, which are returned only once. After a snapshot has skipped entries, every
     /// call returns `None`.
-    async fn told(&mut self) -> Option<Outcomes> {
-        let told = self.outcomes.as_mut()?.await.ok();
+    async fn take_outcomes(&mut self) -> Option<Outcomes> {
+        let received = self.outcomes.as_mut()?.await.ok();
         self.outcomes = None;
-        told
+        received
     }
 
-    fn settled(&self) {
+    fn count_settled(&self) {
         self.forwarded.settled.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -171,16 +174,17 @@ impl Sent<'_> {
         within: Duration,
     ) -> Result<Outcomes, CommitError> {
         let leader_epoch = self.leader_epoch;
-        let over = applied_under.wait_for(|under| under.is_some_and(|under| under > leader_epoch));
+        let epoch_ended =
+            applied_under.wait_for(|under| under.is_some_and(|under| under > leader_epoch));
         tokio::select! {
             biased;
-            told = self.told() => return told.ok_or(CommitError::Unknown),
-            Ok(_) = over => {}
+            received = self.take_outcomes() => return received.ok_or(CommitError::Unknown),
+            Ok(_) = epoch_ended => {}
             () = sleep(within) => return Err(CommitError::Unknown),
         }
         // A later epoch has begun, so the batch was either applied already or never will be.
-        match self.told().now_or_never() {
-            Some(told) => told.ok_or(CommitError::Unknown),
+        match self.take_outcomes().now_or_never() {
+            Some(received) => received.ok_or(CommitError::Unknown),
             None => Err(CommitError::NoQuorum),
         }
     }
@@ -188,7 +192,7 @@ impl Sent<'_> {
 
 impl Drop for Sent<'_> {
     fn drop(&mut self) {
-        self.forwarded.waiting.lock().marks.remove(&self.mark);
+        self.forwarded.waiting.lock().markers.remove(&self.marker);
     }
 }
 
@@ -203,56 +207,56 @@ mod tests {
     /// What this replica's log does after the leader fell silent.
     #[derive(Clone, Copy, Debug)]
     enum LogEvent {
-        Judges,
-        JudgesAnothers,
-        Jumps,
-        Applies(Epoch),
+        AppliesBatch,
+        AppliesOtherBatch,
+        InstallsSnapshot,
+        AppliesEntryOf(Epoch),
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_log_reveals_the_outcome() {
-        use LogEvent::{Applies, Judges, JudgesAnothers, Jumps};
-        let judged = Outcomes(vec![Err(Refusal::Deposed)]);
-        let later = Applies(Epoch { term: 4, node: 1 });
-        let other = Applies(Epoch { term: 3, node: 3 });
+        use LogEvent::{AppliesBatch, AppliesEntryOf, AppliesOtherBatch, InstallsSnapshot};
+        let recorded = Outcomes(vec![Err(Refusal::Deposed)]);
+        let later = AppliesEntryOf(Epoch { term: 4, node: 1 });
+        let other = AppliesEntryOf(Epoch { term: 3, node: 3 });
         for (steps, expected) in [
-            (vec![Judges], Ok(judged.clone())),
-            (vec![Judges, later], Ok(judged.clone())),
+            (vec![AppliesBatch], Ok(recorded.clone())),
+            (vec![AppliesBatch, later], Ok(recorded.clone())),
             (vec![later], Err(CommitError::NoQuorum)),
             (vec![other], Err(CommitError::NoQuorum)),
-            (vec![JudgesAnothers, later], Err(CommitError::NoQuorum)),
-            (vec![Applies(EPOCH)], Err(CommitError::Unknown)),
-            (vec![JudgesAnothers], Err(CommitError::Unknown)),
-            (vec![Jumps, later], Err(CommitError::Unknown)),
+            (vec![AppliesOtherBatch, later], Err(CommitError::NoQuorum)),
+            (vec![AppliesEntryOf(EPOCH)], Err(CommitError::Unknown)),
+            (vec![AppliesOtherBatch], Err(CommitError::Unknown)),
+            (vec![InstallsSnapshot, later], Err(CommitError::Unknown)),
             (vec![], Err(CommitError::Unknown)),
         ] {
             let forwarded = Forwarded::default();
             let applied_under = watch::Sender::new(Some(Epoch { term: 2, node: 1 }));
-            let (anothers, _) = Forwarded::default().send(EPOCH, [Txn::new()].into_iter());
+            let (other_batch, _) = Forwarded::default().send(EPOCH, [Txn::new()].into_iter());
             let (batch, mut sent) = forwarded.send(EPOCH, [Txn::new()].into_iter());
             assert!(batch.0.iter().all(|one| one.epoch == Some(EPOCH)));
             for step in &steps {
                 match step {
-                    Judges => forwarded.record_outcomes(&batch, &judged),
-                    JudgesAnothers => forwarded.record_outcomes(&anothers, &judged),
-                    Jumps => forwarded.record_snapshot(),
-                    Applies(under) => {
+                    AppliesBatch => forwarded.record_outcomes(&batch, &recorded),
+                    AppliesOtherBatch => forwarded.record_outcomes(&other_batch, &recorded),
+                    InstallsSnapshot => forwarded.record_snapshot(),
+                    AppliesEntryOf(under) => {
                         applied_under.send_replace(Some(*under));
                     }
                 }
             }
             // First wait as if the leader could still respond, and then as if the call had failed.
-            let told = match timeout(LATE * 2, sent.judged()).await {
+            let result = match timeout(LATE * 2, sent.judged()).await {
                 Ok(outcomes) => Ok(outcomes),
                 Err(_) => {
                     let applied_under = applied_under.subscribe();
                     sent.settle(applied_under, Duration::from_secs(4)).await
                 }
             };
-            assert_eq!(told, expected, "{steps:?}");
+            assert_eq!(result, expected, "{steps:?}");
             let settled = u64::from(expected != Err(CommitError::Unknown));
             assert_eq!(forwarded.settled(), settled, "{steps:?}");
-            assert!(forwarded.waiting.lock().marks.is_empty(), "{steps:?}");
+            assert!(forwarded.waiting.lock().markers.is_empty(), "{steps:?}");
         }
     }
 }

@@ -49,8 +49,8 @@ impl fmt::Display for Level {
     }
 }
 
-/// The command that raises the level. It has no effect in an epoch other than `epoch`, because the membership may have
-/// changed by then.
+/// The command that raises the level. It has no effect outside `epoch`, the leader's term in which
+/// it was proposed, because the membership may have changed by then.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Raise {
     pub epoch: Epoch,
@@ -167,7 +167,7 @@ impl Halt {
     pub async fn reason(&self) -> String {
         let mut halted = self.0.subscribe();
         let reason = halted.wait_for(Option::is_some).await;
-        // The sender lives as long as `self`.
+        // Waiting cannot fail, because the sender lives as long as `self`.
         reason.ok().and_then(|why| why.clone()).unwrap_or_default()
     }
 }
@@ -181,12 +181,14 @@ mod tests {
         let reports = |all: &[(u64, u32)]| -> BTreeMap<u64, Level> {
             all.iter().map(|(id, level)| (*id, Level(*level))).collect()
         };
-        let held = |server, level| {
+        let blocked_by = |server, level| {
             Err(RaiseError::Unsupported {
                 server,
                 level: Level(level),
             })
         };
+        // The columns are the name, the cluster's level, the members, the level that each server
+        // reports, and the expected result.
         type Case = (
             &'static str,
             u32,
@@ -195,37 +197,37 @@ mod tests {
             Result<Option<Level>, RaiseError>,
         );
         let cases: [Case; 8] = [
-            ("alone", 1, &[1], &[(1, 2)], Ok(Some(Level(2)))),
+            ("a single member", 1, &[1], &[(1, 2)], Ok(Some(Level(2)))),
             (
-                "all of three",
+                "all three members support it",
                 1,
                 &[1, 2, 3],
                 &[(1, 2), (2, 2), (3, 2)],
                 Ok(Some(Level(2))),
             ),
             (
-                "several at once",
+                "it rises by several levels at once",
                 1,
                 &[1, 2],
                 &[(1, 4), (2, 3)],
                 Ok(Some(Level(3))),
             ),
             (
-                "one supports less",
+                "one member supports less",
                 1,
                 &[1, 2, 3],
                 &[(1, 2), (2, 1), (3, 2)],
-                held(2, 1),
+                blocked_by(2, 1),
             ),
             (
-                "one is silent",
+                "one member has not reported",
                 1,
                 &[1, 2, 3],
                 &[(1, 2), (3, 2)],
                 Err(RaiseError::Unheard(2)),
             ),
             (
-                "one that is no member does not count",
+                "a server that is not a member does not count",
                 1,
                 &[1],
                 &[(1, 2), (9, 1)],
@@ -233,7 +235,7 @@ mod tests {
             ),
             ("nothing to raise", 2, &[1, 2], &[(1, 2), (2, 2)], Ok(None)),
             (
-                "it never goes down",
+                "the level is never lowered",
                 2,
                 &[1, 2],
                 &[(1, 1), (2, 1)],

@@ -1,8 +1,8 @@
 //! Raft membership changes: made by the leader, one server at a time, and a new server starts as a
 //! learner.
 //!
-//! A change that would leave no quorum of responsive voters is refused up front. Follows etcd's
-//! member commands (learner, promote, strict reconfiguration check).
+//! A change that would leave no quorum of responsive voters is refused up front. This follows
+//! etcd's member commands (learner, promote, strict reconfiguration check).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -231,21 +231,22 @@ impl Members {
             .iter()
             .find(|member| member.id == id)
             .ok_or(MemberError::Unknown(id))?;
-        let gone = BTreeSet::from([id]);
-        let gone = if member.voter {
+        let removal = BTreeSet::from([id]);
+        let removal = if member.voter {
             let deadline = Instant::now() + UNREACHABLE_AFTER;
             self.check(deadline, |members| keeps_majority(members, id))
                 .await?;
-            ChangeMembers::RemoveVoters(gone)
+            ChangeMembers::RemoveVoters(removal)
         } else {
-            ChangeMembers::RemoveNodes(gone)
+            ChangeMembers::RemoveNodes(removal)
         };
-        self.changed(self.raft.change_membership(gone, false).await)
+        self.changed(self.raft.change_membership(removal, false).await)
             .await
     }
 
-    /// Runs a check that depends on which voters are reachable. A new leader has not heard from all of them yet, so it
-    /// waits for their first responses before it refuses.
+    /// Runs a check that depends on which voters are reachable. A new leader has not heard from all
+    /// of them yet, so a failed check is repeated until each has responded once, or the deadline
+    /// has passed.
     async fn check<T>(
         &self,
         deadline: Instant,
@@ -257,14 +258,16 @@ impl Members {
         loop {
             let members = self.list();
             let result = check(&members);
-            let is_early = matches!(result, Err(Majority { .. } | Nobody | Silent(_)))
+            let may_be_premature = matches!(result, Err(Majority { .. } | Nobody | Silent(_)))
                 && members
                     .iter()
                     .any(|member| member.voter && member.silent.is_none());
-            if is_early && !self.raft.is_leader() {
+            if may_be_premature && !self.raft.is_leader() {
                 return Err(MemberError::NotLeader(self.leader()));
             }
-            if !is_early || !matches!(timeout_at(deadline, metrics.changed()).await, Ok(Ok(()))) {
+            if !may_be_premature
+                || !matches!(timeout_at(deadline, metrics.changed()).await, Ok(Ok(())))
+            {
                 return result;
             }
         }
@@ -311,7 +314,7 @@ impl Members {
     }
 }
 
-fn living(member: &Replica) -> bool {
+fn is_reachable(member: &Replica) -> bool {
     member
         .silent
         .is_some_and(|silent| silent < UNREACHABLE_AFTER)
@@ -322,12 +325,12 @@ fn successor(members: &[Replica], me: u64, to: Option<u64>) -> Result<u64, Membe
     let mut voters = members.iter().filter(|member| member.voter);
     match to {
         Some(id) => match voters.find(|member| member.id == id) {
-            Some(member) if id == me || living(member) => Ok(id),
+            Some(member) if id == me || is_reachable(member) => Ok(id),
             Some(_) => Err(MemberError::Silent(id)),
             None => Err(MemberError::Unknown(id)),
         },
         None => voters
-            .filter(|member| member.id != me && living(member))
+            .filter(|member| member.id != me && is_reachable(member))
             .max_by_key(|member| member.matched)
             .map(|member| member.id)
             .ok_or(MemberError::Nobody),
@@ -341,7 +344,10 @@ fn keeps_majority(members: &[Replica], id: u64) -> Result<(), MemberError> {
             .iter()
             .filter(|member| member.voter && member.id != id)
     };
-    let (voters, living) = (rest().count(), rest().filter(|one| living(one)).count());
+    let (voters, living) = (
+        rest().count(),
+        rest().filter(|member| is_reachable(member)).count(),
+    );
     if voters == 0 {
         return Err(MemberError::Last(id));
     }
@@ -386,7 +392,9 @@ mod tests {
             matched: None,
             silent: silent.map(Duration::from_secs),
         };
-        let kept = |members: &[(u64, bool, Option<u64>)], id: u64| {
+        // Each member has an ID, whether it is a voter, and the seconds since its last response.
+        // `id` is the member to remove.
+        let may_remove = |members: &[(u64, bool, Option<u64>)], id: u64| {
             let members: Vec<Replica> = members
                 .iter()
                 .map(|(id, voter, silent)| member(*id, *voter, *silent))
@@ -396,27 +404,27 @@ mod tests {
         let living = Some(0);
         let silent = Some(9);
         assert!(
-            kept(
+            may_remove(
                 &[(1, true, living), (2, true, living), (3, true, living)],
                 1
             )
             .is_ok()
         );
         assert!(
-            kept(
+            may_remove(
                 &[(1, true, living), (2, true, living), (3, true, silent)],
                 3
             )
             .is_ok()
         );
         assert!(
-            kept(
+            may_remove(
                 &[(1, true, living), (2, true, living), (3, true, silent)],
                 2
             )
             .is_err()
         );
-        assert!(kept(&[(1, true, living), (2, true, None)], 1).is_err());
-        assert!(kept(&[(1, true, living), (2, false, living)], 1).is_err());
+        assert!(may_remove(&[(1, true, living), (2, true, None)], 1).is_err());
+        assert!(may_remove(&[(1, true, living), (2, false, living)], 1).is_err());
     }
 }

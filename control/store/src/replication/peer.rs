@@ -1,4 +1,8 @@
 //! The receiving side of the Raft transport: `Peer` handles the RPCs of other replicas.
+//!
+//! `guard` protects against a disk that was rolled back, as by restoring a virtual machine. It
+//! holds back requests until the other voters have reported their logs at the start, and refuses
+//! candidates that lack the reported entries.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -99,13 +103,13 @@ impl Peer {
             self.detector
                 .record_heartbeat(request.vote.leader_id.node_id);
         }
-        let is_whole = has_no_gap(&request);
-        if !is_whole {
+        let is_gapless = has_no_gap(&request);
+        if !is_gapless {
             request.entries.clear();
         }
         let result = self.raft.append_entries(request).await;
         let response = match result.map_err(RaftError::unwrap_fatal)? {
-            Ok(_) if is_whole => AppendResponse::Success,
+            Ok(_) if is_gapless => AppendResponse::Success,
             Ok(matched) => AppendResponse::PartialSuccess(matched),
             Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
             // The sender is a deposed leader.
@@ -164,7 +168,9 @@ impl Peer {
         if !response.vote_granted {
             return Ok(response);
         }
-        // This skips openraft's lease, which outlasts the failure detector's timeout. It still checks the log and the term.
+        // The pre-vote has shown that there is no live leader. openraft would still refuse during
+        // its leader lease, which outlasts the failure detector's timeout. Marking the request as a
+        // leadership transfer skips that lease, but not the checks of the log and the term.
         request.leadership_transfer_from = Some(response.vote);
         self.raft
             .vote(request)
@@ -198,7 +204,9 @@ impl Peer {
     ) -> Installed {
         self.guard.record_committed(snapshot.meta.last_log_id);
         self.guard.opened().await;
-        // Raft's queue would hold every snapshot that arrives while the disk hangs. One that waits here is freed with its request.
+        // Snapshots are passed to openraft one at a time, because its queue would keep in memory
+        // every snapshot that arrives while the disk hangs. A snapshot that waits here is freed
+        // when its request is cancelled.
         let mut installation = self.installation.lock().await;
         if let Some(abandoned) = installation.as_mut() {
             drop(abandoned.await);
@@ -257,7 +265,8 @@ impl Peer {
             voters.retain(|id| *id != leader);
             let rank = voters.iter().position(|id| *id == metrics.id);
             let follows = metrics.current_leader == Some(leader) && metrics.current_term == term;
-            // A message that the leader sent before it exited may arrive a little later.
+            // A message that the leader sent before it exited may arrive a little later. Only a
+            // message after `pause` shows that it is alive.
             let is_alive = |ago| ago + pause < begun.elapsed();
             if !follows || self.detector.leader_silence().is_some_and(is_alive) {
                 return;
@@ -311,11 +320,12 @@ impl Peer {
     }
 }
 
-/// A leader of 0.3.0 or earlier may skip entries that it has purged meanwhile, and openraft does not check.
+/// Whether the request's entries follow its previous entry without a gap. A leader of release 0.3.0
+/// or earlier may skip entries that it has purged meanwhile, and openraft does not check that.
 fn has_no_gap(request: &AppendEntriesRequest<TypeConfig>) -> bool {
-    let is_whole = is_consecutive(&request.entries, request.prev_log_id.next_index());
-    if !is_whole {
+    let is_gapless = is_consecutive(&request.entries, request.prev_log_id.next_index());
+    if !is_gapless {
         tracing::warn!("the leader sent log entries with a gap; they are not appended");
     }
-    is_whole
+    is_gapless
 }

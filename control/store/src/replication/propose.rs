@@ -4,6 +4,9 @@
 //! fill a batch. An error distinguishes a write that did not happen from one that may have. The
 //! outcome of a write forwarded to an unresponsive leader is first looked up in the log
 //! ([`crate::replication::forwarded`]).
+//!
+//! An *epoch* is one leader's term. A write that is *fenced* by an epoch takes effect only in that
+//! epoch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,8 +27,9 @@ use crate::txn::{CommitError, Committed, Epoch};
 
 /// The usual number of log entries in flight. While that many are, new transactions accumulate for the next entry.
 const DEPTH: usize = 3;
-/// The longest time that transactions accumulate, as long as fewer than `MAX_DEPTH` entries are in flight. Between
-/// distant servers, they would otherwise wait for a third of a round trip.
+/// The longest time that transactions accumulate. After it another entry is sent, as long as fewer
+/// than `MAX_DEPTH` are in flight. Without this limit, a write between distant servers would wait
+/// for one of the `DEPTH` entries to complete, which takes a third of a round trip.
 const GATHER: Duration = Duration::from_millis(10);
 const MAX_DEPTH: usize = 32;
 /// The pause before a write that found no leader is retried.
@@ -59,6 +63,8 @@ pub(crate) async fn run(route: Route, entry_bytes: usize, mut queue: mpsc::Recei
     let mut taken = Vec::new();
     let mut proposed = Instant::now();
     let mut serial = 0;
+    // The serial numbers of the entries in flight that have a fenced write. Other tasks can wait
+    // for those.
     let undecided = &route.served.undecided;
     loop {
         let depth = in_flight.len();
@@ -139,6 +145,7 @@ async fn propose_entry(route: Route, entry: Vec<Waiting>) {
                 Err(CommitError::NoQuorum)
             }
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(leader))) => {
+                // This deliberate bug exists only in test builds.
                 if sabotage::on(Sabotage::ForwardLoop) {
                     left.iter_mut().for_each(|one| one.proposal.epoch = None);
                 }
@@ -160,6 +167,7 @@ async fn propose_entry(route: Route, entry: Vec<Waiting>) {
     }
 }
 
+/// Sends each waiting writer its own outcome, or the error of the whole entry.
 fn answer(answers: Vec<Waiting>, result: Result<Outcomes, CommitError>) {
     let mut outcomes = result.map(|Outcomes(outcomes)| outcomes.into_iter());
     for waiting in answers {

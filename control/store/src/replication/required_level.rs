@@ -1,4 +1,8 @@
 //! The feature level that a log entry needs, and whether a replica may store or apply the entry.
+//!
+//! A *feature level* is a version of the log entry formats. Each release supports the levels up to
+//! some number, and the cluster's own level rises once all members support a higher one. Level 2
+//! added *splices*, which are updates encoded as deltas, and the command that raises the level.
 
 use openraft::EntryPayload;
 

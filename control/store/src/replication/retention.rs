@@ -5,8 +5,9 @@
 //! since a new snapshot is then cheaper. For example, with a limit of 32 MiB and 200 MiB of objects, a follower may fall 232 MiB behind
 //! while it receives its snapshot, and continues from the log afterwards.
 //!
-//! openraft's own policy is off. It keeps nothing for a snapshot in flight, and postpones a purge for as long as a stream reads the
-//! purged entries, so [`Link`](crate::raft::link::Link) ends such a stream.
+//! openraft's own purge policy is turned off, because it keeps no entries for a snapshot in flight.
+//! openraft also postpones a purge for as long as a stream to a follower reads those entries, so
+//! [`Link`](crate::raft::link::Link) ends such a stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use crate::sabotage::{self, Sabotage};
 
 /// The log may exceed its limit by `1 / SLACK` of it before it is trimmed, since each trim costs a flush.
 const SLACK: u64 = 8;
-/// Age never trims the log below this many bytes.
+/// The age limit never trims the log below this many bytes.
 const SHORTEST_LOG: u64 = 2 << 20;
 
 /// The state that the trimming task shares with the links to followers.
@@ -71,7 +72,7 @@ struct Demands {
     /// The start that the size limit, the age limit and key rotation require.
     wanted: u64,
     /// The oldest entry that may be kept for a follower.
-    oldest_granted: u64,
+    oldest_allowed: u64,
     /// The next index that each follower that is catching up needs.
     catching_up: Vec<u64>,
 }
@@ -79,8 +80,8 @@ struct Demands {
 impl Demands {
     fn log_start(&self) -> u64 {
         let needs = self.catching_up.iter().copied();
-        let granted = needs.filter(|next| *next >= self.oldest_granted);
-        granted.fold(self.wanted, u64::min)
+        let allowed = needs.filter(|next| *next >= self.oldest_allowed);
+        allowed.fold(self.wanted, u64::min)
     }
 }
 
@@ -101,7 +102,8 @@ impl Retention {
     /// Returns when Raft has stopped.
     pub async fn run(self) {
         let mut progress = BTreeMap::new();
-        // The log's end at two moments, `log_age` apart.
+        // The log's end is sampled every `log_age`. The entries before the older sample, `old_end`,
+        // are therefore at least that old.
         let (mut old_end, mut recent_end, mut next_mark) = (0, 0, Instant::now());
         loop {
             sleep(self.limits.trim_every).await;
@@ -110,6 +112,7 @@ impl Retention {
                 old_end = std::mem::replace(&mut recent_end, self.tail.lock().last.next_index());
             }
             let mut catching_up = self.catching_up(&mut progress);
+            // `sabotage` selects a deliberate bug, and only in test builds.
             if sabotage::on(Sabotage::TrimUnderSnapshot) {
                 catching_up.clear();
             }
@@ -138,7 +141,7 @@ impl Retention {
         }
         Demands {
             wanted,
-            oldest_granted: tail.start_within(limit + if is_disk_full { 0 } else { objects }),
+            oldest_allowed: tail.start_within(limit + if is_disk_full { 0 } else { objects }),
             catching_up,
         }
     }
@@ -165,7 +168,7 @@ impl Retention {
         needs.collect()
     }
 
-    /// Returns `None` if Raft has stopped.
+    /// Purges the log entries below `start`. Returns `None` if Raft has stopped.
     async fn purge_before(&self, start: u64) -> Option<()> {
         // openraft purges only what its snapshot covers. Building one is free.
         let mut snapshot = self.raft.watch_snapshot_progress();
@@ -186,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_follower_within_its_grant_holds_the_log() {
+    fn extra_log_is_kept_only_for_a_follower_that_is_not_too_far_behind() {
         for (catching_up, expected) in [
             (&[][..], 80),
             (&[90, 100], 80),
@@ -197,7 +200,7 @@ mod tests {
         ] {
             let demands = Demands {
                 wanted: 80,
-                oldest_granted: 50,
+                oldest_allowed: 50,
                 catching_up: catching_up.to_vec(),
             };
             assert_eq!(demands.log_start(), expected, "{catching_up:?}");

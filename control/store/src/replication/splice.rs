@@ -1,5 +1,5 @@
-//! Delta encoding of an update: the lengths of the unchanged prefix and suffix, and the new bytes
-//! between them. Pure.
+//! A *splice* encodes an update as a delta: the lengths of the unchanged prefix and suffix, and the
+//! new bytes between them.
 //!
 //! Most updates change little of an object, such as a status or a Lease's time, so their log
 //! entries need not carry the rest to every replica. A splice is applied only to the exact revision
@@ -55,20 +55,20 @@ impl Splice {
 
 fn common_prefix(a: &[u8], b: &[u8]) -> usize {
     let blocks = BLOCK
-        * equal(
+        * count_equal(
             a.as_chunks::<BLOCK>().0.iter(),
             b.as_chunks::<BLOCK>().0.iter(),
         );
-    blocks + equal(a[blocks..].iter(), b[blocks..].iter())
+    blocks + count_equal(a[blocks..].iter(), b[blocks..].iter())
 }
 
 fn common_suffix(a: &[u8], b: &[u8]) -> usize {
-    let blocks = BLOCK * equal(a.rchunks_exact(BLOCK), b.rchunks_exact(BLOCK));
-    blocks + equal(a.iter().rev().skip(blocks), b.iter().rev().skip(blocks))
+    let blocks = BLOCK * count_equal(a.rchunks_exact(BLOCK), b.rchunks_exact(BLOCK));
+    blocks + count_equal(a.iter().rev().skip(blocks), b.iter().rev().skip(blocks))
 }
 
 /// How many leading items are equal.
-fn equal<I: Iterator<Item: PartialEq>>(a: I, b: I) -> usize {
+fn count_equal<I: Iterator<Item: PartialEq>>(a: I, b: I) -> usize {
     a.zip(b).take_while(|(a, b)| a == b).count()
 }
 
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn the_new_version_comes_back_byte_for_byte() {
+    fn applying_a_splice_gives_the_new_version() {
         let random = &mut StdRng::seed_from_u64(4);
         let mut spliced = 0;
         for round in 0..2_000 {
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_noticed_or_not_made() {
+    fn unrelated_versions_have_no_splice_and_an_oversized_splice_is_refused() {
         let old = vec![b'x'; 300];
         assert_eq!(Splice::between(&old, &Bytes::from(vec![b'y'; 300])), None);
         assert_eq!(Splice::between(b"", &Bytes::from(vec![b'y'; 300])), None);

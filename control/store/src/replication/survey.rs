@@ -1,4 +1,10 @@
-//! At each start, asks the other voters for their votes and logs, which a rolled-back disk has forgotten (ADR 51).
+//! The *survey*: at each start, a replica asks the other voters for their votes and the ends of
+//! their logs (ADR 51).
+//!
+//! The replica's disk may have been rolled back, for example by restoring a virtual machine, and it
+//! would then have forgotten votes and entries. So it adopts any newer vote, and reports the logs
+//! to the `RollbackGuard`, which refuses candidates that lack those entries. The replica takes no
+//! part in Raft until the survey *opens* that guard.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +22,8 @@ use crate::raft::{LogId, Vote};
 /// How long a start waits for a voter that does not respond.
 const GRACE: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(100);
-/// How many election timeouts the voter with the longest log has to get elected.
+/// The reported logs restrict this replica's vote for this many election timeouts. That gives the
+/// voter with the longest log time to get elected.
 pub(crate) const ELECTIONS: u32 = 20;
 
 pub(crate) struct Survey {
@@ -71,8 +78,9 @@ impl Survey {
         self.adopt(response.vote).await;
     }
 
-    /// Raises this replica's vote to `seen`, as openraft does after a rejected pre-vote. No candidate gets the
-    /// response, so nothing is granted.
+    /// Raises this replica's vote to `seen`, as openraft does after a rejected pre-vote. It does so
+    /// by sending itself a vote request. No candidate gets the response, so none gains a vote by
+    /// it.
     async fn adopt(&self, seen: Vote) {
         let vote = Vote {
             committed: false,
@@ -84,7 +92,8 @@ impl Survey {
         {
             let request = VoteRequest {
                 vote,
-                // These two skip the checks of the log and of the lease.
+                // These two fields make openraft skip its checks of the candidate's log and of the
+                // leader's lease.
                 last_log_id: Some(LogId::new(vote.leader_id, u64::MAX)),
                 leadership_transfer_from: Some(own),
             };

@@ -18,13 +18,14 @@ use crate::txn::{MAX_KEY, MAX_OBJECT};
 
 /// The start of the first frame. Its last byte is the version of the format.
 const MAGIC: &[u8; 8] = b"CRVSNAP\x01";
-/// The magic of a state above level 1, whose first frame also holds the level.
+/// The magic of a state above feature level 1, whose first frame also holds the level. The level is
+/// the version of the log entry formats that the cluster uses.
 const MAGIC_2: &[u8; 8] = b"CRVSNAP\x02";
 /// A frame is sent once it has this many bytes.
 const FRAME: usize = 512 << 10;
 /// No frame is longer. Earlier releases refuse longer ones too.
 const MAX_FRAME: usize = 4 << 20;
-// An almost full frame takes one more object, with its revision and two lengths.
+// An almost full frame must have room for one more object, with its revision and two lengths.
 const _: () = assert!(FRAME + MAX_KEY + MAX_OBJECT + 64 <= MAX_FRAME);
 /// The bytes of the length and the checksum that precede a frame's body.
 const HEADER: usize = 8;
@@ -100,7 +101,9 @@ fn frame(body: &[u8]) -> Bytes {
 pub struct Assembly {
     bytes: BytesMut,
     state: State,
+    /// The receiver's own state, whose unchanged objects are reused.
     known: Arc<State>,
+    /// The revision and the number of objects, once the first frame has arrived.
     head: Option<(Revision, u64)>,
     /// The number of objects that `drain` has returned.
     drained: u64,
@@ -197,14 +200,15 @@ impl Assembly {
         }
         let mut rest = body;
         while !rest.is_empty() {
-            let key = std::str::from_utf8(text(&mut rest)?).map_err(|_| TransferError::Damaged)?;
+            let key = std::str::from_utf8(length_prefixed(&mut rest)?)
+                .map_err(|_| TransferError::Damaged)?;
             let (revision, after) = rest
                 .split_first_chunk::<8>()
                 .ok_or(TransferError::Damaged)?;
             rest = after;
             let key = Key::from(key);
             let revision = Revision(u64::from_be_bytes(*revision));
-            let json = text(&mut rest)?;
+            let json = length_prefixed(&mut rest)?;
             self.state.load(match self.known.get(&key) {
                 Some(known) if known.revision == revision && known.json == json => known.clone(),
                 _ => Arc::new(Entry::stamped(key, revision, Encoded::new(json)?)),
@@ -214,7 +218,7 @@ impl Assembly {
     }
 }
 
-fn text<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], TransferError> {
+fn length_prefixed<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], TransferError> {
     let (length, after) = rest
         .split_first_chunk::<4>()
         .ok_or(TransferError::Damaged)?;
@@ -283,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn the_head_is_pinned_and_says_the_level_from_the_second_on() {
+    fn the_first_frame_has_a_fixed_layout_and_includes_levels_above_1() {
         let head = |level: u32| {
             let mut state = State::default();
             state.raise(Level(level));
@@ -311,7 +315,8 @@ mod tests {
     #[test]
     fn a_received_snapshot_shares_only_identical_objects() {
         let image = sample(10, 100);
-        // The second has the same keys and revisions, but other content.
+        // Each case has the receiver's state, and the number of shared objects. The second state
+        // has the same keys and revisions as the snapshot, but other content.
         for (known, expected) in [
             (sample(6, 100), 6),
             (sample(6, 99), 0),
@@ -339,24 +344,27 @@ mod tests {
         let image = sample(50, 30_000);
         let frames: Vec<Bytes> = image.frames().collect();
         assert!(frames.len() > 3);
-        let put = |frames: &[Bytes]| {
+        let assemble = |frames: &[Bytes]| {
             let mut assembly = Assembly::new();
             frames.iter().try_for_each(|frame| assembly.push(frame))?;
             assembly.finish()
         };
-        assert!(put(&frames).is_ok());
+        assert!(assemble(&frames).is_ok());
         assert!(matches!(
-            put(&frames[..2]),
+            assemble(&frames[..2]),
             Err(TransferError::Short { expected: 50, .. })
         ));
-        assert!(matches!(put(&frames[1..]), Err(TransferError::Version)));
-        assert!(put(&[]).is_err());
+        assert!(matches!(
+            assemble(&frames[1..]),
+            Err(TransferError::Version)
+        ));
+        assert!(assemble(&[]).is_err());
         for at in [0, 5, 100, 20_000] {
             let mut flipped = frames.clone();
             let mut bytes = flipped[1].to_vec();
             bytes[at] ^= 1;
             flipped[1] = Bytes::from(bytes);
-            assert!(put(&flipped).is_err(), "{at}");
+            assert!(assemble(&flipped).is_err(), "{at}");
         }
     }
 }
