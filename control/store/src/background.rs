@@ -1,5 +1,9 @@
 //! Starts the store's background work: the disk thread, the proposer, leadership tracking and housekeeping. All of it
 //! stops when the store is dropped.
+//!
+//! An *epoch* is one leader's term. The *disk thread* does all writes to the disk, and the
+//! *proposer* batches transactions into log entries. A *view* is a cached value that is derived
+//! from all objects of a kind, such as an index.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -35,7 +39,9 @@ use crate::replication::survey::Survey;
 use crate::snapshot::Snapshot;
 use crate::txn::Epoch;
 
-const HOUSEKEEPING: Duration = Duration::from_secs(5);
+/// How often a leader checks whether its disk is full, and how long it then waits for a transfer of
+/// its leadership.
+const FULL_DISK_CHECK_EVERY: Duration = Duration::from_secs(5);
 /// The interval at which the watch history and the caches shrink.
 const SHRINK_EVERY: Duration = Duration::from_secs(1);
 /// Old watch events are expired once in this many ticks of `SHRINK_EVERY`.
@@ -45,6 +51,7 @@ const HAND_OVER_EVERY: Duration = Duration::from_secs(60);
 /// The interval at which contact with a leader is checked.
 const CONTACT_CHECK_EVERY: Duration = Duration::from_millis(500);
 
+/// The longest interval between two maintenance rounds, which bring all views up to date.
 const MAINTAIN_VIEWS: Duration = Duration::from_secs(10);
 /// A view is dropped after this many maintenance rounds without a read. That is an hour while objects change, and less
 /// under heavy writes.
@@ -58,7 +65,8 @@ pub(crate) struct Owned {
 }
 
 impl Owned {
-    /// A panic of `task` halts the replica. A return does not: the loops return only once Raft has stopped.
+    /// Spawns `task`, and halts the replica if it panics. A task that returns does not halt it,
+    /// because the loops return only once Raft has stopped.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let halt = self.halt.clone();
         let task = AssertUnwindSafe(task).catch_unwind().map(move |result| {
@@ -143,6 +151,9 @@ pub(crate) fn start_proposer(
     sender
 }
 
+/// Starts the *survey*, which asks the other voters for their votes and logs in case this replica's
+/// disk was rolled back. Its guard keeps the replica out of Raft until then, and is opened at once
+/// if there are no other voters.
 pub(crate) async fn start_survey(owned: &Owned, survey: Survey) {
     let voters = survey.voters().await;
     if voters.is_empty() {
@@ -152,8 +163,8 @@ pub(crate) async fn start_survey(owned: &Owned, survey: Survey) {
     }
 }
 
-/// Republishes openraft's server metrics when the vote, the role or the membership changes. The original changes with
-/// every append, and this way only one task wakes that often.
+/// Republishes openraft's server metrics only when the vote, the role or the membership changes.
+/// openraft updates them with every append, which would wake every task that watches them.
 pub(crate) fn start_roles(owned: &Owned, raft: &Raft) -> Roles {
     let mut metrics = raft.server_metrics();
     let (sender, roles) = watch::channel(metrics.borrow_and_update().clone());
@@ -229,6 +240,7 @@ pub(crate) fn start_ticker_control(owned: &Owned, raft: Raft, mut metrics: Roles
 pub(crate) struct LeaderContact {
     pub detector: Arc<Detector>,
     pub contact: watch::Sender<bool>,
+    /// The number of leaders that this replica has seen since it started.
     pub leaders: Arc<AtomicU64>,
     /// When this replica became the leader, accurate to one tick of `CONTACT_CHECK_EVERY`.
     pub led: Arc<Mutex<Option<Instant>>>,
@@ -272,11 +284,13 @@ pub(crate) fn start_contact(owned: &Owned, raft: Raft, seen: LeaderContact, with
             }
             let silent = match leads {
                 true if alone => Duration::ZERO,
-                // The votes for a new leader are its first contact.
+                // A new leader may have no response yet. The votes that elected it count as
+                // contact.
                 true => answered.unwrap_or_else(|| led.lock().unwrap_or(begun).elapsed()),
                 false => detector.leader_silence().unwrap_or_else(|| begun.elapsed()),
             };
-            // A leader that has just stepped down has not heard its successor yet.
+            // A leader that has just stepped down has not heard from its successor yet, so its last
+            // contact as the leader still counts.
             let silent = silent.min(last_contact.elapsed());
             last_contact = Instant::now() - silent;
             let has_contact = silent < within;
@@ -367,7 +381,7 @@ pub(crate) fn start_elections(owned: &Owned, raft: Raft, roles: Roles, detector:
 pub(crate) fn start_hand_over(owned: &Owned, members: Members, alarm: Alarm) {
     owned.spawn("hand-over", async move {
         let raft = &members.raft;
-        let mut tick = interval(HOUSEKEEPING);
+        let mut tick = interval(FULL_DISK_CHECK_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last: Option<Instant> = None;
         loop {
@@ -380,7 +394,10 @@ pub(crate) fn start_hand_over(owned: &Owned, members: Members, alarm: Alarm) {
             };
             if due && leads_others && alarm.text().is_some() {
                 last = Some(Instant::now());
-                match members.transfer(None, Instant::now() + HOUSEKEEPING).await {
+                match members
+                    .transfer(None, Instant::now() + FULL_DISK_CHECK_EVERY)
+                    .await
+                {
                     Ok(to) => {
                         tracing::warn!(to, "the disk is full: another server is now the leader")
                     }

@@ -1,4 +1,6 @@
 //! Caches the catalog of served kinds. It is derived from a state's CRDs, and rebuilt only when one of them changes.
+//!
+//! A *state* is all objects of the cluster at one revision.
 
 use caravel_api::Catalog;
 use caravel_api::catalog::Stored;
@@ -6,26 +8,28 @@ use parking_lot::Mutex;
 
 use crate::entry::Objects;
 
-/// The most recent catalog, and the CRDs that it was built from. Shared by all states of one store.
+/// The most recent catalog, and the CRDs that it was built from. It is shared by all states of one
+/// store.
 #[derive(Default)]
 pub(crate) struct Catalogs(Mutex<Option<(Objects, Catalog)>>);
 
 impl Catalogs {
-    pub fn of(&self, definitions: &Objects) -> Catalog {
+    /// Returns the catalog of the built-in kinds and these CRDs.
+    pub fn of(&self, crds: &Objects) -> Catalog {
         let mut last = self.0.lock();
         if let Some((known, catalog)) = &*last
-            && known.ptr_eq(definitions)
+            && known.ptr_eq(crds)
         {
             return catalog.clone();
         }
-        let before = last.as_ref().map(|(_, catalog)| catalog);
-        let stored = definitions.values().map(|entry| Stored {
+        let previous = last.as_ref().map(|(_, catalog)| catalog);
+        let stored = crds.values().map(|entry| Stored {
             name: &entry.meta.name,
             json: &entry.json,
             revision: entry.revision,
         });
-        let catalog = Catalog::with(stored, before);
-        *last = Some((definitions.clone(), catalog.clone()));
+        let catalog = Catalog::with(stored, previous);
+        *last = Some((crds.clone(), catalog.clone()));
         catalog
     }
 }

@@ -12,7 +12,7 @@ use crate::watch::RingLimits;
 /// Where a store keeps what must survive a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackendKind {
-    /// On disk.
+    /// In a sled database on disk.
     Sled,
     /// In memory, so nothing survives a restart. For tests and simulations.
     Memory,
@@ -21,7 +21,8 @@ pub enum BackendKind {
 /// The settings with which a store is opened.
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
-    /// Directory of the database and its guard file; created at the first start.
+    /// The directory of the database, and of the guard file that detects lost data in it. It is
+    /// created at the first start.
     pub dir: PathBuf,
     /// Directory of the keys for encryption at rest; the first key is created (0600) at the first start. It must be
     /// outside `dir`, so that a copy of the data does not include the keys.
@@ -40,14 +41,17 @@ pub struct StoreConfig {
     pub bootstrap: bool,
     pub timing: Timing,
     pub limits: Limits,
+    /// The limits of the watch history, which is one ring buffer of events for each kind.
     pub rings: RingLimits,
-    /// The highest feature level that this replica supports. Only tests lower it, to imitate an older release.
+    /// The highest feature level (version of the log entry formats) that this replica supports.
+    /// Only tests lower it, to imitate an older release.
     pub supports: Level,
     /// Whether this is an upgrade that may be rolled back, so that the disk must stay readable for the earlier release (ADR 57).
     pub is_on_trial: bool,
     /// Records a digest of the state after each entry, for tests that compare replicas.
     pub digests: Option<Digests>,
-    /// The objects that are not loaded. Only this crate can set it.
+    /// The key ranges whose objects are loaded only as placeholders, to save memory while a stopped
+    /// server's data is read. Only this crate can set it.
     pub stubs: Option<Arc<Stubs>>,
 }
 
@@ -120,7 +124,7 @@ impl Timing {
     /// The default heartbeat interval and minimum election timeout, in milliseconds.
     pub const HEARTBEAT_MS: u64 = 65;
     pub const ELECTION_MS: u64 = 330;
-    /// The most that a peer's distance adds to its timeout.
+    /// The most by which the timeout for a distant peer is extended, whatever its round-trip time.
     pub(crate) const MAX_ALLOWANCE: Duration = Duration::from_secs(3);
 
     /// The deadline of a heartbeat or vote request. It is longer than the failure detector's timeout for any peer.
@@ -165,7 +169,8 @@ pub struct Limits {
     pub entry_bytes: usize,
     /// Bytes of the newest log entries that are kept. A leader keeps more for a follower that is catching up.
     pub log_bytes: u64,
-    /// The interval at which the log is trimmed. Entries that are removed soon need not be moved from a journal to sled.
+    /// The interval at which the log is trimmed. Entries that are removed soon need not be moved to
+    /// sled from the journal files, to which new entries are first written.
     pub trim_every: Duration,
     /// The most bytes of recent log entries that are kept in memory.
     pub tail_bytes: usize,
@@ -180,7 +185,8 @@ pub struct Limits {
 pub struct Reclaim {
     /// The interval between checks for unused space.
     pub every: Duration,
-    /// Fewer unused bytes are not worth a defragmentation. A journal may have twice as many.
+    /// The fewest unused bytes that are worth a defragmentation. Each of the log's two journal
+    /// files may have twice as many before it is shrunk.
     pub min_waste: u64,
     /// Log entries are kept for lagging replicas at least this long, within `log_bytes`.
     pub log_age: Duration,
@@ -196,17 +202,20 @@ impl Default for Reclaim {
     }
 }
 
-/// When objects are written to sled. The log has their changes already, and a start replays those that are not written.
+/// When changed objects are written to sled. This can wait, because the log already has their
+/// changes, and a start replays those that were not written. Changes are collected in a batch, the
+/// *checkpoint*, which is then written in small *steps*.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteBehind {
     /// How long a checkpoint collects changes. An object that changes several times within it is written once.
     pub span: Duration,
-    /// The objects on disk lag by at least this time, so that the replay rebuilds that much watch history.
+    /// The least time by which the objects on disk lag behind the log. The replay at a start then
+    /// rebuilds at least that much watch history.
     pub lag: Duration,
     /// Once this many bytes of changes are pending, they are written regardless of `span` and `lag`.
     pub bytes: usize,
-    /// The bytes of objects written in one step, which the next commit may have to wait for. Steps grow with the
-    /// backlog.
+    /// The bytes of objects written in one step, which the next commit may have to wait for. Steps
+    /// grow with the amount of pending changes.
     pub step: usize,
     /// The pause between two steps, unless a flush comes first.
     pub pace: Duration,

@@ -16,13 +16,14 @@ use parking_lot::Mutex;
 pub(crate) mod cache;
 pub(crate) mod decoded_size;
 
-/// The decoded size from which an object is large.
+/// An object is large if it takes at least this many bytes once it is decoded.
 const LARGE: usize = 1 << 20;
 /// The largest factor by which JSON grows when it is decoded.
 const MAX_EXPANSION: usize = 256;
 
-/// The bytes of all objects in memory, current or superseded, and of the watch frames that were encoded from them. Each
-/// allocation remembers its counter, since a simulation may drop it on another host.
+/// The bytes of all objects in memory, current or superseded, and of the watch frames that were
+/// encoded from them. A simulation runs several hosts in one process, each with its own counter.
+/// Each allocation therefore remembers its counter, since it may be dropped on another host.
 static HELD: PerHost<AtomicU64> = PerHost::new(AtomicU64::default);
 
 pub(crate) fn held() -> u64 {
@@ -71,7 +72,8 @@ pub struct Undecodable {
     pub cause: Arc<serde_json::Error>,
 }
 
-/// The id of a field, and the digest of its value.
+/// The ID of a field that field selectors use, and the hash of its value, which is `None` if the
+/// object cannot be decoded.
 pub(crate) type CachedField = (u64, Option<u64>);
 
 /// One object at one revision.
@@ -82,13 +84,17 @@ pub struct Entry {
     pub meta: Arc<Meta>,
     /// The object at its storage version, `metadata.resourceVersion` filled in.
     pub json: Bytes,
+    /// The start and the end of the `resourceVersion`'s value in `json`.
     slot: (u32, u32),
     /// The selectable fields that have been computed, newest first.
     pub(crate) fields: Mutex<Box<[CachedField]>>,
     counter: &'static AtomicU64,
+    /// Whether the typed object was ever cached. Decoding it again shows that the cache is too
+    /// small.
     was_decoded: AtomicBool,
-    /// 0 until it is estimated.
+    /// The estimated bytes of the decoded object, or 0 before the first estimate.
     decoded_size: AtomicU32,
+    /// The cached typed and serialized forms of the object.
     forms: Mutex<Vec<cache::Cached>>,
 }
 
@@ -149,7 +155,9 @@ impl Entry {
         }
     }
 
-    /// A small value that is derived once and kept as long as the entry. Each kind has one such type: any other gives `None`.
+    /// Returns a small value that `derive` computes once, and that is kept as long as the entry. An
+    /// entry holds only one such value, so all callers must use the same type for a kind. A call
+    /// with another type returns `None`.
     pub fn summary<T: Any + Send + Sync>(&self, derive: impl FnOnce() -> T) -> Option<&T> {
         self.summary
             .get_or_init(|| Box::new(derive()))
@@ -179,13 +187,15 @@ impl Entry {
         size as usize
     }
 
-    /// Whether copies of the decoded object may be kept only during a [turn](caravel_host::memory::large_object_turn).
+    /// Whether the decoded object is so large that a caller may keep copies of it only while it
+    /// holds a permit from [`caravel_host::memory::large_object_turn`].
     pub fn is_large(&self) -> bool {
         self.json.len() >= LARGE / MAX_EXPANSION && self.decoded_size() >= LARGE
     }
 
-    /// The object as its type, without `managedFields`: an update that omits them keeps the stored ones.
-    /// Decoded once while the cache has room, or while anybody holds the result.
+    /// Returns the typed object, without `managedFields`. A caller can still write it back, because
+    /// an update that omits them keeps the stored ones. The result is shared while the cache has
+    /// room for it, or while anybody holds it.
     pub fn decode<K: Kind>(self: &Arc<Self>) -> Result<Arc<K>, Undecodable> {
         if let Some(typed) = self.decoded()
             && let Ok(typed) = typed.downcast::<K>()

@@ -1,7 +1,8 @@
-//! One change of one object, as watchers see it. Its frame is encoded once for all of them.
+//! One change of one object, as watchers see it. Its *frame*, the bytes that a watch sends for it,
+//! is encoded once for all watchers.
 //!
-//! Follows upstream's watch frames: `{"type":"ADDED","object":{..}}`, one per line; a deletion shows the last
-//! object with the revision of the deletion.
+//! Frames follow Kubernetes: `{"type":"ADDED","object":{..}}`, one per line. A deletion shows the
+//! last version of the object with the revision of the deletion.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -23,7 +24,7 @@ pub enum EventKind {
 }
 
 impl EventKind {
-    /// As upstream's watch frames spell it.
+    /// The `type` of the watch frame.
     pub fn as_str(self) -> &'static str {
         match self {
             EventKind::Added => "ADDED",
@@ -127,7 +128,8 @@ impl Event {
             .is_some_and(|frame| frame.is_some())
     }
 
-    /// What the nodes' feed of this kind sends for the event, if anything. The first caller encodes it.
+    /// Returns the line that the *node feed* sends for this event, if any. That feed streams
+    /// reduced Services, EndpointSlices and Nodes to all nodes. The first caller encodes the line.
     pub fn feed_line(&self, encode: impl FnOnce() -> Option<Bytes>) -> Option<&Bytes> {
         self.feed_line.get_or_init(encode).as_ref()
     }
@@ -151,12 +153,14 @@ impl Event {
             .sum()
     }
 
-    /// The memory that keeping this event may cost: its frame, and either the replaced object or the new one. In a history, the new
-    /// one is current or counts as the next event's replaced object.
+    /// Estimates the bytes that keeping this event may cost: its frame, and the larger of the
+    /// replaced object and the new one. One of the two is enough, because the new object is either
+    /// still current, or is counted as the replaced object of a later event.
     pub(crate) fn cost(&self) -> usize {
         let json = self.entry.json.len();
         // The key, and the name in the parsed metadata.
         let names = 2 * self.entry.key.len();
+        // The constant is the fixed overhead of an event.
         json + self.retained().max(json + meta_size(&self.entry.meta)) + names + 448
     }
 }

@@ -1,4 +1,6 @@
-//! A cluster's generation, which orders it after the cluster that it was restored or reset from (ADR 52).
+//! Reads and writes a cluster's *generation*: a number that is higher than that of the cluster from
+//! which it was restored or reset (ADR 52). It is stored as an object in the cluster's state, and
+//! is unrelated to `metadata.generation`.
 
 use caravel_api::{Encoded, Key};
 use serde::Deserialize;
@@ -16,13 +18,15 @@ struct Record {
     generation: u64,
 }
 
-/// The generation of `cluster` (32 hexadecimal digits), whose state this is. 0 if it was never restored.
+/// Returns the generation that is recorded in `state`, or 0 if the cluster was never restored.
+/// `cluster` is the ID of the state's cluster, as 32 hexadecimal digits.
 pub(crate) fn of(state: &State, cluster: &str) -> u64 {
     let entry = state.get(&Key::from(KEY));
     match entry.and_then(|entry| serde_json::from_slice::<Record>(&entry.json).ok()) {
         None => 0,
         Some(record) if record.cluster == cluster => record.generation,
-        // An earlier release restored it, and copied the record.
+        // The record names another cluster. This one was restored from it by an earlier release,
+        // which copied the record without updating it.
         Some(record) => record.generation.saturating_add(1),
     }
 }

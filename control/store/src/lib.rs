@@ -11,7 +11,8 @@
 //! - The *state* is all objects at one *revision*, which clients see as the `resourceVersion`.
 //! - An [`Entry`] is one stored object. A *log entry* is Raft's, and carries a batch of
 //!   transactions.
-//! - An [`Epoch`] is one leader's term. A write can be fenced by it.
+//! - An [`Epoch`] is one leader's term. A write can be *fenced* by it, and is then refused once
+//!   another leader's term has begun.
 //! - A [`Level`] is a version of the replicated formats that every member supports.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

@@ -19,7 +19,8 @@ pub(crate) enum Sabotage {
     ForwardLoop,
     /// A replica votes by its own log alone, although its disk may have been rolled back.
     TrustDisk,
-    /// A stream to a follower postpones purges, however far it falls behind.
+    /// The leader does not purge log entries that a follower's stream needs, however far that
+    /// follower falls behind.
     PinLog,
     /// A leader keeps no extra log for a follower that is catching up.
     TrimUnderSnapshot,

@@ -1,5 +1,5 @@
-//! Runs a replica on a simulated disk, for simulations on a paused clock. The disk is in memory, has a configurable
-//! latency, and can lose power at any moment. Never used by a server.
+//! Runs a replica on a simulated disk, for simulations on a paused clock. The disk is in memory,
+//! has a configurable latency, and can lose power at any moment. A server never uses this.
 //!
 //! Like a log-structured database, the disk keeps what was flushed and some prefix of the later writes. The rest of
 //! the replica is the production code.
@@ -39,7 +39,7 @@ pub struct LogPosition {
 /// Writes the data of a stopped replica to the empty disk `new`, as a cluster of one.
 ///
 /// # Errors
-/// As [`Survivor::read`] and [`backup::restore`].
+/// The errors are those of [`Survivor::read`] and [`backup::restore`].
 pub fn reset(config: &StoreConfig, old: &Disk, new: &Disk) -> Result<(), BackupError> {
     let open = |disk: &Disk| open_disk(config, Box::new(disk.powered()), KeyRing::fixed());
     let mut backup = Survivor::of(open(old)?, config)?.backup;

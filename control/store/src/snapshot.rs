@@ -1,8 +1,8 @@
 //! An immutable view of the whole state at one revision. Taking one is O(1), and holding one keeps its
 //! objects in memory.
 //!
-//! The controllers, the scheduler and the API server all read this copy. There are no informer caches
-//! beside it.
+//! The controllers, the scheduler and the API server all read these snapshots, and have no informer
+//! caches of their own.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,8 +25,9 @@ mod indexed;
 /// The state at one revision.
 pub struct Snapshot {
     state: Arc<State>,
-    /// Caches the views that were read from this snapshot. Otherwise a long-lived reader would derive them
-    /// again from ever newer versions.
+    /// Caches the indexes and other derived values that were read from this snapshot. The store
+    /// keeps only their newest version, from which a long-lived reader would otherwise have to
+    /// derive its own again at each read.
     views: Mutex<BTreeMap<view::Name, view::Value>>,
 }
 
@@ -61,7 +62,7 @@ impl Snapshot {
     pub fn detached(objects: impl IntoIterator<Item = (Key, Encoded)>) -> Self {
         let mut state = State::default();
         for (key, object) in objects {
-            // A key that comes twice keeps its first object.
+            // If a key is given twice, its first object is kept.
             drop(state.apply(&Txn::create(key, object), &mut Vec::new()));
         }
         Snapshot::new(Arc::new(state))
@@ -241,7 +242,7 @@ mod tests {
 
     /// Compares the state with a simple model: a map, and scans in place of indexes.
     #[test]
-    fn it_is_a_map_with_true_indexes() {
+    fn the_state_and_its_indexes_match_a_simple_model() {
         for seed in 0..20 {
             let random = &mut StdRng::seed_from_u64(seed);
             let mut state = State::default();
@@ -251,13 +252,13 @@ mod tests {
                 let mut txn = Txn::new();
                 for _ in 0..random.random_range(1..4) {
                     let key = key(random);
-                    let held = model
+                    let stored_revision = model
                         .get(&key)
                         .map_or(Revision(0), |(revision, _)| *revision);
                     let expect = match random.random_range(0..10) {
                         0 => Expect::Absent,
                         1 => Expect::At(Revision(random.random_range(0..100))),
-                        2..6 if held.0 > 0 => Expect::At(held),
+                        2..6 if stored_revision.0 > 0 => Expect::At(stored_revision),
                         _ => Expect::Any,
                     };
                     txn = txn.with(match random.random_range(0..4) {
@@ -270,28 +271,30 @@ mod tests {
                         },
                     });
                 }
-                let held = |model: &BTreeMap<Key, (Revision, Encoded)>, key: &Key| {
+                let stored_revision = |model: &BTreeMap<Key, (Revision, Encoded)>, key: &Key| {
                     model
                         .get(key)
                         .map_or(Revision(0), |(revision, _)| *revision)
                 };
-                let broken = txn.changes.iter().find(|change| match change.expect() {
+                let unmet = txn.changes.iter().find(|change| match change.expect() {
                     Expect::Any => false,
                     Expect::Absent => model.contains_key(change.key()),
                     Expect::At(revision) => {
-                        revision.0 == 0 || held(&model, change.key()) != revision
+                        revision.0 == 0 || stored_revision(&model, change.key()) != revision
                     }
                 });
-                let expected = match broken {
+                let expected = match unmet {
                     Some(change) => Err(Conflict {
                         key: change.key().clone(),
-                        revision: held(&model, change.key()),
+                        revision: stored_revision(&model, change.key()),
                     }),
                     None => {
                         let mut revisions = Vec::new();
                         for change in &txn.changes {
                             match change {
-                                Change::Check { key, .. } => revisions.push(held(&model, key)),
+                                Change::Check { key, .. } => {
+                                    revisions.push(stored_revision(&model, key))
+                                }
                                 Change::Splice { .. } => unreachable!("none is made above"),
                                 Change::Delete { key, .. } if model.remove(key).is_none() => {
                                     revisions.push(Revision(0))
@@ -311,7 +314,7 @@ mod tests {
                         })
                     }
                 };
-                // The same updates, encoded as splices, have the same effect.
+                // The same updates, encoded as deltas, have the same effect.
                 let mut other = state.clone();
                 let spliced = state.splice(txn.clone());
                 let found = state.apply(&txn, &mut Vec::new());

@@ -3,6 +3,9 @@
 //! `apply` is a pure function of the state and the transaction. It uses no clock and no randomness, so every replica
 //! gets the same result. A clone is O(1), which is what makes snapshots free. Indexes are rebuilt at load and never
 //! stored.
+//!
+//! An *entry* is one stored object. A *splice* is an update that is encoded as a delta. A *stub* is
+//! a placeholder with an object's key and revision, which tools load in its place to save memory.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::Bound;
@@ -28,6 +31,7 @@ mod sharing;
 #[cfg(test)]
 mod tests;
 
+/// The estimated bytes of an object's key and of its record's header.
 const RECORD_OVERHEAD: u64 = 200;
 
 /// All objects of the cluster at one revision.
@@ -46,6 +50,7 @@ pub struct State {
     bytes: u64,
     /// The estimated bytes of all objects' parsed metadata.
     meta_bytes: usize,
+    /// The bytes that count towards the datastore's quota.
     usage: Usage,
     stubs: Option<Arc<Stubs>>,
     pub(crate) catalogs: Arc<Catalogs>,
@@ -79,7 +84,8 @@ impl State {
         self.revision
     }
 
-    /// The cluster's feature level, which limits the entries that may be applied.
+    /// The cluster's feature level: the newest version of the log entry formats that may be
+    /// applied.
     pub fn level(&self) -> Level {
         self.level
     }
@@ -195,6 +201,8 @@ impl State {
         txn: &Txn,
         changed: &mut Vec<Changed>,
     ) -> Result<Committed, NotDone> {
+        // The hints are results that the transaction's author has already computed. Only its own
+        // replica has them.
         let hints = txn.hints.take();
         self.check(txn)?;
         let (revision_before, changed_before) = (self.revision.0, changed.len());
@@ -271,8 +279,10 @@ impl State {
         self.revision
     }
 
+    /// Makes `entry` share equal metadata with its neighbours, to save memory.
     fn share(&self, entry: &mut Entry) {
-        // Stubs are recognized by the identity of their metadata.
+        // Nothing is shared while there are stubs, because a stub is recognized by the address of
+        // its metadata.
         if let (None, Some(objects)) = (&self.stubs, self.kind(entry.key.kind_prefix())) {
             sharing::share(entry, objects);
         }
@@ -413,7 +423,7 @@ impl State {
         Some(previous)
     }
 
-    /// Touches only the indexes whose value differs. Most writes change none.
+    /// Updates the indexes whose value differs between `old` and `new`. Most writes change none.
     fn reindex(&mut self, key: &Key, old: Option<&Meta>, new: Option<&Meta>) {
         let uids = [old, new].map(|meta| Some(&meta?.uid).filter(|uid| !uid.is_empty()));
         let owners = [old, new].map(|meta| meta.map(|meta| &meta.owners));
@@ -445,15 +455,15 @@ impl State {
     }
 }
 
-/// The one kind that `range` lies in, if it does not span several.
+/// Returns the key prefix of the one kind that contains `range`, or `None` if it spans several.
 pub(crate) fn single_kind(range: &KeyRange) -> Option<&str> {
     let prefix = range.start.kind_prefix();
-    let whole = prefix.bytes().filter(|byte| *byte == b'/').count() == 4;
-    // The kind ends where its last slash becomes the next byte, `0`.
+    let is_full_prefix = prefix.bytes().filter(|byte| *byte == b'/').count() == 4;
+    // A kind's range ends at its prefix with the last `/` replaced by the next byte, which is `0`.
     let stem = prefix.strip_suffix('/')?;
     let is_within = range
         .end
         .strip_prefix(stem)
         .map_or(range.end.as_str() < stem, |rest| rest <= "0");
-    (whole && is_within).then_some(prefix)
+    (is_full_prefix && is_within).then_some(prefix)
 }

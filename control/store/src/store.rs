@@ -2,6 +2,9 @@
 //!
 //! A write is acknowledged once it is on the disks of a quorum. Reads come from memory and never wait for a disk.
 //! Revisions, lists and watches follow upstream's `storage.Interface`, and commits follow etcd.
+//!
+//! An *epoch* is one leader's term. A write that is *fenced* by an epoch takes effect only in that
+//! epoch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -64,7 +67,8 @@ pub enum BackupRefused {
     Keys(#[from] crate::keys::KeyError),
 }
 
-/// The shared state, as one replica holds it. Cheap to clone; stops when the last clone is dropped.
+/// One replica of the cluster's state. It is cheap to clone, and stops when the last clone is
+/// dropped.
 #[derive(Clone)]
 pub struct Store {
     inner: Arc<Inner>,
@@ -73,6 +77,7 @@ pub struct Store {
 struct Inner {
     config: StoreConfig,
     identity: Identity,
+    /// The state that readers see, and the watch history.
     served: Arc<SharedState>,
     raft: Raft,
     members: Members,
@@ -80,11 +85,14 @@ struct Inner {
     io: IoHandle,
     encryptor: Arc<Encryptor>,
     transport: Arc<dyn Transport>,
+    /// Batches the linearizable reads.
     rounds: read::Rounds,
     leadership: watch::Sender<Option<Epoch>>,
     detector: Arc<Detector>,
     contact: watch::Sender<bool>,
+    /// The number of leaders that this replica has seen since it started.
     leaders: Arc<AtomicU64>,
+    /// When this replica became the leader.
     led: Arc<Mutex<Option<Instant>>>,
     flushes: Arc<Durations>,
     appends: Arc<Durations>,
@@ -95,11 +103,14 @@ struct Inner {
     bytes: Arc<Semaphore>,
     tasks: Owned,
     disk_ended: Mutex<Option<oneshot::Receiver<()>>>,
+    /// Reports a full disk. An in-memory store has none.
     alarm: Option<Alarm>,
     halt: Halt,
+    /// Restricts this replica's votes in case its disk was rolled back.
     guard: Arc<RollbackGuard>,
     installation: Installation,
-    /// Serializes raising the level and adding a member, since each depends on what the other changes.
+    /// Serializes raising the feature level (the version of the log formats) and adding a member,
+    /// since each depends on what the other changes.
     level_gate: tokio::sync::Mutex<()>,
 }
 
@@ -161,7 +172,8 @@ impl Store {
             .map_err(|error| OpenError::Raft(error.to_string()))
     }
 
-    /// This replica's state now. O(1); never blocks; may lag the leader.
+    /// Returns this replica's current state, which may lag the leader's. It is O(1) and never
+    /// blocks.
     pub fn snapshot(&self) -> Snapshot {
         Snapshot::new(self.inner.served.state.read().clone())
     }
@@ -204,14 +216,14 @@ impl Store {
         let txn = self.compacted(txn);
         let _hints = txn.hints.guard();
         let cost = txn.cost() + 64;
-        let share = u32::try_from(cost).map_err(|_| Excess::Transaction)?;
+        let byte_permits = u32::try_from(cost).map_err(|_| Excess::Transaction)?;
         let _count = count
             .clone()
             .try_acquire_owned()
             .map_err(|_| CommitError::Busy)?;
         let _bytes = bytes
             .clone()
-            .try_acquire_many_owned(share)
+            .try_acquire_many_owned(byte_permits)
             .map_err(|_| CommitError::Busy)?;
         let (answer, answered) = oneshot::channel();
         let waiting = Waiting {

@@ -1,4 +1,5 @@
-//! Replaces objects with stubs while a stopped server's data or a restored datastore is read, which may be larger than the free memory.
+//! Replaces objects with *stubs*, small placeholders, while a stopped server's data or a restored
+//! datastore is read. The objects themselves may not fit into the free memory.
 //!
 //! A stub has its object's key and revision, so the log replays with the same conflicts. Stubs are never served or written.
 
@@ -29,7 +30,8 @@ impl Stubs {
         self.ranges.iter().any(|range| range.contains(key))
     }
 
-    /// Returns a stub for a covered object. In place of JSON, it holds the object's footprint.
+    /// Returns a stub for a covered object. In place of JSON, it holds the object's *footprint*:
+    /// the bytes that the object counts towards the datastore's quota.
     pub(crate) fn replace(&self, entry: Arc<Entry>) -> Arc<Entry> {
         if !self.covers(&entry.key) || Arc::ptr_eq(&entry.meta, &self.meta) {
             return entry;
@@ -43,7 +45,8 @@ impl Stubs {
         Arc::new(Entry::stamped(entry.key.clone(), entry.revision, stub))
     }
 
-    /// The footprint of a stub's object when it was last written whole.
+    /// The footprint that a stub's object had when it was last written in full. Updates that were
+    /// logged as deltas do not change it.
     pub(crate) fn footprint(stub: &Entry) -> u64 {
         stub.json
             .first_chunk()
@@ -62,10 +65,10 @@ mod tests {
     use rand::{RngExt, SeedableRng};
 
     #[test]
-    fn a_log_has_the_same_outcomes_over_stubs() {
+    fn transactions_have_the_same_outcomes_with_stubs() {
         let mut random = StdRng::seed_from_u64(1);
         let keys = ["stub", "kept"].map(|name| Key::from(format!("/registry/core/pods/a/{name}")));
-        let mut whole = State::default();
+        let mut full = State::default();
         let mut stubbed = State::default();
         stubbed.set_stubs(Some(Arc::new(Stubs::new(vec![KeyRange::one(&keys[0])]))));
         let mut splices = 0;
@@ -73,7 +76,7 @@ mod tests {
             let changes = keys.clone().map(|key| {
                 let json = format!(r#"{{"metadata":{{}},"a":"{round:03}","b":"{:500}"}}"#, "");
                 let object = Encoded::new(json).unwrap();
-                let expect = whole
+                let expect = full
                     .get(&key)
                     .map_or(Expect::Absent, |old| Expect::At(old.revision));
                 match random.random_range(0..6) {
@@ -89,18 +92,18 @@ mod tests {
                     },
                 }
             });
-            let txn = whole.splice(Txn::new().with_all(changes));
+            let txn = full.splice(Txn::new().with_all(changes));
             splices += usize::from(matches!(txn.changes[0], Change::Splice { .. }));
             assert_eq!(
                 stubbed.apply(&txn, &mut Vec::new()),
-                whole.apply(&txn, &mut Vec::new())
+                full.apply(&txn, &mut Vec::new())
             );
             assert_eq!(
                 stubbed.get(&keys[0]).map(|stub| Stubs::footprint(stub)),
-                whole.get(&keys[0]).map(|entry| entry.footprint())
+                full.get(&keys[0]).map(|entry| entry.footprint())
             );
             let kept = |state: &State| state.get(&keys[1]).map(|entry| entry.json.clone());
-            assert_eq!(kept(&stubbed), kept(&whole));
+            assert_eq!(kept(&stubbed), kept(&full));
         }
         assert!(splices > 50);
     }

@@ -19,6 +19,7 @@ pub use limits::{Excess, MAX_CHANGES, MAX_KEY, MAX_OBJECT, MAX_TRANSACTION};
 #[derive(Clone, Debug, Default)]
 pub struct Txn {
     pub changes: Vec<Change>,
+    /// Results that the author has already computed, so that its replica need not parse them again.
     pub(crate) hints: SharedHints,
 }
 
@@ -39,7 +40,8 @@ pub enum Change {
         key: Key,
         expect: Expect,
     },
-    /// A `Put` over revision `at`, encoded as a delta. From level 2 on, the store itself converts updates to this.
+    /// A `Put` over revision `at`, encoded as a delta. The store itself converts updates to this
+    /// once all members support it (feature level 2).
     Splice {
         key: Key,
         at: Revision,
@@ -47,7 +49,8 @@ pub enum Change {
     },
 }
 
-/// What a key must hold for the transaction to happen. Compared with the state before the transaction.
+/// The condition that a key must meet for the transaction to commit. It is checked against the
+/// state before the transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expect {
     Absent,
@@ -98,8 +101,9 @@ impl Txn {
         self
     }
 
-    /// Fills the typed cache of the first change's new entry before any watcher sees it, if this replica is the leader.
-    /// `make` runs while Raft applies the entry, so it should only set the resource version.
+    /// Supplies the typed form of the first change's object. If this replica is the leader, it is
+    /// cached before any watcher sees the change, which saves decoding it. `make` runs while Raft
+    /// applies the entry, so it should only set the resource version.
     #[must_use]
     pub fn with_decoded(mut self, make: impl FnOnce(Revision) -> Decoded + Send + 'static) -> Self {
         self.hints = SharedHints::new(Hints {
@@ -176,7 +180,8 @@ pub struct Conflict {
     pub revision: Revision,
 }
 
-/// One leader's term. A write that is fenced by an epoch is refused once another epoch has begun.
+/// One leader's term. A write that is *fenced* by an epoch, through `Store::commit_under`, is
+/// refused once another epoch has begun.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Epoch {
     pub term: u64,

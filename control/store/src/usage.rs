@@ -1,6 +1,8 @@
-//! Estimates the memory of stored objects, in all and by namespace (ADR 73).
+//! Estimates the memory of stored objects, in total and by namespace, for the datastore's quota
+//! (ADR 73).
 //!
-//! Like an index, it is derived from the objects. Applying an entry never depends on it, so releases may estimate differently.
+//! The estimate is derived from the objects, and is not stored. Applying a log entry never depends
+//! on it, so releases may estimate differently.
 
 use std::sync::Arc;
 
@@ -11,13 +13,16 @@ use crate::entry::{Entry, meta_size};
 
 mod copies;
 
-/// An entry, its parsed metadata, and its places in the maps and indexes.
+/// The fixed bytes of each object: its struct, its parsed metadata, and its nodes in the maps and
+/// indexes.
 const OVERHEAD: usize = 1024;
 /// The overhead includes a UID of this length.
 const UUID: usize = 36;
-/// Marking an object as deleted is never refused, so the mark is charged in advance.
+/// The bytes of a `deletionTimestamp` and its related fields. The quota never refuses setting them,
+/// so they are charged in advance.
 const DELETION_MARK: usize = 256;
-/// A Lease is charged at least this much JSON, so that neither a renewal nor a new holder is growth.
+/// A Lease is charged at least this much JSON, so that neither a renewal nor a new holder increases
+/// its charge, which a full quota would refuse.
 const MIN_LEASE: usize = 2048;
 /// The prefix of the keys of Leases.
 pub const LEASES: &str = "/registry/coordination.k8s.io/leases/";
@@ -53,8 +58,8 @@ fn estimate(key: &Key, json: usize, meta: &Meta) -> u64 {
     (json.max(min_json) + OVERHEAD + mark + meta_size(meta) + text) as u64
 }
 
-/// The bytes of the key, and of the parsed name, namespace and UID. If the key is longer than name and namespace
-/// together, it is counted twice in their place, because an index may have a term for it.
+/// The bytes of the key, and of the parsed name, namespace and UID. An index may hold another copy
+/// of the key. The larger of that copy and the two names is counted.
 fn identity_text(key: &Key, meta: &Meta) -> usize {
     let names = meta.name.len() + meta.namespace.len();
     key.len() + names.max(key.len()) + meta.uid.len().saturating_sub(UUID)
@@ -177,6 +182,8 @@ mod tests {
     #[test]
     fn text_is_charged_for_each_copy_in_memory() {
         let text = "x".repeat(100_000);
+        // Each case has an object with the long text in one field, and how many times the text is
+        // charged.
         for (json, copies) in [
             (json!({"metadata": {"resourceVersion": text}}), 0),
             (json!({"metadata": {}, "data": text}), 1),

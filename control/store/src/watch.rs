@@ -8,10 +8,11 @@
 //! a watch at 45 yields 46 and 52; a watch at 38 ends with Gone
 //! ```
 //!
-//! A watch delivers every change of its range after its revision, once and in order, or ends with `Gone`. It never
-//! drops an event silently, and a slow one costs no memory: what a cursor has not read is only in the ring. An event is
-//! visible only once a snapshot of its revision is. A watch of one namespace, name, node, label or field is woken only
-//! by the events that concern it ([`router`]).
+//! A watch delivers every change of its range after its revision, once and in order, or ends with
+//! `Gone`. It never drops an event silently, and a slow one costs no memory: what a cursor has not
+//! read is only in the ring. An event is visible only once a snapshot of its revision is. A watch
+//! of one namespace, name, node, label or field is woken only by the events that concern it
+//! ([`router`]). During a *burst* of changes, a ring may exceed its byte limit for a while.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,12 +46,13 @@ use ring::{Ring, RingState};
 const DELAY_SHARDS: usize = 16;
 /// The total of all rings is enforced after this many bytes of events, since that visits every ring.
 const TRIM_EVERY: usize = 1 << 20;
-/// [`Hub::much_replaced`] is notified after this many bytes.
+/// [`Hub::much_replaced`] is notified each time that objects of this many bytes have been replaced.
 const MUCH_REPLACED: usize = 16 << 20;
 /// The most bytes of all rings together, however much memory the server has. It also bounds the changes that a list at
 /// an old revision undoes.
 const MAX_TOTAL: usize = 1 << 30;
-/// Watchers may not have had the time to read younger events, so a kind can exceed its share of the total with them.
+/// Watchers may not have had the time to read events younger than this. To keep those, a kind may
+/// use up to twice its share of the total.
 const MIN_AGE: Duration = Duration::from_secs(2);
 
 /// The changes after the given revision are no longer kept: list again.
@@ -80,7 +82,8 @@ pub enum WatchItem {
 pub struct RingLimits {
     /// Bytes of past events kept per kind.
     pub bytes: usize,
-    /// Younger events are kept beyond `bytes` if their kind was watched or listed within this time, as far as the memory allows.
+    /// Events younger than this are kept beyond `bytes`, as far as the memory allows, if their kind
+    /// was watched or listed within this time.
     pub burst: Duration,
     /// Events older than this are evicted even if the ring has space.
     pub age: Duration,
@@ -92,7 +95,8 @@ impl Default for RingLimits {
     fn default() -> Self {
         RingLimits {
             bytes: 16 << 20,
-            // As in kube-apiserver: longer than the interval of bookmarks, from which clients resume.
+            // This is kube-apiserver's value. It is longer than the interval of bookmarks, from
+            // which clients resume.
             burst: Duration::from_secs(75),
             age: Duration::from_secs(900),
             progress: Duration::from_secs(60),
@@ -113,6 +117,7 @@ pub(crate) struct Hub {
     /// Wakes the task that updates indexes, which keep replaced objects alive while they lag.
     pub much_replaced: Notify,
     watchers: AtomicU64,
+    /// The positions of the watches that span several kinds.
     wide_cursors: WideCursors,
     /// Histograms of the time from applying an event until a watcher read it.
     delays: [Durations; DELAY_SHARDS],
@@ -159,11 +164,12 @@ impl Hub {
         rings.by_kind.values().for_each(|ring| ring.record_use());
     }
 
-    /// A client has listed the kind, and may watch it from that revision.
+    /// Records that a client has listed the kind, and may watch it from that revision.
     pub fn record_list(&self, prefix: &str) {
         self.ring(prefix).record_use();
     }
 
+    /// Returns the inputs that decide which events a round of evictions spares.
     fn round(&self, now: Instant) -> Round {
         Round {
             now,
@@ -194,9 +200,14 @@ impl Hub {
         self.published.subscribe()
     }
 
-    /// Adds `events` (in revision order) to their rings, runs `show` to make the new state readable, then wakes the
-    /// watchers that they concern.
-    pub fn publish(&self, events: Vec<Arc<Event>>, revision: Revision, show: impl FnOnce()) {
+    /// Adds `events` (in revision order) to their rings, runs `expose_state` to make the new state
+    /// readable, then wakes the watchers that they concern.
+    pub fn publish(
+        &self,
+        events: Vec<Arc<Event>>,
+        revision: Revision,
+        expose_state: impl FnOnce(),
+    ) {
         debug_assert!(
             revision >= *self.published.borrow(),
             "applying entries never lowers the revision"
@@ -219,7 +230,7 @@ impl Hub {
                 touched.push(ring);
             }
         }
-        show();
+        expose_state();
         self.published.send_replace(revision);
         for ring in touched {
             ring.wake();
@@ -256,13 +267,13 @@ impl Hub {
 
     /// Discards all events, because a snapshot at `revision` has replaced the state. Every watch that is behind it ends
     /// with `Gone`.
-    pub fn reset(&self, revision: Revision, show: impl FnOnce()) {
+    pub fn reset(&self, revision: Revision, expose_state: impl FnOnce()) {
         let mut rings = self.rings.write();
         rings.floor = revision;
         for ring in rings.by_kind.values() {
             ring.reset(revision);
         }
-        show();
+        expose_state();
         self.published.send_replace(revision);
         for ring in rings.by_kind.values() {
             ring.wake();

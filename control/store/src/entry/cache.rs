@@ -1,4 +1,5 @@
-//! Caches the *forms* that are derived from an entry's JSON, within budgets for the whole process (ADR 86).
+//! Caches the *forms* that are derived from the JSON of an entry (a stored object), within budgets
+//! for the whole process (ADR 86).
 //!
 //! A form is the typed object, its *outline* (a reduced copy with the status and little else), or its bytes in a
 //! response format such as protobuf.
@@ -31,12 +32,13 @@ const IDLE_BYTES: usize = 2 << 20;
 /// Seconds between two evictions of unused forms.
 const SWEEP_DECODED: u64 = 10;
 const SWEEP_ENCODED: u64 = 60;
-/// The bookkeeping of one form.
+/// The estimated bytes of bookkeeping for one form.
 const OVERHEAD: usize = 256;
-/// Up to this many evicted forms that are still in use are checked only by the periodic sweep.
+/// The list of evicted forms that are still in use is cleaned every second. It is also cleaned when
+/// it has doubled, but not while it is shorter than this.
 const MIN_CLEANED: usize = 1024;
 
-/// The metadata of an outline, without its labels, owners and finalizers.
+/// The estimated bytes of an outline's metadata, without its labels, owners and finalizers.
 const OUTLINE_METADATA: usize = 2 << 10;
 
 static DECODED: PerHost<Mutex<Cache>> = PerHost::new(Mutex::default);
@@ -63,6 +65,7 @@ enum Form {
 /// One form of an entry.
 pub(super) struct Cached {
     form: Form,
+    /// Whether the form was read since an eviction last visited it.
     is_used: bool,
     value: Value,
 }
@@ -167,9 +170,10 @@ pub(crate) fn sweep(seconds: u64) {
 /// The entries that hold a form, oldest first. Evicted forms are returned, so that they are freed outside the lock.
 #[derive(Default)]
 struct Cache {
+    /// Each form with its entry and its cost in bytes.
     queue: VecDeque<(Weak<Entry>, Form, usize)>,
     bytes: usize,
-    /// The room for typed objects beyond [`MIN_DECODED`].
+    /// The bytes by which the budget for typed objects has grown beyond [`MIN_DECODED`].
     grown: usize,
     /// Forms that were in use when they were evicted.
     in_use: Vec<InUse>,
@@ -178,7 +182,7 @@ struct Cache {
 }
 
 struct InUse {
-    holder: Weak<Entry>,
+    owner: Weak<Entry>,
     value: Weak<dyn Any + Send + Sync>,
     cost: usize,
 }
@@ -193,7 +197,8 @@ impl Cache {
         max: usize,
     ) -> Vec<Cached> {
         let is_new = self.add(entry, form, object, cost);
-        // An outline spares decoding the whole object again, so it is worth its space from the start.
+        // The budget grows for an object that is decoded a second time. It grows for an outline at
+        // once, because a cached outline saves decoding the whole object.
         if is_new && cost <= max && (form == Form::Outline || entry.was_decoded.swap(true, Relaxed))
         {
             self.grown = max.min(self.grown + cost);
@@ -209,7 +214,8 @@ impl Cache {
         evicted
     }
 
-    /// A full cache evicts nothing: a list that is larger than the cache would evict each item before its next use.
+    /// Caches `bytes` if they fit. A full cache evicts nothing for them, because a list that is
+    /// larger than the cache would then evict each item before its next use.
     fn add_encoded(
         &mut self,
         entry: &Arc<Entry>,
@@ -224,7 +230,8 @@ impl Cache {
         }
     }
 
-    /// Returns whether the entry lacked this form.
+    /// Stores a form in its entry. Returns false if it replaced a form that the cache already
+    /// counts.
     fn add(
         &mut self,
         entry: &Arc<Entry>,
@@ -260,12 +267,12 @@ impl Cache {
         self.bytes + in_use.map(|form| form.cost).sum::<usize>()
     }
 
-    /// Drops the weak references to evicted forms that are no longer in use. Each keeps the object's own struct
-    /// allocated, which has a few KiB.
+    /// Drops the weak references to evicted forms that are no longer in use. A weak reference keeps
+    /// its `Arc`'s allocation, which for a typed object is a few KiB.
     fn forget_released(&mut self) {
         let is_released = |form: &mut InUse| form.value.strong_count() == 0;
         let released = self.in_use.extract_if(.., is_released);
-        for entry in released.filter_map(|form| form.holder.upgrade()) {
+        for entry in released.filter_map(|form| form.owner.upgrade()) {
             let mut forms = entry.forms.lock();
             forms.retain(|cached| !matches!(&cached.value, Value::Evicted(value) if value.strong_count() == 0));
             forms.shrink_to_fit();
@@ -281,22 +288,23 @@ impl Cache {
         evicted
     }
 
-    /// Visits each form at most once, until `limit` is met. With `spares_used`, one that was used since the last visit stays.
+    /// Evicts the oldest forms until at most `limit` bytes are cached, and visits each at most
+    /// once. With `spares_used`, a form that was used since the last visit stays.
     fn evict(&mut self, limit: usize, spares_used: bool) -> Vec<Cached> {
         let mut evicted = Vec::new();
         let mut visits = 0..self.queue.len();
         while self.bytes > limit
             && visits.next().is_some()
-            && let Some((holder, form, cost)) = self.queue.pop_front()
+            && let Some((owner, form, cost)) = self.queue.pop_front()
         {
-            if let Some(entry) = holder.upgrade() {
+            if let Some(entry) = owner.upgrade() {
                 let mut forms = entry.forms.lock();
-                if let Some(place) = forms.iter().position(|cached| cached.form == form) {
-                    if spares_used && std::mem::take(&mut forms[place].is_used) {
-                        self.queue.push_back((holder, form, cost));
+                if let Some(position) = forms.iter().position(|cached| cached.form == form) {
+                    if spares_used && std::mem::take(&mut forms[position].is_used) {
+                        self.queue.push_back((owner, form, cost));
                         continue;
                     }
-                    if let Value::Owned(value) = &forms[place].value
+                    if let Value::Owned(value) = &forms[position].value
                         && !matches!(form, Form::Encoded(_))
                         && Arc::strong_count(value) > 1
                     {
@@ -306,14 +314,10 @@ impl Cache {
                             is_used: false,
                             value: Value::Evicted(value.clone()),
                         };
-                        evicted.push(std::mem::replace(&mut forms[place], shared));
-                        self.in_use.push(InUse {
-                            holder,
-                            value,
-                            cost,
-                        });
+                        evicted.push(std::mem::replace(&mut forms[position], shared));
+                        self.in_use.push(InUse { owner, value, cost });
                     } else {
-                        evicted.push(forms.swap_remove(place));
+                        evicted.push(forms.swap_remove(position));
                         forms.shrink_to_fit();
                     }
                 }

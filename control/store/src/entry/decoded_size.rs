@@ -6,20 +6,21 @@ use caravel_codec::splice::without_managed_fields;
 
 /// An ordinary typed object takes about this many times its JSON (a pod nine to ten times, by a heap profile).
 const ORDINARY_FACTOR: usize = 10;
-/// Below this, the quick estimate is good enough.
+/// Below this many bytes the quick estimate is good enough. Above it, the JSON is scanned.
 const SCAN_FROM: usize = 256 << 10;
 
+/// The bytes of one decoded volume of a pod. The next constants are such sizes too.
 const VOLUME: usize = 4 << 10;
 const CONTAINER: usize = 2 << 10;
-/// An object in any other list.
+/// The bytes of an object in a list other than of volumes or containers.
 const ITEM: usize = 896;
-/// The first node of a map, or a struct that is not empty.
+/// The bytes of an object that is not empty: a struct, or the first node of a map.
 const OBJECT: usize = 512;
 const LIST: usize = 128;
-/// A further member or item.
+/// The bytes of each member or item after the first.
 const VALUE: usize = 64;
 
-/// The bytes of the typed form of `json`, or of its tree if it is a custom resource.
+/// The bytes of the typed form of `json`, or of its `serde_json::Value` if it is a custom resource.
 pub fn decoded_size(json: &[u8]) -> usize {
     let mut quick = json.len() * ORDINARY_FACTOR;
     if quick < SCAN_FROM {
@@ -33,14 +34,17 @@ pub fn decoded_size(json: &[u8]) -> usize {
     scan(&without_managed_fields(json))
 }
 
-/// `volumes` is the last field of a pod's spec, so only the status is counted with it.
+/// Whether a pod's volumes alone may exceed `SCAN_FROM`. It counts all JSON objects after the key
+/// `volumes`. That is the last field of a pod's spec, so only those of the status are counted
+/// wrongly.
 fn has_many_volumes(json: &[u8]) -> bool {
     memchr::memmem::find(json, br#""volumes""#)
         .is_some_and(|start| memchr::memchr_iter(b'{', &json[start..]).count() * VOLUME > SCAN_FROM)
 }
 
 fn scan(json: &[u8]) -> usize {
-    // The size of an object in each list or object that is open.
+    // For each open list, this stack has the bytes that one object in it takes. For each open
+    // object it has 0.
     let mut open = Vec::new();
     let mut last_string: &[u8] = &[];
     let mut size = json.len();
@@ -56,6 +60,7 @@ fn scan(json: &[u8]) -> usize {
                 size += LIST;
                 open.push(match last_string {
                     b"volumes" => VOLUME as u16,
+                    // This matches `containers`, `initContainers` and `ephemeralContainers`.
                     name if name.ends_with(b"ontainers") => CONTAINER as u16,
                     _ => ITEM as u16,
                 });
@@ -100,7 +105,7 @@ mod tests {
     fn the_estimate_follows_the_shape_of_the_json() {
         let named = r#"{"name":"v"}"#;
         let text = format!(r#""{}""#, r#"{\"a\":[1,2]},"#.repeat(50));
-        // A tree's map allocates a node for eleven members.
+        // The map of a `Value` allocates a node for eleven members.
         let map = 11 * (size_of::<String>() + size_of::<Value>());
         for (field, item, size) in [
             ("volumes", named, size_of::<Volume>()),

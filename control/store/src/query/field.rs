@@ -7,7 +7,9 @@ use std::sync::{Arc, LazyLock};
 
 use crate::entry::{CachedField, Entry};
 
-/// More than any kind has. Updates of a CRD give its fields new identities, and the oldest are dropped.
+/// The most field values that one object caches, which is more than any kind has selectable fields.
+/// The limit is needed because each update of a CRD gives its fields new IDs. The oldest values are
+/// dropped.
 const MAX_CACHED_FIELDS: usize = 16;
 
 /// The hash by which a field's value is compared.
@@ -30,8 +32,9 @@ pub struct Field {
 }
 
 impl Field {
-    /// `compute` returns the value's [`digest`], or `None` if the object cannot be decoded. The same `identity` must
-    /// always be used with the same function.
+    /// Creates a field. `identity` is hashed into the ID under which values are cached, so the same
+    /// `identity` must always be used with the same function. `compute` returns the value's
+    /// [`digest`], or `None` if the object cannot be decoded.
     pub fn new(
         identity: impl Hash,
         compute: impl Fn(&Entry) -> Option<u64> + Send + Sync + 'static,
@@ -76,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_computed_once_for_all_who_select_by_it() {
+    fn a_value_is_computed_once_for_all_selectors() {
         static COMPUTED: AtomicUsize = AtomicUsize::new(0);
         let object = Encoded::new(r#"{"metadata":{}}"#).unwrap();
         let entry = Entry::new(Key::from("/registry/core/pods/a/a"), Revision(1), &object);

@@ -1,6 +1,8 @@
-//! Secondary indexes: from a term, such as a label or a claim's name, to the objects of one kind that have it.
+//! Secondary indexes. An index maps a *term*, a string such as `app=web` or a PVC's name, to the
+//! objects of one kind that have it.
 //!
-//! An index is a [view](crate::query::view). Its user declares it as a `static` beside the code that reads it.
+//! An index is a [view](crate::query::view): it is brought up to date when it is read. Its user
+//! declares it as a `static` beside the code that reads it.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -14,7 +16,8 @@ use imbl::OrdSet;
 use crate::entry::Entry;
 use crate::query::visits;
 
-/// Of a selector's requirements, at most this many are looked up. The others only filter.
+/// The most requirements of a selector that are looked up in the index. Further ones are only
+/// tested on the objects that were found.
 const MAX_INDEXED_REQUIREMENTS: usize = 8;
 
 /// An index of the objects of kind `K`. Declare it as a `static`: its address identifies it.
@@ -27,17 +30,20 @@ enum Source<K> {
 }
 
 impl<K: Kind> Index<K> {
-    /// An object that cannot be decoded has no terms.
+    /// An index whose terms are computed from the typed object. An object that cannot be decoded
+    /// has no terms.
     pub const fn new(terms: fn(&K) -> Vec<String>) -> Self {
         Index(Source::Object(terms))
     }
 
-    /// The cheapest kind of index: nothing is decoded.
+    /// An index whose terms are computed from the metadata. It is the cheapest, because nothing is
+    /// decoded.
     pub const fn of_meta(terms: fn(&Meta) -> Vec<String>) -> Self {
         Index(Source::Meta(terms))
     }
 
-    /// For terms that need only some objects decoded, or only a part of each.
+    /// An index whose function gets the stored JSON, and can decode only some objects, or only a
+    /// part of each.
     pub const fn of_entry(terms: fn(&Arc<Entry>) -> Vec<String>) -> Self {
         Index(Source::Entry(terms))
     }
@@ -104,7 +110,8 @@ impl Postings {
         }
     }
 
-    /// Objects that share a term share its text.
+    /// Returns the index's existing copy of `term`, if it has one, so that each term's text is
+    /// stored once.
     fn interned(&self, term: &str) -> Arc<str> {
         let first = (Arc::from(term), Key::default());
         match self.0.get_next(&first) {
@@ -133,7 +140,9 @@ impl Postings {
             .map(|(_, key)| key)
     }
 
-    /// Keys of `range` that have a term of every group, in order. The work is bounded by the smallest group (a leapfrog join).
+    /// Keys of `range` that have a term of every group, in order. This is a leapfrog join: each
+    /// group in turn skips ahead to the highest key seen so far, so the work is bounded by the
+    /// smallest group.
     pub fn matching(
         self: Arc<Self>,
         range: &KeyRange,

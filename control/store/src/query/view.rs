@@ -18,9 +18,11 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::entry::{Entry, Objects};
 
-/// An update of up to this many objects runs in place, even on an async worker.
+/// An update of up to this many objects runs directly on an async worker. A larger one is treated
+/// as blocking work.
 const SMALL_UPDATE: u64 = 256;
-/// How long an async worker waits for another thread's update before it hands its tasks over.
+/// How long an async worker waits for another thread's update before it treats the wait as blocking
+/// work, which moves its other tasks to another thread.
 const SHORT_WAIT: Duration = Duration::from_millis(1);
 
 /// An aggregate over all objects of a kind. It is cloned for each snapshot, so its collections should be `imbl`'s.
@@ -46,8 +48,11 @@ pub(crate) enum Id {
     /// The address of a `static`.
     Static(usize),
     Named(Arc<str>),
+    /// The index of all objects by their labels.
     Labels,
+    /// The label index of the objects without a controller.
     Orphans,
+    /// The number of objects in each namespace.
     Counts,
 }
 
@@ -110,10 +115,12 @@ impl Slot {
     }
 
     fn advance(&self, newest: &mut Version, objects: &Objects, revision: Revision) -> Value {
+        // The value for an older snapshot is derived backwards, and is not kept.
         if revision < newest.revision {
             return (self.update)(newest.value.clone(), &newest.objects, objects);
         }
-        // Taken out, so that a panic leaves an empty view and not a half-updated one.
+        // The version is taken out of the slot, so that a panic leaves an empty view and not a
+        // half-updated one.
         let from = std::mem::take(newest);
         let value = match from.value {
             Some(value) if from.objects.ptr_eq(objects) => value,
@@ -131,7 +138,7 @@ impl Slot {
 /// A kind's key prefix, and one of its views.
 pub(crate) type Name = (Arc<str>, Id);
 
-/// Every view that was read lately. Shared by all states of one store.
+/// Every view that was read recently. All snapshots of one store share it.
 #[derive(Default)]
 pub(crate) struct Views(RwLock<HashMap<Name, Arc<Slot>>>);
 

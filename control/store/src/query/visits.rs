@@ -1,4 +1,5 @@
-//! Counts the entries that a thread reads from snapshots, so that tests can bound work without a clock.
+//! Counts the objects that a thread reads from snapshots of the store, so that tests can limit the
+//! work of a query without measuring time.
 
 use std::cell::Cell;
 
@@ -6,7 +7,8 @@ thread_local! {
     static VISITS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Entries and index positions that this thread has read so far. Updating a view does not count: each change does that once.
+/// The number of objects and index positions that this thread has read so far. Updating an index is
+/// not counted, because that is done once for each change, however many queries follow.
 pub fn visits() -> u64 {
     VISITS.get()
 }

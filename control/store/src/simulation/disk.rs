@@ -1,5 +1,8 @@
 //! A simulated disk in memory. It records the order of the writes since the last flush, so that a power failure can
 //! keep any prefix of them.
+//!
+//! Objects are stored in numbered sets, the *generations*. A generation's *applied record* names
+//! the log entry up to which its objects are complete.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,9 +32,12 @@ struct Generation {
 enum Write {
     Append(Vec<(u64, Bytes)>),
     Truncate(u64),
+    /// The index below which log records are removed, and the most records to remove.
     Purge(u64, usize),
     Meta(String, Bytes),
+    /// A generation, its changed or deleted objects, and its new applied record.
     State(u64, Vec<(Key, Option<Bytes>)>, Option<Bytes>),
+    /// A generation, and the most objects to remove from it.
     Drop(u64, usize),
 }
 
@@ -78,20 +84,23 @@ impl Trees {
 }
 
 #[derive(Default)]
-struct Platter {
+struct DiskState {
     durable: Trees,
     written: Trees,
     unflushed: Vec<Write>,
     /// Counts power failures. A handle from before the last one can no longer write.
     power: u64,
+    /// Whether the power is off.
     dead: bool,
     /// The number of writes and flushes that succeed before the power fails.
     until_failure: Option<u64>,
     truncations: u64,
 }
 
-impl Platter {
-    fn reach(&mut self, power: u64) -> io::Result<()> {
+impl DiskState {
+    /// Counts one write or flush by a handle that was opened after `power` failures. Fails if the
+    /// power is off, or has failed since.
+    fn begin_operation(&mut self, power: u64) -> io::Result<()> {
         if self.until_failure == Some(0) {
             (self.dead, self.until_failure) = (true, None);
         }
@@ -107,7 +116,7 @@ impl Platter {
 
 /// A simulated disk. Clones are the same disk.
 #[derive(Clone, Default)]
-pub struct Disk(Arc<Mutex<Platter>>);
+pub struct Disk(Arc<Mutex<DiskState>>);
 
 impl Disk {
     #[must_use]
@@ -134,28 +143,28 @@ impl Disk {
     /// Restores the power, and returns the number of lost writes. The first `keep` unflushed writes survive. Log
     /// appends are ordered last, because no other write depends on them.
     pub fn restore(&self, keep: usize) -> usize {
-        let mut platter = self.0.lock();
-        let mut unflushed = std::mem::take(&mut platter.unflushed);
+        let mut contents = self.0.lock();
+        let mut unflushed = std::mem::take(&mut contents.unflushed);
         unflushed.sort_by_key(|write| matches!(write, Write::Append(_)));
         let lost = unflushed.split_off(keep.min(unflushed.len())).len();
         for write in unflushed {
-            platter.durable.write(write);
+            contents.durable.write(write);
         }
-        platter.written = platter.durable.clone();
-        platter.power += 1;
-        (platter.dead, platter.until_failure) = (false, None);
+        contents.written = contents.durable.clone();
+        contents.power += 1;
+        (contents.dead, contents.until_failure) = (false, None);
         lost
     }
 
     /// Another disk with the flushed contents of this one, like a snapshot of a virtual machine.
     #[must_use]
     pub fn copy(&self) -> Disk {
-        let platter = self.0.lock();
-        Disk(Arc::new(Mutex::new(Platter {
-            durable: platter.durable.clone(),
-            written: platter.durable.clone(),
-            truncations: platter.truncations,
-            ..Platter::default()
+        let contents = self.0.lock();
+        Disk(Arc::new(Mutex::new(DiskState {
+            durable: contents.durable.clone(),
+            written: contents.durable.clone(),
+            truncations: contents.truncations,
+            ..DiskState::default()
         })))
     }
 
@@ -174,7 +183,7 @@ impl Disk {
     pub(crate) fn powered(&self) -> Powered {
         let power = self.0.lock().power;
         Powered {
-            platter: self.0.clone(),
+            contents: self.0.clone(),
             power,
         }
     }
@@ -182,16 +191,16 @@ impl Disk {
 
 /// One process's handle on the disk, which is valid until the next power failure.
 pub(crate) struct Powered {
-    platter: Arc<Mutex<Platter>>,
+    contents: Arc<Mutex<DiskState>>,
     power: u64,
 }
 
 impl Powered {
     fn write(&self, write: Write) -> io::Result<()> {
-        let mut platter = self.platter.lock();
-        platter.reach(self.power)?;
-        platter.unflushed.push(write.clone());
-        platter.written.write(write);
+        let mut contents = self.contents.lock();
+        contents.begin_operation(self.power)?;
+        contents.unflushed.push(write.clone());
+        contents.written.write(write);
         Ok(())
     }
 }
@@ -207,36 +216,36 @@ impl Backend for Powered {
     }
 
     fn truncate(&mut self, from: u64) -> io::Result<()> {
-        let mut platter = self.platter.lock();
-        if platter.written.log.range(from..).next().is_some() {
-            platter.truncations += 1;
+        let mut contents = self.contents.lock();
+        if contents.written.log.range(from..).next().is_some() {
+            contents.truncations += 1;
         }
-        for write in &mut platter.unflushed {
+        for write in &mut contents.unflushed {
             if let Write::Append(records) = write {
                 records.retain(|(index, _)| *index < from);
             }
         }
-        drop(platter);
+        drop(contents);
         self.write(Write::Truncate(from))
     }
 
     fn purge(&mut self, below: u64, limit: usize) -> io::Result<bool> {
         self.write(Write::Purge(below, limit))?;
-        let platter = self.platter.lock();
-        let first = platter.written.log.first_key_value();
+        let contents = self.contents.lock();
+        let first = contents.written.log.first_key_value();
         Ok(first.is_none_or(|(index, _)| *index >= below))
     }
 
     fn read_log(&mut self, from: u64, to: u64) -> io::Result<Vec<(u64, Vec<u8>)>> {
-        let platter = self.platter.lock();
-        let records = platter.written.log.range(from..to.max(from));
+        let contents = self.contents.lock();
+        let records = contents.written.log.range(from..to.max(from));
         Ok(records
             .map(|(index, record)| (*index, record.to_vec()))
             .collect())
     }
 
     fn scan_log(&mut self, each: &mut dyn FnMut(u64, Vec<u8>) -> io::Result<()>) -> io::Result<()> {
-        let log = self.platter.lock().written.log.clone();
+        let log = self.contents.lock().written.log.clone();
         log.into_iter()
             .try_for_each(|(index, record)| each(index, record.to_vec()))
     }
@@ -246,8 +255,8 @@ impl Backend for Powered {
     }
 
     fn meta(&mut self) -> io::Result<BTreeMap<String, Vec<u8>>> {
-        let platter = self.platter.lock();
-        let records = platter.written.meta.iter();
+        let contents = self.contents.lock();
+        let records = contents.written.meta.iter();
         Ok(records
             .map(|(name, record)| (name.clone(), record.to_vec()))
             .collect())
@@ -271,8 +280,8 @@ impl Backend for Powered {
     }
 
     fn applied(&mut self, generation: u64) -> io::Result<Option<Vec<u8>>> {
-        let platter = self.platter.lock();
-        let found = platter.written.state.get(&generation);
+        let contents = self.contents.lock();
+        let found = contents.written.state.get(&generation);
         Ok(found
             .and_then(|found| found.applied.as_ref())
             .map(|applied| applied.to_vec()))
@@ -283,7 +292,7 @@ impl Backend for Powered {
         generation: u64,
         each: &mut dyn FnMut(Key, Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()> {
-        let found = self.platter.lock().written.state.get(&generation).cloned();
+        let found = self.contents.lock().written.state.get(&generation).cloned();
         let objects = found.unwrap_or_default().objects;
         objects
             .into_iter()
@@ -291,37 +300,37 @@ impl Backend for Powered {
     }
 
     fn drop_state(&mut self, generation: u64, limit: usize) -> io::Result<bool> {
-        if !self.platter.lock().written.state.contains_key(&generation) {
+        if !self.contents.lock().written.state.contains_key(&generation) {
             return Ok(true);
         }
         self.write(Write::Drop(generation, limit))?;
-        Ok(!self.platter.lock().written.state.contains_key(&generation))
+        Ok(!self.contents.lock().written.state.contains_key(&generation))
     }
 
     fn generations(&mut self) -> io::Result<Vec<u64>> {
-        Ok(self.platter.lock().written.state.keys().copied().collect())
+        Ok(self.contents.lock().written.state.keys().copied().collect())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        let mut platter = self.platter.lock();
-        platter.reach(self.power)?;
-        for write in std::mem::take(&mut platter.unflushed) {
-            platter.durable.write(write);
+        let mut contents = self.contents.lock();
+        contents.begin_operation(self.power)?;
+        for write in std::mem::take(&mut contents.unflushed) {
+            contents.durable.write(write);
         }
         Ok(())
     }
 
     fn flush_log(&mut self) -> io::Result<()> {
-        let mut platter = self.platter.lock();
+        let mut contents = self.contents.lock();
         let truncated = |write: &Write| matches!(write, Write::Truncate(_));
-        if platter.unflushed.iter().any(truncated) {
-            drop(platter);
+        if contents.unflushed.iter().any(truncated) {
+            drop(contents);
             return self.flush();
         }
-        platter.reach(self.power)?;
-        let Platter {
+        contents.begin_operation(self.power)?;
+        let DiskState {
             unflushed, durable, ..
-        } = &mut *platter;
+        } = &mut *contents;
         for write in unflushed.extract_if(.., |write| matches!(write, Write::Append(_))) {
             durable.write(write);
         }

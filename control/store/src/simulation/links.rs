@@ -92,19 +92,19 @@ impl Connection {
         &self,
         to: &Target,
         option: &RPCOption,
-        ask: impl FnOnce(Peer) -> F,
+        request: impl FnOnce(Peer) -> F,
     ) -> Result<T, Unreachable<TypeConfig>>
     where
         F: Future<Output = Result<T, Fatal>>,
     {
         let peer = self.links.reach(self.from, to)?;
-        let answer = match timeout(option.hard_ttl(), ask(peer)).await {
-            Ok(answer) => answer.map_err(|fatal| Unreachable::new(&fatal))?,
+        let response = match timeout(option.hard_ttl(), request(peer)).await {
+            Ok(response) => response.map_err(|fatal| Unreachable::new(&fatal))?,
             Err(late) => return Err(Unreachable::new(&late)),
         };
         // The link may have been cut meanwhile.
         self.links.reach(self.from, to)?;
-        Ok(answer)
+        Ok(response)
     }
 }
 

@@ -1,4 +1,8 @@
 //! Reads a snapshot through its indexes and views.
+//!
+//! A *view* is a value that is derived from all objects of one kind, and is updated incrementally.
+//! An *index* is a view that maps *terms* (strings such as `app=web`) to the objects that have
+//! them. Its contents are its `Postings`.
 
 use std::any::TypeId;
 use std::collections::BTreeSet;
@@ -29,7 +33,8 @@ impl Snapshot {
         self.entries(self.postings(index).matching(&range, groups))
     }
 
-    /// The objects with a term within `terms`, ordered by term. An object comes once for each such term.
+    /// The objects with a term within `terms`, ordered by term. An object is returned once for each
+    /// such term.
     pub fn lookup_range<'a, K: Kind>(
         &'a self,
         index: &'static Index<K>,
@@ -65,7 +70,8 @@ impl Snapshot {
         range: &KeyRange,
         selector: &'s Selector,
     ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, 's> {
-        // Every orphan also has the empty term, for selectors without `=` or `in`.
+        // Every orphan is also indexed under the empty term, so that a selector without `=` or `in`
+        // has a term to look up.
         let terms = |entry: &Arc<Entry>| match entry.meta.controller() {
             Some(_) => Vec::new(),
             None => [label_terms(&entry.meta), vec![String::new()]].concat(),
@@ -79,9 +85,11 @@ impl Snapshot {
         orphans.filter(move |entry| selector.matches(&entry.meta.labels))
     }
 
-    /// As [`Snapshot::lookup`], for a kind that is known only at run time. `range` is within one kind, or nothing is found.
+    /// As [`Snapshot::lookup`], for a kind that is known only at run time. Nothing is found unless
+    /// `range` is within one kind.
     ///
-    /// `name` identifies the index among those of the kind: the same name must always come with the same `terms`.
+    /// `name` identifies the index among those of the kind: the same name must always be used with
+    /// the same `terms`.
     pub fn search<'a, F>(
         &'a self,
         range: &KeyRange,
@@ -162,6 +170,8 @@ impl Snapshot {
         self.derived(&K::resource_type().prefix(None).start, id, update)
     }
 
+    /// Returns the view `id` of the kind with the key prefix `kind`. `update` is called only if the
+    /// store does not have that view yet.
     fn derived<V: Default + Send + Sync + 'static>(
         &self,
         kind: &str,

@@ -1,9 +1,10 @@
 //! Crash recovery: replays log entries over a state whose objects were only partly written, as in ARIES.
 //!
-//! After a crash during write-behind, some objects are as of the last complete checkpoint, and others are as of the
-//! interrupted one. Expectations are not checked again. Each change gets the revision that it had originally, and is
-//! applied only if its object is older than that. [`Skipped`] lists the changes that had no effect, and so took no
-//! revision.
+//! Objects are written to disk later than the log, in batches called *checkpoints*. After a crash,
+//! some objects are as of the last complete checkpoint, and others are as of the interrupted one.
+//! The transactions' expected revisions therefore cannot be checked again. Each change gets the
+//! revision that it had originally, and is applied only if its object is older than that.
+//! [`Skipped`] lists the changes that had no effect, and so took no revision.
 //!
 //! ```text
 //! on disk:  a at revision 10, b at revision 12
@@ -35,16 +36,17 @@ impl State {
     /// keys of changed objects are added to `touched`.
     ///
     /// # Errors
-    /// An object is neither the version that a splice was computed from, nor newer than the splice.
+    /// An object is neither the version that a splice (an update as a delta) was computed from, nor
+    /// newer than the splice.
     pub(crate) fn redo(
         &mut self,
         txn: &Txn,
         skips: impl Fn(u32) -> bool,
         touched: &mut BTreeSet<Key>,
     ) -> Result<(), NotDone> {
-        let made = txn.changes.iter().map(|change| self.written_object(change));
-        let made = made.collect::<Result<Vec<_>, _>>()?;
-        for ((change, made), number) in txn.changes.iter().zip(made).zip(0..) {
+        let written = txn.changes.iter().map(|change| self.written_object(change));
+        let written = written.collect::<Result<Vec<_>, _>>()?;
+        for ((change, written), number) in txn.changes.iter().zip(written).zip(0..) {
             if matches!(change, Change::Check { .. }) || skips(number) {
                 continue;
             }
@@ -56,7 +58,7 @@ impl State {
             {
                 continue;
             }
-            let changed = match made {
+            let changed = match written {
                 Some(object) => {
                     let entry = Entry::new(key.clone(), self.revision, &object);
                     self.insert(Arc::new(entry));
@@ -133,15 +135,15 @@ mod tests {
         txn
     }
 
+    /// Applies `txn`, and appends it to `log` with whether it had an effect.
     fn step(state: &mut State, log: &mut Vec<(Txn, bool)>, txn: Txn) {
         let before = state.revision();
         let result = state.apply(&txn, &mut Vec::new());
         log.push((txn, result.is_ok() && state.revision() > before));
     }
 
-    /// Every mix of old and new objects is replayed to the same final state.
     #[test]
-    fn whatever_was_written_the_end_is_the_same() {
+    fn every_mix_of_old_and_new_objects_gives_the_same_state() {
         let names = ["a", "b", "c", "d", "e"];
         let mut state = State::default();
         for name in ["a", "b", "c"] {
@@ -170,9 +172,9 @@ mod tests {
             put("d", "5").with_all(put("e", "6").changes),
         );
         step(&mut state, &mut log, delete("e"));
-        let done: Vec<_> = log.iter().map(|(_, done)| *done).collect();
+        let had_effect: Vec<_> = log.iter().map(|(_, had_effect)| *had_effect).collect();
         let expected = [true, true, false, true, true, true, true, false, true, true];
-        assert_eq!(done, expected);
+        assert_eq!(had_effect, expected);
 
         for mixture in 0..1 << names.len() {
             let mut found = State::default();
@@ -187,8 +189,8 @@ mod tests {
             }
             found.set_revision(begin.revision());
             let mut touched = BTreeSet::new();
-            for (txn, done) in &log {
-                found.redo(txn, |_| !done, &mut touched).unwrap();
+            for (txn, had_effect) in &log {
+                found.redo(txn, |_| !had_effect, &mut touched).unwrap();
             }
             assert_eq!(found.digest(), state.digest(), "mixture {mixture:05b}");
             assert_eq!(found.count(), state.count(), "mixture {mixture:05b}");
@@ -197,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_that_a_splice_was_not_made_on_is_damage() {
+    fn a_splice_on_the_wrong_version_is_an_error() {
         let mut state = State::default();
         state.apply(&put("a", "0"), &mut Vec::new()).unwrap();
         let mut later = state.clone();

@@ -1,6 +1,8 @@
-//! Reads an update that another replica proposed. If the metadata's text is unchanged, the previous `Meta` is reused.
+//! Parses the new version of an object that another replica has updated. If the text of its
+//! metadata is unchanged, the parsed `Meta` of the previous version is reused.
 //!
-//! A status write or a bind then costs one pass that only checks the syntax. Any doubt leads to the full parse.
+//! A status update or a pod's binding then costs one pass that only checks the syntax. Any
+//! unexpected layout falls back to the full parse.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,12 +16,13 @@ use serde_json::value::RawValue;
 
 use crate::entry::Entry;
 
-/// The fast path needs `metadata` within this many bytes. Later metadata follows the object's content, as in a
-/// ConfigMap, and that has probably changed.
+/// The fast path needs `metadata` to begin within this many bytes. If it begins later, the object's
+/// content precedes it, as in a ConfigMap. That content has probably changed, so comparing would be
+/// wasted.
 const TYPE_META: usize = 160;
 
 #[derive(Deserialize)]
-struct Outline<'a> {
+struct RawFields<'a> {
     #[serde(borrow)]
     metadata: BTreeMap<&'a str, &'a RawValue>,
     #[serde(borrow, default)]
@@ -46,7 +49,7 @@ pub(super) fn updated(old: &Entry, json: Vec<u8>) -> Result<Encoded, MetaError> 
 /// equal up to the end of the metadata, apart from `managedFields` and `resourceVersion`.
 fn with_same_metadata(old: &[u8], new: &[u8]) -> Option<(Range<usize>, Option<String>)> {
     memchr::memmem::find(&new[..new.len().min(TYPE_META)], br#""metadata":"#)?;
-    let Outline { metadata, spec } = serde_json::from_str(std::str::from_utf8(new).ok()?).ok()?;
+    let RawFields { metadata, spec } = serde_json::from_str(std::str::from_utf8(new).ok()?).ok()?;
     let span = |raw: &&RawValue| {
         let start = raw.get().as_ptr().addr() - new.as_ptr().addr();
         start..start + raw.get().len()
@@ -74,6 +77,7 @@ fn with_same_metadata(old: &[u8], new: &[u8]) -> Option<(Range<usize>, Option<St
         .then_some((version.start + 1..version.end - 1, node))
 }
 
+/// Returns the text after the first JSON value.
 fn after_value(json: &[u8]) -> Option<&[u8]> {
     let mut values = serde_json::Deserializer::from_slice(json).into_iter::<IgnoredAny>();
     values.next()?.ok()?;

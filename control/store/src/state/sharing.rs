@@ -1,12 +1,16 @@
-//! Lets a new entry share its key and its parsed metadata with the entries that already have the same.
+//! Saves memory: a new entry (stored object) reuses the key and the parsed metadata of existing
+//! entries that have equal ones.
 //!
-//! The replicas of a workload have a common name prefix, so they are neighbours in key order. No table of shared values is needed.
+//! The pods of a workload have the same labels and owners. They also have a common name prefix, and
+//! so are neighbours in key order. Comparing with the neighbours is therefore enough, and no table
+//! of shared values is needed.
 
 use std::sync::Arc;
 
 use crate::entry::{Entry, Objects};
 
-/// Compares `entry` with its previous version among `objects`, or else with its two neighbours.
+/// Shares what `entry` has in common with its previous version among `objects`, or else with its
+/// two neighbours.
 pub(super) fn share(entry: &mut Entry, objects: &Objects) {
     if let Some((key, before)) = objects.get_prev(&entry.key) {
         if *key == entry.key {
@@ -21,7 +25,8 @@ pub(super) fn share(entry: &mut Entry, objects: &Objects) {
     }
 }
 
-/// Returns whether both the labels and the owners are shared.
+/// Makes `entry` use the parts of `other`'s metadata that are equal. Returns whether both the
+/// labels and the owners are now shared.
 fn share_with(entry: &mut Entry, other: &Entry) -> bool {
     if entry.meta == other.meta {
         entry.meta = other.meta.clone();

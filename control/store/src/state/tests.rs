@@ -1,4 +1,5 @@
-//! A commit reuses what its author and the stored entries have parsed, and gives the same state as parsing would.
+//! Tests that a commit reuses metadata that is already parsed, by the writer or in stored objects,
+//! and that the resulting state is the same as with a full parse.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -10,7 +11,7 @@ fn key(name: &str) -> Key {
     Key::from(format!("/registry/core/pods/a/{name}"))
 }
 
-/// The label and the owner are the name's first letter.
+/// Returns a pod whose label `app` and owner UID are the first letter of its name.
 fn pod(name: &str, generation: u32, phase: &str) -> Encoded {
     let app = &name[..1];
     let pod = json!({
@@ -28,7 +29,7 @@ fn commit(state: &mut State, txn: &Txn) -> Arc<Entry> {
 }
 
 #[test]
-fn replicas_and_versions_share_their_metadata() {
+fn pods_of_one_workload_and_versions_of_one_pod_share_their_metadata() {
     let mut state = State::default();
     let mut loaded = State::default();
     for name in ["b-5", "a-1", "c-1", "b-1", "b-9", "b-7"] {
@@ -62,16 +63,24 @@ fn the_leader_parses_nothing_and_a_follower_reaches_the_same_state() {
     let mut follower = leader.clone();
     let new = pod("a", 2, "Running");
     let txn = Txn::update(key("a"), old.revision, new.clone());
+    // The update is encoded as a delta. The revision stands in for the typed object that a writer
+    // would supply.
     let txn = leader.splice(txn.with_decoded(|revision| Arc::new(revision)));
     assert!(matches!(txn.changes[0], Change::Splice { .. }));
 
-    let led = commit(&mut leader, &txn);
-    assert_eq!(led.meta.uid.as_ptr(), new.meta.uid.as_ptr());
-    assert_eq!(led.decoded().unwrap().downcast_ref(), Some(&led.revision));
+    let on_leader = commit(&mut leader, &txn);
+    assert_eq!(on_leader.meta.uid.as_ptr(), new.meta.uid.as_ptr());
+    assert_eq!(
+        on_leader.decoded().unwrap().downcast_ref(),
+        Some(&on_leader.revision)
+    );
 
-    let followed = commit(&mut follower, &txn);
-    assert!(followed.decoded().is_none());
-    assert_eq!((&followed.json, &followed.meta), (&led.json, &led.meta));
+    let on_follower = commit(&mut follower, &txn);
+    assert!(on_follower.decoded().is_none());
+    assert_eq!(
+        (&on_follower.json, &on_follower.meta),
+        (&on_leader.json, &on_leader.meta)
+    );
 }
 
 #[test]
@@ -90,6 +99,8 @@ fn a_reused_meta_equals_the_parsed_one() {
     let random = &mut StdRng::seed_from_u64(1);
     let mut reused = 0;
     for _ in 0..10_000 {
+        // Each object takes one choice from each row of `PARTS`. Its update changes some of the
+        // choices.
         let mut parts = PARTS.map(|choices| choices[random.random_range(0..choices.len())]);
         let Ok(old) = Encoded::new(parts.concat()) else {
             continue;

@@ -1,4 +1,8 @@
-//! A process that crashes at any point of write-behind recovers the state that it had.
+//! Tests crashes during *write-behind*, which writes changed objects to disk some time after their
+//! log entries. Wherever a process crashes, it must recover the state that it had.
+//!
+//! The disk's writer runs jobs in batches called *turns*. A *digest* is a hash of the whole state,
+//! which is recorded after each log entry.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -55,7 +59,7 @@ async fn open(disk: &Disk, digests: &Digests) -> Store {
 }
 
 /// A random transaction. About a third are refused or have no effect.
-fn some(random: &mut StdRng, store: &Store) -> Txn {
+fn random_txn(random: &mut StdRng, store: &Store) -> Txn {
     let mut txn = Txn::new();
     let first = random.random_range(0..NAMES);
     for number in 0..random.random_range(1..3) {
@@ -63,8 +67,8 @@ fn some(random: &mut StdRng, store: &Store) -> Txn {
             "/registry/core/configmaps/a/c{}",
             (first + number) % NAMES
         ));
-        let here = store.snapshot().entry(&key).map(|entry| entry.revision);
-        let expect = match (random.random_range(0..4), here) {
+        let stored = store.snapshot().entry(&key).map(|entry| entry.revision);
+        let expect = match (random.random_range(0..4), stored) {
             (0, _) => Expect::Absent,
             (1 | 2, Some(revision)) => Expect::At(revision),
             _ => Expect::Any,
@@ -87,7 +91,7 @@ fn some(random: &mut StdRng, store: &Store) -> Txn {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_process_that_ends_anywhere_finds_the_state_it_had() {
+async fn a_crash_at_any_point_recovers_an_earlier_state() {
     let mut redone = 0;
     for seed in 0..60 {
         let mut random = StdRng::seed_from_u64(seed);
@@ -97,12 +101,13 @@ async fn a_process_that_ends_anywhere_finds_the_state_it_had() {
             if random.random() {
                 let epoch = store.leadership().borrow().unwrap();
                 let reports = BTreeMap::from([(store.identity().node, store.supports())]);
-                // The level may have been raised already.
+                // Half of the runs raise the feature level, so that updates are logged as deltas.
+                // It may have been raised already.
                 let _ = store.raise(epoch, &reports).await;
             }
             disk.fail_after(random.random_range(0..250));
             while !disk.is_dead() {
-                let txn = some(&mut random, &store);
+                let txn = random_txn(&mut random, &store);
                 if timeout(Duration::from_secs(1), store.commit(txn))
                     .await
                     .is_err()
@@ -123,9 +128,9 @@ async fn a_process_that_ends_anywhere_finds_the_state_it_had() {
             )
             .unwrap();
             redone += usize::from(found.writer.has_behind());
-            let was: BTreeMap<_, _> = digests.all().into_iter().collect();
+            let recorded: BTreeMap<_, _> = digests.all().into_iter().collect();
             if let Some(applied) = found.applied {
-                let expected = was.get(&applied.index);
+                let expected = recorded.get(&applied.index);
                 assert_eq!(
                     Some(&found.state.digest()),
                     expected,
@@ -133,7 +138,7 @@ async fn a_process_that_ends_anywhere_finds_the_state_it_had() {
                 );
             }
         }
-        // After the restart, each entry gives the same state as it did the first time.
+        // After the restart, each replayed entry gives the same state as it did the first time.
         let store = open(&disk, &digests).await;
         store.commit(Txn::new()).await.unwrap();
         let mut seen = BTreeMap::new();
@@ -142,7 +147,10 @@ async fn a_process_that_ends_anywhere_finds_the_state_it_had() {
             assert_eq!(first, digest, "seed {seed}, entry {index}");
         }
     }
-    assert!(redone > 10, "{redone} times there was something to redo");
+    assert!(
+        redone > 10,
+        "only {redone} crashes interrupted a write of objects"
+    );
 }
 
 /// A follower's last turn may hold an entry, its changes, and the shutdown.
@@ -197,7 +205,10 @@ fn an_interrupted_shutdown_leaves_no_objects_ahead_of_their_log() {
             },
         ]);
         if !disk.is_dead() {
-            assert!(operations > u64::from(NAMES), "it was not written in steps");
+            assert!(
+                operations > u64::from(NAMES),
+                "the objects were not written in steps"
+            );
             return;
         }
         disk.restore(disk.unflushed().saturating_sub(1));
@@ -220,7 +231,7 @@ fn jobs_that_do_not_wake_the_writer_are_taken_before_the_commit_index_is_due() {
     }]);
     assert!(writer.has_behind());
     let Wait::AtMost(time) = writer.wait() else {
-        panic!("something waits to be written");
+        panic!("the writer must not sleep while changes are pending");
     };
     assert!(time <= COMMITTED_AFTER, "{time:?}");
 }

@@ -54,7 +54,8 @@ async fn try_open(disk: MemoryDisk) -> Result<Store, OpenError> {
 }
 
 #[tokio::test]
-async fn a_power_cut_takes_nothing_acknowledged() {
+async fn a_power_failure_loses_no_acknowledged_write() {
+    // This disk remembers what was flushed, so that it can simulate a power failure.
     let mut disk = MemoryDisk::careful();
     let mut acknowledged: Vec<(String, caravel_api::Revision)> = Vec::new();
     for round in 0..5 {
@@ -90,7 +91,7 @@ async fn a_disk_that_skips_flushes_is_noticed_by_the_test_above() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_disk_that_fails_ends_the_replica_and_acknowledges_nothing() {
+async fn a_disk_failure_stops_the_replica_and_acknowledges_nothing() {
     let disk = MemoryDisk::default();
     let store = open(disk.clone()).await;
     store.commit(put("a")).await.unwrap();
@@ -108,8 +109,9 @@ async fn a_disk_that_fails_ends_the_replica_and_acknowledges_nothing() {
     assert!(store.snapshot().entry(&key("a")).is_some());
 }
 
-/// A disk with one object on it, at this level, and the last entry of its log.
-async fn used(level: Level) -> (MemoryDisk, LogId) {
+/// Returns a disk with one object, and the ID of its last log entry. `level` is the cluster's
+/// feature level: the version of its log entry formats.
+async fn disk_with_one_object(level: Level) -> (MemoryDisk, LogId) {
     let disk = MemoryDisk::default();
     let store = open(disk.clone()).await;
     store.commit(put("a")).await.unwrap();
@@ -124,14 +126,15 @@ async fn used(level: Level) -> (MemoryDisk, LogId) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_newer_release_wrote_is_refused_and_not_called_damage() {
+async fn records_of_a_newer_release_are_refused_and_not_reported_as_damage() {
     let encryptor = Encryptor::new(KeyRing::fixed());
     let newer = |mut record: Vec<u8>| {
+        // The first byte is the version of the format.
         record[0] = 3;
         record
     };
     for what in ["log entry", "applied", "object"] {
-        let (mut disk, last) = used(Level::FIRST).await;
+        let (mut disk, last) = disk_with_one_object(Level::FIRST).await;
         match what {
             "log entry" => {
                 let entry = LogEntry {
@@ -178,9 +181,10 @@ async fn an_entry_that_cannot_be_applied_stops_the_replica_and_is_not_skipped() 
         ),
         (Level::SPLICES, "this replica's state has diverged"),
     ] {
-        let (mut disk, last) = used(level).await;
+        let (mut disk, last) = disk_with_one_object(level).await;
         let index = last.index + 1;
-        // This splice was computed from a different object than the stored one.
+        // This splice (an update as a delta) was computed from a different object than the stored
+        // one.
         let splice = Splice {
             head: 5_000,
             tail: 1,

@@ -1,4 +1,5 @@
-//! Reconstructs one resource type at a recent revision, by undoing the watch ring's changes on the current objects.
+//! Reconstructs one resource type at a recent revision, by undoing the changes in its watch history
+//! (a ring buffer of events) on the current objects.
 //!
 //! Every replica can do so as far back as its ring reaches, so a continue token works on a server that did not issue it, and a
 //! list at an exact revision needs no retained snapshot. Upstream reads etcd's history instead.
@@ -40,7 +41,8 @@ impl Store {
     }
 }
 
-/// Undoing an object's first change also undoes its later ones.
+/// Returns each object's first change. Undoing it restores the version before it, and so also
+/// undoes the later changes.
 fn first_of_each_key(changes: &[Arc<Event>]) -> impl Iterator<Item = &Arc<Event>> {
     let mut seen = HashSet::new();
     changes
@@ -104,7 +106,10 @@ mod tests {
             let (mut found, mut gone) = (0, 0);
             for then in &kept {
                 let Ok(past) = store.past(kind, then.revision()) else {
-                    assert_eq!(found, 0, "what is newer is there");
+                    assert_eq!(
+                        found, 0,
+                        "a revision is gone, although an older one was found"
+                    );
                     gone += 1;
                     continue;
                 };

@@ -1,4 +1,5 @@
-//! One replica's part in rotating the encryption key. The server coordinates the cluster.
+//! One replica's part in rotating the encryption key. The server's code, outside this crate,
+//! coordinates the rotation across the cluster.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,8 @@
-//! How the store uses the cluster's feature level: to encode proposals, to admit members, and to raise it.
-//! `replication::level` defines levels.
+//! How the store uses the cluster's *feature level*: to encode proposals, to admit members, and to
+//! raise the level.
+//!
+//! The level is the version of the log entry formats that every member supports. It rises once all
+//! members support a higher one, and is never lowered.
 
 use std::collections::BTreeMap;
 
@@ -59,8 +62,9 @@ impl Store {
         self.members().add(id, address).await
     }
 
-    /// Raises the level to the highest one that every member supports, and returns the resulting level. `reports` has
-    /// each member's highest level, including this replica's, as collected during `epoch`.
+    /// Raises the level to the highest one that every member supports, and returns the resulting
+    /// level. `reports` has each member's highest level, including this replica's, as collected
+    /// during `epoch`, this leader's term.
     ///
     /// # Errors
     /// See [`RaiseError`]. Nothing is raised while a member has not reported, or supports no more than the current
@@ -79,11 +83,11 @@ impl Store {
         let Some(to) = level::higher(self.level(), members, reports)? else {
             return Ok(self.level());
         };
-        let order = self
+        let write = self
             .inner
             .raft
             .client_write(Command::Raise(Raise { epoch, to }));
-        match timeout(self.inner.config.timing.commit, order).await {
+        match timeout(self.inner.config.timing.commit, write).await {
             Ok(Ok(_)) if self.level() >= to => Ok(to),
             Ok(Ok(_) | Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
                 Err(RaiseError::Deposed)

@@ -53,11 +53,14 @@ pub(super) struct Rounds(Arc<Mutex<Waiting>>);
 #[derive(Default)]
 struct Waiting {
     running: bool,
-    next: Vec<oneshot::Sender<Turn>>,
+    next: Vec<oneshot::Sender<Wakeup>>,
 }
 
-enum Turn {
+/// The message that wakes a waiting reader.
+enum Wakeup {
+    /// Another reader has run the round, with this result.
     Passed(Result<(), NoQuorum>),
+    /// This reader must run the next round.
     Run(RoundPermit),
 }
 
@@ -65,19 +68,21 @@ enum Turn {
 struct RoundPermit {
     rounds: Option<Rounds>,
     /// The other readers that share this round.
-    served: Vec<oneshot::Sender<Turn>>,
+    served: Vec<oneshot::Sender<Wakeup>>,
 }
 
 impl Rounds {
+    /// Waits for a round that starts after this call, and returns its result. `round` is called
+    /// only if this caller runs it.
     async fn pass(
         &self,
         round: impl AsyncFnOnce() -> Result<(), NoQuorum>,
     ) -> Result<(), NoQuorum> {
         let mut permit = match self.enter() {
             Ok(permit) => permit,
-            Err(turn) => match turn.await {
-                Ok(Turn::Run(permit)) => permit,
-                Ok(Turn::Passed(result)) => return result,
+            Err(wakeup) => match wakeup.await {
+                Ok(Wakeup::Run(permit)) => permit,
+                Ok(Wakeup::Passed(result)) => return result,
                 Err(_) => return Err(NoQuorum),
             },
         };
@@ -86,7 +91,7 @@ impl Rounds {
         let result = round().await;
         for waiter in permit.served.drain(..) {
             // The reader may have been cancelled.
-            let _ = waiter.send(Turn::Passed(result));
+            let _ = waiter.send(Wakeup::Passed(result));
         }
         result
     }
@@ -105,12 +110,12 @@ impl Rounds {
 
     /// Returns the permit if no round is running. Otherwise queues the caller, and returns the channel on which it gets
     /// a result or the permit.
-    fn enter(&self) -> Result<RoundPermit, oneshot::Receiver<Turn>> {
+    fn enter(&self) -> Result<RoundPermit, oneshot::Receiver<Wakeup>> {
         let mut waiting = self.0.lock();
         if waiting.running {
-            let (sender, turn) = oneshot::channel();
+            let (sender, wakeup) = oneshot::channel();
             waiting.next.push(sender);
-            Err(turn)
+            Err(wakeup)
         } else {
             waiting.running = true;
             Ok(self.permit())
@@ -133,11 +138,11 @@ impl Drop for RoundPermit {
         let mut waiting = rounds.0.lock();
         waiting.next.append(&mut self.served);
         while let Some(next) = waiting.next.pop() {
-            match next.send(Turn::Run(rounds.permit())) {
+            match next.send(Wakeup::Run(rounds.permit())) {
                 Ok(()) => return,
                 // That reader was cancelled. Disarm its permit, so that dropping it does not pass it on again.
-                Err(Turn::Run(mut permit)) => permit.rounds = None,
-                Err(Turn::Passed(_)) => {}
+                Err(Wakeup::Run(mut permit)) => permit.rounds = None,
+                Err(Wakeup::Passed(_)) => {}
             }
         }
         waiting.running = false;
@@ -167,15 +172,17 @@ impl Store {
         }
     }
 
-    /// Whether this replica is still the leader of `epoch` and hears a quorum. Check it before an effect outside the
-    /// datastore, which no commit fences: a leader that was paused has not yet heard of its successor.
+    /// Whether this replica is still the leader of the term `epoch`, and hears from a quorum. Check
+    /// it before an action outside the datastore. A write from an old epoch is refused at its
+    /// commit, but nothing would stop such an action by a leader that was paused and has not yet
+    /// heard of its successor.
     pub fn is_leader_with_quorum(&self, epoch: crate::Epoch) -> bool {
         *self.inner.leadership.borrow() == Some(epoch) && self.inner.detector.has_quorum()
     }
 
-    /// Waits until every fenced write that has timed out or was abandoned is applied, or has left this replica's log. A
-    /// read barrier does not cover those: without a quorum they wait in the log, and are committed when the quorum
-    /// returns.
+    /// Waits until every write from `commit_under` that has timed out or was abandoned is applied,
+    /// or has left this replica's log. A read barrier does not cover those: without a quorum they
+    /// wait in the log, and are committed when the quorum returns.
     pub async fn await_undecided_writes(&self) {
         let mut undecided = self.inner.served.undecided.subscribe();
         let Some(newest) = undecided.borrow().last().copied() else {
@@ -205,10 +212,12 @@ impl Store {
     }
 
     async fn barrier(&self) -> Result<(), NoQuorum> {
+        // This deliberate bug exists only in test builds.
         if sabotage::on(Sabotage::StaleRead) && self.inner.raft.is_leader() {
             return Ok(());
         }
-        // The future that confirms a quorum is large, and is boxed because every read and write would embed it.
+        // The future that confirms a quorum is large, and is boxed because the future of every read
+        // and write would otherwise embed it.
         self.inner
             .rounds
             .pass(async || self.confirm().boxed().await)
@@ -327,18 +336,18 @@ mod tests {
     async fn a_cancelled_reader_passes_the_permit_on() {
         let rounds = Rounds::default();
         let never = async || std::future::pending().await;
-        let mut runs = Box::pin(rounds.pass(never));
-        assert!(runs.as_mut().now_or_never().is_none());
-        let mut gone = Box::pin(rounds.pass(never));
+        let mut running = Box::pin(rounds.pass(never));
+        assert!(running.as_mut().now_or_never().is_none());
+        let mut cancelled = Box::pin(rounds.pass(never));
         let mut stays = Box::pin(rounds.pass(async || Ok(())));
         let mut chosen = Box::pin(rounds.pass(never));
         assert!(stays.as_mut().now_or_never().is_none());
-        for waits in [&mut gone, &mut chosen] {
+        for waits in [&mut cancelled, &mut chosen] {
             assert!(waits.as_mut().now_or_never().is_none());
         }
-        drop(gone);
-        drop(runs);
-        // It may already have received the permit without being polled.
+        drop(cancelled);
+        drop(running);
+        // This reader may already have received the permit without being polled.
         drop(chosen);
         assert_eq!(stays.await, Ok(()));
         assert_eq!(rounds.pass(async || Ok(())).await, Ok(()));

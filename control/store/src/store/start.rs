@@ -34,7 +34,8 @@ use crate::watch::Hub;
 const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Store {
-    /// An `async fn` is compiled in each crate that polls it. The box keeps Raft in this crate: compiled once, and optimized.
+    /// Starts the replica. The future is boxed because an `async fn` is compiled in each crate that
+    /// polls it. This way Raft is compiled only once, with this crate's optimizations.
     #[inline(never)]
     pub(crate) fn start(
         config: StoreConfig,
@@ -243,6 +244,8 @@ async fn start_raft(
     transport: &Arc<dyn Transport>,
 ) -> Result<Consensus, OpenError> {
     let settings = raft_config(config).map_err(|error| OpenError::Config(error.to_string()))?;
+    // The survey asks the other voters for their logs, in case this replica's disk was rolled
+    // back. The guard then refuses candidates that lack those entries.
     let survey_lifetime = config.timing.election_max * survey::ELECTIONS;
     let guard = Arc::new(RollbackGuard::new(survey_lifetime));
     let detector = Arc::new(Detector::new(node, config.timing));

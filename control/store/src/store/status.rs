@@ -26,17 +26,20 @@ pub struct Status {
     pub term: u64,
     pub voters: Vec<u64>,
     pub revision: Revision,
-    /// The cluster's feature level, as far as this replica has applied the log.
+    /// The cluster's feature level (the version of its log entry formats), as far as this replica
+    /// has applied the log.
     pub level: Level,
+    /// The highest feature level that this replica supports.
     pub supports: Level,
     pub objects: usize,
     pub last_log: u64,
     pub applied: u64,
     pub log_bytes: u64,
+    /// The estimated bytes of the watch history.
     pub ring_bytes: usize,
     /// Bytes of all objects as JSON.
     pub object_bytes: u64,
-    /// Leaders seen since the start.
+    /// The number of leaders that this replica has seen since it started.
     pub leader_changes: u64,
     /// The number of forwarded batches whose outcome was taken from the log, because the leader did not respond.
     pub settled: u64,
@@ -46,6 +49,7 @@ pub struct Status {
     pub appends: Counted,
     /// The number of open watches.
     pub watchers: u64,
+    /// How long events waited until a watcher read them.
     pub watch_delays: Counted,
     /// The index of the last entry that Raft's snapshot covers.
     pub snapshot: u64,

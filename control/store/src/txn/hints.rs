@@ -1,4 +1,5 @@
-//! Results that a transaction's author already has, so that its own replica need not parse them from the log entry.
+//! *Hints* are results that a transaction's author already has, so that its own replica need not
+//! compute them from the log entry.
 //!
 //! Hints are never sent or stored, and the state is the same without them.
 
@@ -15,13 +16,15 @@ type MakeDecoded = Box<dyn FnOnce(Revision) -> Decoded + Send>;
 
 #[derive(Default)]
 pub(crate) struct Hints {
-    /// The result of each splice, with the position of its change in the transaction, in order.
+    /// The complete new object of each update that is logged as a delta, with the position of its
+    /// change in the transaction, in order.
     pub spliced: Vec<(usize, Encoded)>,
     /// The typed objects, each with the position of its change in the transaction.
     pub decoded: Vec<(usize, MakeDecoded)>,
 }
 
-/// Shared by the copies of a transaction. The hints are taken once, so the log does not keep them in memory.
+/// The hints that all clones of a transaction share. They are taken once, so the clone in the log
+/// does not keep them in memory.
 #[derive(Clone, Default)]
 pub(crate) struct SharedHints(Option<Arc<Mutex<Hints>>>);
 
@@ -36,7 +39,8 @@ impl SharedHints {
         hints.map_or_else(Hints::default, |hints| std::mem::take(&mut *hints.lock()))
     }
 
-    /// Discards the hints when the guard is dropped: an entry without a quorum outlives its author's request.
+    /// Returns a guard that discards the hints when it is dropped. Without a quorum, a log entry
+    /// stays unapplied after its author has given up, and would otherwise keep them in memory.
     pub fn guard(&self) -> Guard {
         Guard(self.clone())
     }

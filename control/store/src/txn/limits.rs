@@ -1,5 +1,6 @@
-//! The bounds of a transaction. The store refuses what a log record, a peer message or a snapshot could not carry, or a start could
-//! not read, whatever its caller has checked.
+//! The limits of a transaction. The store checks them itself, whatever its caller has checked. A
+//! transaction beyond them might not fit into a log record, a message between replicas or a
+//! snapshot, or could not be read back at the next start.
 
 use caravel_api::Encoded;
 
@@ -13,7 +14,7 @@ pub const MAX_KEY: usize = MAX_OBJECT + 4096;
 pub const MAX_CHANGES: usize = 1024;
 /// The most bytes that one transaction takes in the log, keys included.
 pub const MAX_TRANSACTION: usize = 60 << 20;
-/// The JSON parser reads an object with fewer levels than this.
+/// The JSON parser refuses an object with this many levels of nesting.
 const PARSER_DEPTH: usize = 128;
 
 /// The limit that a transaction exceeds.

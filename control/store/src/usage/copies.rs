@@ -1,10 +1,12 @@
-//! Estimates the copies that the scheduler, indexes and feeds keep of an object's fields for as long as it exists.
+//! Estimates the memory of the copies of an object's fields that are kept for as long as the object
+//! exists: by the scheduler, by indexes, and by the streams that send Services and endpoints to
+//! nodes. The estimate counts towards the datastore's quota.
 
 use caravel_api::{Key, Meta};
 use caravel_codec::splice;
 use memchr::memmem;
 
-/// The fixed overhead of an object covers this much.
+/// This many bytes of copies are not charged, because the fixed charge for each object covers them.
 const INCLUDED: usize = 2 << 10;
 
 /// The memory of a field in all its copies.
@@ -23,12 +25,14 @@ const STRUCTS: Cost = Cost {
     text: 2,
     tokens: &[("{", 256), (",", 32)],
 };
-/// Each required label has a set of values, and each value may have a place in an index.
+/// The cost of a label selector. Each required label becomes a set of values, and each value may
+/// also be in an index.
 const SELECTORS: Cost = Cost {
     text: 3,
     tokens: &[(",", 192), (r#"":""#, 576)],
 };
-/// Only extended resources and huge pages have entries of their own.
+/// The cost of resource requests. CPU and memory are fixed fields, so only extended resources
+/// (whose names have a `/`) and huge pages take extra memory.
 const AMOUNTS: Cost = Cost {
     text: 0,
     tokens: &[("/", 512), ("hugepages-", 512)],
@@ -72,8 +76,9 @@ fn kept_fields(key: &Key, meta: &Meta) -> Fields {
     }
 }
 
-/// Estimates the bytes of an object's copied fields. It searches for the fields' names instead of parsing, since it
-/// runs for every write. A label of the same name counts too.
+/// Estimates the bytes of an object's copied fields. It searches for the fields' names instead of
+/// parsing, since it runs for every write. A label with the same name as such a field is therefore
+/// counted too.
 pub(super) fn size(key: &Key, meta: &Meta, json: &[u8]) -> u64 {
     let mut size = 0;
     for (name, cost) in kept_fields(key, meta) {
@@ -106,6 +111,7 @@ mod tests {
         let many = vec![json!({"operator": "Exists"}); 1000];
         let labels = BTreeMap::from_iter((1000..2000).map(|key| (key.to_string(), "")));
         let selector = json!({"matchExpressions": [{"values": vec!["a"; 1000]}]});
+        // Each case has the resource, the object's spec, and the expected charge in KiB.
         #[rustfmt::skip]
         let cases = [
             ("core/pods", json!({"tolerations": [toleration, toleration], "requests": {"cpu": "1"}}), 0),

@@ -1,4 +1,8 @@
 //! One watcher's position in the history of a key range.
+//!
+//! The *hub* holds the watch history, as one *ring* buffer of events for each kind. A watch that
+//! selects only some objects subscribes to *topics*, which list the matching events of a ring. A
+//! watch ends with `Gone` once an event that it needs was evicted.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -17,7 +21,9 @@ use crate::state::single_kind;
 
 /// Where a cursor reads its events, and what wakes it.
 enum Source {
+    /// The selected events of one kind.
     Topics(Subscription),
+    /// All events of one kind.
     Kind(Arc<Ring>, watch::Receiver<()>),
     /// A range that spans several kinds. The watch shares its position with the hub, which keeps recent
     /// events that it has not read.
@@ -34,7 +40,7 @@ impl Source {
     }
 
     async fn changed(&mut self) {
-        // The senders live in the hub, which the watch holds.
+        // Waiting cannot fail, because the senders live in the hub, which the watch holds.
         match self {
             Source::Topics(subscription) => subscription.woken.notified().await,
             Source::Kind(_, changed) => changed.changed().await.unwrap_or_default(),
@@ -48,11 +54,13 @@ pub struct Watch {
     hub: Arc<Hub>,
     source: Source,
     range: KeyRange,
-    /// Everything up to here was delivered or is in `queue`.
+    /// Every event up to this revision was delivered or is in `queue`.
     position: Revision,
     queue: VecDeque<Arc<Event>>,
-    /// Kept between calls, so that waiting for an event does not lock the runtime's timers.
+    /// The timer for the next progress report. It is kept between calls, so that waiting for an
+    /// event does not lock the runtime's timers.
     next_progress: Pin<Box<Sleep>>,
+    /// Which of the hub's histograms records this watch's delays.
     delay_shard: usize,
 }
 
@@ -136,7 +144,7 @@ impl Watch {
         Ok(next)
     }
 
-    /// Every change of the range up to here has been returned by `next`.
+    /// The revision up to which `next` has returned every change of the range.
     pub fn progress(&self) -> Revision {
         self.queue
             .front()

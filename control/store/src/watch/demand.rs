@@ -1,4 +1,5 @@
-//! Decides which events a ring keeps beyond its byte limit: recent ones that a client may still read (ADR 86).
+//! Decides which events a *ring*, the watch history of one kind, keeps beyond its byte limit:
+//! recent ones that a client may still read (ADR 86).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -10,15 +11,19 @@ use tokio::time::Instant;
 
 use crate::event::Event;
 
-/// The clients of one kind. One that has listed it, or whose watch has ended, may start a watch from its last revision.
+/// How one kind is used by clients. A client that has listed the kind, or whose watch has ended,
+/// may soon start a watch from its last revision.
 #[derive(Default)]
 pub(super) struct Demand {
+    /// The number of open watches of this kind.
     pub watches: usize,
+    /// When the kind was last listed, or a watch of it ended.
     pub last_use: Option<Instant>,
 }
 
-/// The positions of the watches that span several kinds. The controllers always have one on all kinds, so such a watch
-/// protects only the events that it has not read.
+/// The positions of the watches that span several kinds. Such a watch protects only the events that
+/// it has not read. It cannot count as a use of its kinds, because the controllers always watch all
+/// kinds.
 #[derive(Default)]
 pub(super) struct WideCursors(Mutex<Vec<Weak<AtomicU64>>>);
 
@@ -30,6 +35,7 @@ impl WideCursors {
         cursor
     }
 
+    /// The lowest position of an open watch, or the highest revision if there is none.
     pub fn slowest(&self) -> Revision {
         let mut cursors = self.0.lock();
         cursors.retain(|cursor| cursor.strong_count() > 0);
@@ -44,12 +50,14 @@ impl WideCursors {
 #[derive(Clone, Copy)]
 pub(super) struct Round {
     pub now: Instant,
+    /// How long an event or a use counts as recent.
     pub burst: Duration,
     /// Every watch that spans several kinds has read up to this revision.
     pub read_by_all: Revision,
 }
 
 impl Round {
+    /// Whether `event` is kept although its ring is over the limit.
     pub fn spares(&self, demand: &Demand, event: &Event) -> bool {
         let is_recent = |time: Instant| self.now - time < self.burst;
         let is_in_use = demand.watches > 0 || demand.last_use.is_some_and(is_recent);

@@ -1,5 +1,11 @@
-//! The dispatcher: the task that routes events for a router whose attributes need a decoded object, such as field
-//! selectors. It decodes each event once for all watchers, and outside Raft's apply loop.
+//! The dispatcher: a task that finds the watchers of each event when that requires decoding the
+//! object, as for a field selector. It decodes each event once for all watchers, and outside Raft's
+//! apply loop.
+//!
+//! A *ring* holds the recent events of one kind, and has evicted those up to its *floor*. A
+//! *router* serves the watches of a ring that select by the same *attributes*, such as
+//! `status.phase`. It has a *topic* for each watched combination of values, such as `Running`. To
+//! *route* an event is to add it to its topics. Each dispatcher works for one router.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
@@ -73,10 +79,12 @@ fn dispatch(ring: &Ring, id: u64, until: Revision) -> Option<bool> {
         let RingState {
             history, routers, ..
         } = &mut *ring.state.write();
-        // A router of the same attributes may have taken its place, with a task of its own.
+        // While the lock was released, the router may have been removed, and another created with
+        // the same ID. That one has its own dispatcher, so this task must stop.
         let router = routers
             .get_mut(&id)
             .filter(|router| Arc::ptr_eq(&router.attributes, &attributes))?;
+        // The ring has evicted events before they were routed.
         if read == Err(Gone) && router.routed < history.floor {
             router.skip_to(history.floor);
         }

@@ -1,4 +1,9 @@
-//! The equality conditions of a watch, by which events are routed to it.
+//! The equality conditions of a watch, which decide the events that wake it.
+//!
+//! A condition names an *attribute* of an object, such as its namespace or a label, and the values
+//! that it may have. Watches with the same attributes share a *router*. The router sorts events
+//! into *topics*, one for each combination of values. For example, a watch for `app in (web, db)`
+//! in one namespace has two attributes and two topics. Values are compared by their hashes.
 
 use caravel_api::{Key, KeyRange};
 
@@ -6,7 +11,8 @@ use crate::entry::Entry;
 use crate::event::Event;
 use crate::query::field::{Field, digest, keyed_hash};
 
-/// Conditions beyond these limits are not used for routing.
+/// The most conditions and topics of one watch. Conditions beyond these limits are not used for
+/// routing.
 const MAX_CONDITIONS: usize = 8;
 const MAX_TOPICS: usize = 16;
 
@@ -18,7 +24,7 @@ pub(super) enum Attribute {
     Node,
     Label(String),
     Field(Field),
-    /// Has a value only in the events that pass the test.
+    /// A named test of the event. The attribute has a value only in the events that pass.
     Predicate(&'static str, fn(&Event) -> bool),
 }
 
@@ -92,13 +98,13 @@ impl WatchFilter {
         self.with(Attribute::Name, vec![digest(name)])
     }
 
-    /// By `spec.nodeName`, which is empty for an unbound object.
+    /// Selects by `spec.nodeName`, which is empty for an unbound object.
     #[must_use]
     pub fn node(self, node: &str) -> Self {
         self.with(Attribute::Node, vec![digest(node)])
     }
 
-    /// The label has one of `values`.
+    /// Selects the objects whose label `key` has one of `values`.
     #[must_use]
     pub fn label<'a>(self, key: &str, values: impl IntoIterator<Item = &'a str>) -> Self {
         let values = values.into_iter().map(digest).collect();
@@ -110,7 +116,7 @@ impl WatchFilter {
         self.with(Attribute::Field(field.clone()), vec![digest(value)])
     }
 
-    /// The event passes `test`, which runs once for all watches with this `name`.
+    /// Selects the events that pass `test`, which runs once for all watches with this `name`.
     #[must_use]
     pub fn when(self, name: &'static str, test: fn(&Event) -> bool) -> Self {
         self.with(Attribute::Predicate(name, test), vec![0])
@@ -118,14 +124,15 @@ impl WatchFilter {
 
     fn with(mut self, attribute: Attribute, values: Vec<u64>) -> Self {
         let topics: usize = self.0.iter().map(|(_, values)| values.len()).product();
-        let is_fixed = attribute.id() <= Attribute::Node.id();
+        // Namespace, name and node have the lowest IDs, and are exempt from `MAX_CONDITIONS`.
+        let is_coarse = attribute.id() <= Attribute::Node.id();
         let fits = (1..=MAX_TOPICS).contains(&(topics * values.len()))
-            && (is_fixed || self.0.len() < MAX_CONDITIONS);
-        let place = self
+            && (is_coarse || self.0.len() < MAX_CONDITIONS);
+        let position = self
             .0
             .binary_search_by_key(&attribute.id(), |(known, _)| known.id());
-        if let (true, Err(place)) = (fits, place) {
-            self.0.insert(place, (attribute, values));
+        if let (true, Err(position)) = (fits, position) {
+            self.0.insert(position, (attribute, values));
         }
         self
     }
@@ -145,7 +152,8 @@ impl WatchFilter {
         }
     }
 
-    /// Only the conditions on namespace, name and node, of which there are few combinations.
+    /// Keeps only the conditions on namespace, name and node. Those have few combinations, and so
+    /// need few routers.
     pub(super) fn coarse(mut self) -> Self {
         self.0
             .retain(|(attribute, _)| attribute.id() <= Attribute::Node.id());

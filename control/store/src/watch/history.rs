@@ -1,4 +1,6 @@
 //! The recent events of one kind, in the order of their revisions.
+//!
+//! An event's *frames* are its cached encodings, which all watchers share.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,7 +12,8 @@ use tokio::time::Instant;
 use super::Gone;
 use crate::event::Event;
 
-/// The bytes that an event outside the range counts towards a read's limit.
+/// An event outside the range counts as this many bytes towards a read's limit, so that a read
+/// cannot scan for long.
 const SKIPPED_COST: usize = 512;
 /// Watchers that keep up have sent an event by this age, so its frames are freed.
 const FRAME_AGE: Duration = Duration::from_secs(5);
@@ -18,8 +21,9 @@ const FRAME_AGE: Duration = Duration::from_secs(5);
 pub(super) struct History {
     /// Each event with a copy of its revision, so that a binary search need not dereference the events.
     events: VecDeque<(Revision, Arc<Event>)>,
+    /// The sum of the events' estimated memory.
     pub bytes: usize,
-    /// The sum of [`Event::retained`].
+    /// The bytes of the replaced and deleted objects that these events keep in memory.
     pub retained: usize,
     /// Events up to this revision may have been evicted.
     pub floor: Revision,
@@ -45,8 +49,8 @@ impl History {
     }
 
     pub fn get(&self, revision: Revision) -> Option<&Arc<Event>> {
-        let place = self.events.binary_search_by_key(&revision, |(of, _)| *of);
-        Some(&self.events[place.ok()?].1)
+        let position = self.events.binary_search_by_key(&revision, |(of, _)| *of);
+        Some(&self.events[position.ok()?].1)
     }
 
     fn after(&self, revision: Revision) -> impl Iterator<Item = &Arc<Event>> {

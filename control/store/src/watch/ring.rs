@@ -1,4 +1,10 @@
-//! The recent events of one kind, bounded in bytes and age, and the routers that index them for watchers.
+//! A *ring* holds the recent events of one kind, bounded in bytes and age, and the routers that
+//! index them for watchers.
+//!
+//! A *router* serves the watches that select by the same *attributes*, such as the namespace and a
+//! label. It has a *topic* for each watched combination of values, which lists the revisions of the
+//! matching events. If an attribute needs the decoded object, a *dispatcher* task fills the topics
+//! later. The *floor* of a ring or a topic is the revision after which it has all events.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -16,12 +22,14 @@ use super::router::{Dispatcher, Router};
 use super::{Gone, Hub};
 use crate::event::Event;
 
-/// Each router costs every event a little. Beyond this many, new watches are routed by namespace, name and node only.
+/// The most routers of a ring, since each adds work to every event. Beyond it, new watches are
+/// routed by namespace, name and node only.
 pub(super) const MAX_ROUTERS: usize = 64;
-/// Bytes of events that a cursor takes at once. They stay in memory until it is read, even if the ring evicts them.
+/// The bytes of events that a watch takes at once. They stay in memory until its client has read
+/// them, even if the ring evicts them.
 pub(super) const READ_AHEAD: usize = 128 << 10;
-/// The most events that one push evicts, so that a commit does not pay for a whole expired burst. Housekeeping evicts
-/// the rest.
+/// The most events that one push evicts, so that a commit is not delayed when many expire at once.
+/// A periodic task evicts the rest.
 const EVICTIONS_PER_PUSH: usize = 64;
 
 pub(super) struct Ring {
@@ -33,6 +41,7 @@ pub(super) struct Ring {
 pub(super) struct RingState {
     pub history: History,
     pub routers: HashMap<u64, Router>,
+    /// Whether clients use this kind, in which case recent events may exceed the byte limit.
     pub demand: Demand,
 }
 
@@ -142,7 +151,8 @@ impl Ring {
         });
         router.subscribe(&subscription.topics, &subscription.woken);
         if router.routed > *hub.published.borrow() {
-            // An event was pushed before these topics existed, and is about to be published.
+            // An event was pushed before these topics existed, and is about to be published. The
+            // topics do not list it, so they are marked to wake the watcher anyway.
             router.touch(&subscription.topics);
         }
         Some(subscription)
@@ -164,7 +174,9 @@ impl Subscription {
         let router = routers.get(&self.router).ok_or(Gone)?;
         let floor = router.floor(&self.topics);
         if after < floor {
-            // The topics are newer than the cursor, or have lost an event that it needs: then the ring has lost it too.
+            // The topics do not reach back to the watch's position, so the unfiltered ring is read.
+            // Either they were created later, or they have evicted an event that the watch needs.
+            // In that case the ring has evicted it too, and this returns `Gone`.
             return history.read(range, after, until.min(floor), READ_AHEAD, into);
         }
         let mut until = until;

@@ -1,8 +1,9 @@
 //! Indexes the watchers of one kind by what they select, as kube-apiserver's cacher does by name and node.
 //!
-//! A *router* serves the watches that select by the same attributes. It has a *topic* for each combination of values
-//! that is watched. A topic lists the revisions of its events, so its watchers neither read the events of others nor
-//! expire when those are evicted.
+//! The *ring* holds the kind's recent events, and has evicted those up to its *floor*. A *router*
+//! serves the watches that select by the same attributes, such as the namespace or a label. It has
+//! a *topic* for each combination of values that is watched. A topic lists the revisions of its
+//! events, so its watchers neither read the events of others nor expire when those are evicted.
 //!
 //! ```text
 //! router for namespace and the label app
@@ -21,16 +22,18 @@ use tokio::time::Instant;
 
 use super::filter::{Attribute, TopicId};
 
-/// A topic that was watched for `ESTABLISHED` outlives its last watcher by `LINGER`. A client whose watch timed out can then
-/// resume from a revision that is older than the ring.
+/// A topic that was watched for `ESTABLISHED` outlives its last watcher by `LINGER`. A client whose
+/// watch timed out can then resume even if the ring has evicted its revision, because the topic
+/// shows that it missed nothing.
 const ESTABLISHED: Duration = Duration::from_secs(60);
 const LINGER: Duration = Duration::from_secs(10);
 
 pub(super) struct Router {
     pub attributes: Arc<[Attribute]>,
-    /// Routes events after they are published. Without one, they are routed as they enter the ring.
+    /// The task that routes events after they are published, if that requires decoding objects.
+    /// Without one, events are routed as they enter the ring.
     pub dispatcher: Option<Dispatcher>,
-    /// The kind's events up to here are in their topics.
+    /// The revision up to which the kind's events were added to their topics.
     pub routed: Revision,
     topics: HashMap<TopicId, Topic>,
     /// Topics whose watchers are yet to be woken.
@@ -52,6 +55,7 @@ struct Topic {
     revisions: VecDeque<Revision>,
     watchers: Vec<Arc<Notify>>,
     created: Instant,
+    /// When a watcher last unsubscribed.
     last_left: Instant,
 }
 
@@ -144,6 +148,7 @@ impl Router {
         }
     }
 
+    /// Marks `topics` so that their watchers are woken.
     pub fn touch(&mut self, topics: &[TopicId]) {
         self.touched.extend(topics);
     }

@@ -1,4 +1,8 @@
-//! Which watchers an event wakes, and when a watch expires.
+//! Tests which watchers an event wakes, and when a watch expires.
+//!
+//! The *hub* holds one *ring* buffer of events for each kind. A ring may exceed its byte limit
+//! during a *burst* of recent events. A *router* indexes a ring for the watches that select by the
+//! same attributes. For a field selector, a *dispatcher* task does that in the background.
 
 use std::sync::atomic::AtomicUsize;
 use std::task::{Context, Wake, Waker};
@@ -13,7 +17,7 @@ use crate::query::field::{Field, digest};
 
 const PODS: &str = "/registry/core/pods/";
 
-/// `app` is both a label and the field `app`.
+/// Returns a pod with the label `app`. The tests also select by that label as if it were a field.
 fn pod(revision: u64, name: &str, node: &str, app: &str) -> Arc<Entry> {
     let object = serde_json::json!({
         "metadata": {"labels": {"app": app, "tier": "web"}},
@@ -34,7 +38,7 @@ fn publish(hub: &Hub, previous: Option<&Arc<Entry>>, entry: &Arc<Entry>) {
     hub.publish(vec![Arc::new(event)], entry.revision, || ());
 }
 
-/// Its ring holds about ten events.
+/// Returns a hub whose rings hold about ten events.
 fn small_hub() -> Arc<Hub> {
     let limits = RingLimits {
         bytes: 7_000,
@@ -44,7 +48,8 @@ fn small_hub() -> Arc<Hub> {
     Arc::new(Hub::new(limits, Revision(0)))
 }
 
-/// Every way to watch the pod `ns{n}/p{n}` on the node `n{n}` with the label `app=a{n}`.
+/// Opens seven watches, one for each way to select the pod `ns{n}/p{n}` on the node `n{n}` with the
+/// label `app=a{n}`. The last one selects by a field.
 fn watches_of(hub: &Arc<Hub>, n: usize, after: u64) -> Vec<Result<Watch, WatchError>> {
     let all = KeyRange::prefix(PODS);
     let any = WatchFilter::default;
@@ -144,7 +149,7 @@ async fn only_its_own_evicted_events_expire_a_watch() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lasting_watch_can_be_resumed_for_a_moment_and_then_leaves_nothing() {
+async fn a_long_running_watch_can_be_resumed_briefly_and_then_its_router_is_removed() {
     let hub = small_hub();
     let first = watches_of(&hub, 1, 0);
     for revision in 1..=100 {
@@ -161,7 +166,7 @@ async fn a_lasting_watch_can_be_resumed_for_a_moment_and_then_leaves_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_object_that_leaves_a_selection_concerns_its_watchers() {
+async fn a_watch_gets_the_event_with_which_an_object_stops_matching() {
     let hub = small_hub();
     let watches = watches_of(&hub, 1, 0);
     let before = pod(1, "ns1/p1", "n1", "a1");
@@ -226,7 +231,7 @@ async fn watches_beyond_the_limit_of_routers_still_get_their_events() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn old_events_go_and_those_who_have_not_read_them_are_told() {
+async fn old_events_expire_and_watches_that_missed_them_are_gone() {
     let hub = Arc::new(Hub::new(
         RingLimits {
             age: Duration::from_secs(10),
@@ -304,7 +309,7 @@ async fn the_history_of_all_kinds_has_a_total_and_a_quiet_kind_keeps_its_own() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_filter_that_panics_on_one_event_loses_none() {
+async fn a_filter_that_panics_loses_no_event() {
     let hub = small_hub();
     let filter = WatchFilter::default().when("panics", |event| {
         assert_ne!(event.revision.0, 2, "injected");
@@ -333,6 +338,8 @@ async fn a_burst_is_kept_for_a_while_as_far_as_the_memory_allows() {
     let event = kept().unwrap().remove(0);
     assert!((90_000..=100_000).contains(&hub.bytes()), "{}", hub.bytes());
     event.frame(|| event.entry.json.clone());
+    // Each step has the seconds that pass, whether the event's encoding is still cached, and
+    // whether the event is still kept.
     for (seconds, has_frame, is_kept) in [(1, true, true), (73, false, true), (1, false, false)] {
         tokio::time::advance(Duration::from_secs(seconds)).await;
         hub.shrink(Instant::now());
@@ -345,7 +352,8 @@ async fn a_burst_is_kept_for_a_while_as_far_as_the_memory_allows() {
 async fn replaced_objects_count_towards_the_total_and_a_watchs_read_ahead() {
     let hub = Arc::new(Hub::new(RingLimits::default(), Revision(0)));
     let large = format!(r#"{{"metadata":{{}},"x":"{}"}}"#, "x".repeat(200_000));
-    let [large, small] = [large, r#"{"metadata":{}}"#.into()].map(|it| Encoded::new(it).unwrap());
+    let [large, small] =
+        [large, r#"{"metadata":{}}"#.into()].map(|json| Encoded::new(json).unwrap());
     for revision in 1..=200 {
         let key = Key::from(format!("/registry/core/kind{}/a/{revision}", revision % 20));
         let entry = |object| Arc::new(Entry::new(key.clone(), Revision(revision), object));
@@ -354,8 +362,13 @@ async fn replaced_objects_count_towards_the_total_and_a_watchs_read_ahead() {
     let kind = KeyRange::prefix("/registry/core/kind0/");
     let watch = hub.watch(kind, WatchFilter::default(), Revision(0));
     let oldest = hub.changes("/registry/core/kind0/", Revision(0), Revision(40));
-    let holders = Vec::from_iter(oldest.unwrap().iter().map(Arc::strong_count));
-    assert_eq!(holders, [3, 2], "the watch has read only one event ahead");
+    // Each event is referenced by the ring and by `oldest`, and the first one also by the watch.
+    let references = Vec::from_iter(oldest.unwrap().iter().map(Arc::strong_count));
+    assert_eq!(
+        references,
+        [3, 2],
+        "the watch has read only one event ahead"
+    );
     drop(watch);
 
     tokio::time::advance(MIN_AGE).await;
@@ -374,7 +387,8 @@ async fn a_burst_is_kept_only_for_a_kind_that_somebody_may_read() {
         hub.record_list(PODS);
         None
     }
-    // What a client does, the seconds until the burst, whether its watch reads along, and whether the burst is kept.
+    // The columns are the name, what a client does, the seconds until the burst, whether its watch
+    // keeps reading, and whether the burst is kept.
     let cases: [(&str, Use, u64, bool, bool); 9] = [
         ("nothing", |_| None, 0, false, false),
         ("a list", list, 74, false, true),

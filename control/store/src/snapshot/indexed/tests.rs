@@ -1,4 +1,5 @@
-//! Indexes and views against plain scans, and the work that they take.
+//! Tests that indexes and views (aggregates over all objects of a kind) give the same results as
+//! plain scans, and that their work does not grow with the number of objects.
 
 use std::sync::Arc;
 
@@ -15,6 +16,7 @@ static BY_HOSTNAME: Index<Pod> = Index::new(|pod| {
     hostname.into_iter().collect()
 });
 
+/// A view of the total bytes of all pods. It also counts the calls of `add`.
 #[derive(Clone, Default)]
 struct Bytes(usize, Additions);
 
@@ -79,7 +81,7 @@ fn change_something(state: &mut State, random: &mut StdRng) {
         .filter(|(_, value)| *value < 3)
         .map(|(label, value)| format!(r#""{label}":"{value}""#))
         .collect();
-    // The last one cannot be decoded.
+    // A pod with the last value cannot be decoded.
     let hostname = [r#""h0""#, r#""h1""#, r#""h10""#, "null", "[]"][random.random_range(0..5)];
     put(state, key, &labels.join(","), hostname);
 }
@@ -156,7 +158,7 @@ fn an_index_is_exact_for_every_snapshot_in_any_order() {
 }
 
 #[test]
-fn a_change_and_a_lookup_read_as_much_beside_many_objects_as_beside_few() {
+fn the_work_of_an_update_and_a_lookup_does_not_depend_on_the_number_of_objects() {
     let selector = Selector::parse("all=yes,app=web").unwrap();
     let work = |unrelated: usize| {
         let mut state = State::default();
