@@ -1,6 +1,8 @@
-//! Space on disk under overwrites: `overwrites [count] [keys]`, by default a million over ten thousand 1 KB objects.
+//! Measures the datastore's disk usage while objects are overwritten. Usage: `overwrites [count]
+//! [keys]`. By default it writes a million times to ten thousand 1 KB objects.
 //!
-//! Prints what the database takes now and then beside what it holds; it must level off. Prints, asserts nothing.
+//! After each tenth of the writes, it prints the size on disk and the size of the objects and the
+//! log. The size on disk should level off. The program asserts nothing.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,14 +26,14 @@ fn txn(n: u64) -> Txn {
     })
 }
 
-fn bytes(dir: &Path) -> u64 {
+fn directory_size(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir)
         .into_iter()
         .flatten()
         .filter_map(Result::ok);
     let sizes = entries.map(|entry| match entry.metadata() {
-        Ok(known) if known.is_dir() => bytes(&entry.path()),
-        Ok(known) => known.len(),
+        Ok(metadata) if metadata.is_dir() => directory_size(&entry.path()),
+        Ok(metadata) => metadata.len(),
         Err(_) => 0,
     });
     sizes.sum()
@@ -58,7 +60,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                 loop {
                     let n = next.fetch_add(1, Ordering::Relaxed);
                     if n >= end {
-                        // Given back, for the next part.
+                        // This number belongs to the next part, so it is returned to the counter.
                         next.fetch_sub(1, Ordering::Relaxed);
                         return;
                     }
@@ -70,13 +72,13 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             });
         }
         writers.join_all().await;
-        let held = store.status().object_bytes;
-        let taken = bytes(&dir.join("data"));
+        let live_bytes = store.status().object_bytes;
+        let disk_bytes = directory_size(&dir.join("data"));
         println!(
             "{end:>9} overwrites, {:>6.1} s: {:>7.1} MB on disk for {:.1} MB of objects and {:.1} MB of log",
             begun.elapsed().as_secs_f64(),
-            taken as f64 / 1e6,
-            held as f64 / 1e6,
+            disk_bytes as f64 / 1e6,
+            live_bytes as f64 / 1e6,
             store.status().log_bytes as f64 / 1e6,
         );
     }

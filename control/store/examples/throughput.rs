@@ -1,7 +1,11 @@
-//! Durable writes per second and their latency, by number of writers: `throughput [seconds] [memory] [idle]`.
+//! Measures durable writes per second and their latency, for several numbers of writers. Usage:
+//! `throughput [seconds] [memory] [idle]`. `memory` uses the in-memory backend, and `idle` stops
+//! after measuring the idle store.
 //!
-//! Each writer puts 1 KB objects under 10,000 keys and waits for the acknowledgement. Then: barriers, a restart with
-//! everything read back, and memory per object. Prints, asserts nothing; compare with a peer in the same run only.
+//! Each writer puts 1 KB objects under 10,000 keys and waits for the acknowledgement. The program
+//! then measures linearizable reads, the resident memory, and a restart. It asserts nothing. The
+//! figures depend on the machine, so compare them only with another datastore that was measured in
+//! the same run.
 
 use std::time::{Duration, Instant};
 
@@ -33,7 +37,7 @@ fn resident_kib() -> u64 {
         .unwrap_or(0)
 }
 
-fn processor_ms() -> u64 {
+fn cpu_ms() -> u64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields: Vec<&str> = stat
         .rsplit(')')
@@ -47,6 +51,7 @@ fn processor_ms() -> u64 {
             .and_then(|text| text.parse::<u64>().ok())
             .unwrap_or(0)
     };
+    // These are `utime` and `stime`, in ticks of 10 ms.
     (ticks(11) + ticks(12)) * 10
 }
 
@@ -74,13 +79,13 @@ async fn load(store: &Store, writers: u64, time: Duration) {
     }
     let mut all: Vec<Duration> = tasks.join_all().await.into_iter().flatten().collect();
     all.sort_unstable();
-    let at = |share: f64| all[((all.len() - 1) as f64 * share) as usize];
+    let quantile = |share: f64| all[((all.len() - 1) as f64 * share) as usize];
     println!(
         "{writers:>5} writers: {:>8.0} writes/s, p50 {:>9.3?}, p99 {:>9.3?}, max {:>9.3?}",
         all.len() as f64 / start.elapsed().as_secs_f64(),
-        at(0.5),
-        at(0.99),
-        at(1.0)
+        quantile(0.5),
+        quantile(0.99),
+        quantile(1.0)
     );
 }
 
@@ -105,11 +110,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let begun = Instant::now();
     let store = Store::open(config.clone()).await?;
     println!("first start: {:.1?}", begun.elapsed());
-    let (begun, used) = (Instant::now(), processor_ms());
+    let (begun, used) = (Instant::now(), cpu_ms());
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     println!(
         "idle: {} ms of processor in {:.1?}, resident {} MiB",
-        processor_ms() - used,
+        cpu_ms() - used,
         begun.elapsed(),
         resident_kib() / 1024
     );

@@ -36,7 +36,7 @@ unsafe impl GlobalAlloc for Counting {
 
 #[tokio::test]
 async fn reading_or_restoring_a_datastore_keeps_no_copy_of_its_objects() {
-    let _turn = ONE_AT_A_TIME.lock().await;
+    let _exclusive = ONE_AT_A_TIME.lock().await;
     let dir = tempfile::tempdir().unwrap();
     let mut config = StoreConfig::single(dir.path().join("data"), dir.path().join("keys"));
     config.limits.cache_bytes = 1 << 20;
@@ -64,6 +64,7 @@ async fn reading_or_restoring_a_datastore_keeps_no_copy_of_its_objects() {
 
     let before = ALLOCATED.load(Relaxed);
     PEAK.store(before, Relaxed);
+    // This reads the stopped datastore, and returns only the key and the size of each object.
     let (_, objects) = Survivor::read_without(&config, vec![KeyRange::all()]).unwrap();
     let peak_mib = (PEAK.load(Relaxed) - before) >> 20;
     assert_eq!(objects.len(), STORED_MIB);
@@ -72,6 +73,7 @@ async fn reading_or_restoring_a_datastore_keeps_no_copy_of_its_objects() {
     let before = ALLOCATED.load(Relaxed);
     PEAK.store(before, Relaxed);
     let mut backup = backup::read(File::open(file).unwrap(), &config.keys_dir).unwrap();
+    // A rehearsal is a restore into a scratch directory.
     backup::rehearse(&dir.path().join("scratch"), &mut backup, &[], &mut |_| true).unwrap();
     let peak_mib = (PEAK.load(Relaxed) - before) >> 20;
     assert!(peak_mib < STORED_MIB * 3 / 4, "a restore: {peak_mib} MiB");
@@ -98,7 +100,7 @@ fn pod(number: usize) -> (Key, Encoded) {
 #[tokio::test]
 async fn a_pod_takes_little_more_than_its_json() {
     const PODS: usize = 3000;
-    let _turn = ONE_AT_A_TIME.lock().await;
+    let _exclusive = ONE_AT_A_TIME.lock().await;
     let snapshot = Snapshot::detached((0..PODS).map(pod));
     let pods = KeyRange::prefix("/registry/core/pods/");
     let selector = Selector::parse("app=web7").unwrap();

@@ -1,4 +1,5 @@
-//! Tests the count of memory that readers pin. Its counters are those of the process, so this program has only one test.
+//! Tests `Store::superseded`: the bytes of replaced or deleted objects that only readers keep in
+//! memory. Its counters are global to the process, so this program has only one test.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use caravel_store::{RingLimits, Store, StoreConfig, Txn};
 const SIZE: usize = 10_000;
 
 #[tokio::test]
-async fn the_watch_history_hides_no_pinned_object() {
+async fn an_object_that_a_snapshot_holds_is_counted_and_the_watch_history_is_not() {
     let rings = RingLimits {
         bytes: 10 * SIZE,
         burst: Duration::ZERO,

@@ -1,4 +1,6 @@
-//! Objects with arbitrary keys and sizes pass through every form in which the store keeps or sends them, on sled.
+//! Tests that objects with arbitrary keys and sizes survive every form in which the store keeps or
+//! sends them: sled, a snapshot transfer, a restored backup, and a *reset*, which makes a new
+//! cluster from one stopped replica's disk.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,7 +24,7 @@ type Model = BTreeMap<Key, Option<(Revision, Encoded)>>;
 const ROLES: &str = "/registry/rbac.authorization.k8s.io/roles/default/";
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Each key extends an earlier one.
+/// Returns random keys, each of which extends an earlier one.
 fn keys(random: &mut StdRng) -> Vec<String> {
     const SUFFIXES: [&str; 9] = [
         "\0",
@@ -36,6 +38,7 @@ fn keys(random: &mut StdRng) -> Vec<String> {
         "a",
     ];
     let mut keys = Vec::from(["", "/registry/", ROLES].map(String::from));
+    // Keys of more than 400 bytes are stored in another layout.
     keys.extend((399..=401).map(|bytes| format!("{ROLES:r<bytes$}")));
     while keys.len() < 50 {
         let times = *[1, 1, 1, 2, 100, 1000, 10_000].choose(random).unwrap();
@@ -79,7 +82,8 @@ async fn write_some(store: &Store, model: &mut Model, keys: &[String], random: &
     }
 }
 
-/// Waits until the entries so far have left the log, so that only the objects' rows have them.
+/// Waits until the entries so far have left the log, so that their changes exist only in the stored
+/// objects.
 async fn trim_log(store: &Store, model: &mut Model) {
     let last = store.status().last_log;
     let deadline = Instant::now() + TIMEOUT;
@@ -105,7 +109,7 @@ fn assert_holds(store: &Store, model: &Model, stage: &str) {
             key.len()
         );
     }
-    // A restore adds a record of its generation.
+    // A restore adds one object, which records how often the cluster was restored (its generation).
     let expected = model.values().flatten().count() + usize::from(store.generation() > 0);
     assert_eq!(store.status().objects, expected, "{stage}");
 }

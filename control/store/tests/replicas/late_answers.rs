@@ -1,4 +1,4 @@
-//! Responses that reach a leader after it was deposed, as when its process was paused.
+//! Tests responses that reach a leader after it was deposed, as when its process was paused.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -127,6 +127,8 @@ impl Transport for Pipelined {
 #[tokio::test(start_paused = true)]
 async fn answers_from_before_a_read_do_not_confirm_a_deposed_leader() {
     const MOMENT: Duration = Duration::from_millis(10);
+    // The read either comes from the leader's own client, or is a follower's request for the read
+    // index.
     for from_follower in [false, true] {
         let pairs = (1..=3).flat_map(|from| (1..=3).map(move |to| (from, to)));
         let held: Held = Arc::new(
@@ -164,8 +166,9 @@ async fn answers_from_before_a_read_do_not_confirm_a_deposed_leader() {
                 store.fresh_snapshot().await.is_ok()
             }
         });
-        // The first response commits the entry, and the leader notifies both followers. The second response
-        // predates that notification.
+        // The first response commits the entry, so the leader sends its new commit index to both
+        // followers. The second response was sent before that request, and must not count as
+        // confirming the leadership for the read.
         for id in followers {
             sleep(MOMENT).await;
             held[&(old, id)].send_replace(false);

@@ -1,4 +1,7 @@
-//! Three replicas in one process: forwarding, barriers, fail-over, and catching up by log and by snapshot.
+//! Tests three replicas in one process: forwarding, linearizable reads, failover, and catching up
+//! by log and by snapshot.
+//!
+//! An *epoch* is one leader's term. A write with `commit_under` takes effect only in its epoch.
 #![allow(clippy::disallowed_methods)]
 
 mod any_keys;
@@ -39,6 +42,7 @@ impl Cluster {
         Cluster::over(config, |_, transport| transport).await
     }
 
+    /// As `new`, but `wrap` can replace each replica's transport.
     async fn over(
         config: impl Fn(u64) -> StoreConfig,
         wrap: impl Fn(u64, Arc<dyn Transport>) -> Arc<dyn Transport>,
@@ -67,14 +71,14 @@ impl Cluster {
         Cluster { links, stores }
     }
 
-    /// Waits for a leader other than `but`, and returns its ID.
-    async fn leader(&self, but: Option<u64>) -> u64 {
+    /// Waits for a leader other than `except`, and returns its ID.
+    async fn leader(&self, except: Option<u64>) -> u64 {
         let deadline = Instant::now() + Duration::from_secs(30);
         loop {
             let leading = self
                 .stores
                 .iter()
-                .find(|(id, store)| Some(**id) != but && store.leadership().borrow().is_some());
+                .find(|(id, store)| Some(**id) != except && store.leadership().borrow().is_some());
             if let Some((id, _)) = leading {
                 return *id;
             }
@@ -122,7 +126,8 @@ fn quick() -> Timing {
     }
 }
 
-async fn in_touch(store: &Store, expected: bool) {
+/// Waits until the store's contact with a leader is as `expected`.
+async fn wait_for_contact(store: &Store, expected: bool) {
     let mut contact = store.contact();
     let reached = contact.wait_for(|contact| *contact == expected);
     timeout(Duration::from_secs(20), reached)
@@ -139,7 +144,7 @@ fn in_memory(_: u64) -> StoreConfig {
 }
 
 #[tokio::test(start_paused = true)]
-async fn any_replica_takes_writes_and_current_reads() {
+async fn any_replica_serves_writes_and_linearizable_reads() {
     let cluster = Cluster::new(in_memory).await;
     let leader = cluster.leader(None).await;
     let follower = cluster.follower(leader);
@@ -165,7 +170,7 @@ async fn any_replica_takes_writes_and_current_reads() {
         assert!(matches!(item, WatchItem::Event(event) if event.entry.meta.name == name));
     }
     cluster.all_reach(written.revision).await;
-    // Only the leader acts.
+    // Only the leader can write under its epoch.
     let epoch = cluster.stores[&leader].leadership().borrow().unwrap();
     assert_eq!(
         follower.commit_under(epoch, put("c", Expect::Absent)).await,
@@ -179,6 +184,8 @@ async fn any_replica_takes_writes_and_current_reads() {
 
 #[tokio::test(start_paused = true)]
 async fn a_new_leader_waits_for_a_slow_voter_before_it_refuses_a_change() {
+    // The change either removes the old leader, or transfers the leadership to the slow voter. That
+    // voter either responds after a moment, or never.
     for (removes, answers) in [(true, true), (true, false), (false, true), (false, false)] {
         let cluster = Cluster::new(in_memory).await;
         let old = cluster.leader(None).await;
@@ -213,7 +220,7 @@ async fn a_new_leader_waits_for_a_slow_voter_before_it_refuses_a_change() {
     }
 }
 
-/// The election timers would wait for two minutes.
+/// Without the report that the leader has exited, the election timers would wait for two minutes.
 #[tokio::test(start_paused = true)]
 async fn a_leader_whose_process_ended_is_replaced_without_waiting_for_its_silence() {
     let cluster = Cluster::new(|_| StoreConfig {
@@ -230,7 +237,8 @@ async fn a_leader_whose_process_ended_is_replaced_without_waiting_for_its_silenc
     let written = cluster.commit(old, put("a", Expect::Any)).await;
     cluster.all_reach(written).await;
 
-    // Each follower raises a false alarm in turn. The other one rejects its pre-vote, even after its own false alarm.
+    // Each follower in turn is wrongly told that the leader has exited. The other one rejects its
+    // pre-vote, even after its own false alarm.
     let epoch = *cluster.stores[&old].leadership().borrow();
     for id in [others[1], others[0]] {
         cluster.stores[&id].peer().leader_ended(old).await;
@@ -269,7 +277,7 @@ async fn a_cut_off_leader_is_replaced_and_loses_nothing_acknowledged() {
         let new = cluster.leader(Some(old)).await;
         let leader_epoch = cluster.stores[&new].leadership().borrow().unwrap();
         assert!(leader_epoch > epoch);
-        // The old leader acknowledges nothing any more, and says that it does not know.
+        // The old leader acknowledges no more writes.
         let lost = cluster.stores[&old]
             .commit_under(epoch, put("ghost", Expect::Any))
             .await;
@@ -285,11 +293,11 @@ async fn a_cut_off_leader_is_replaced_and_loses_nothing_acknowledged() {
         let revision = cluster.commit(new, put(&name, Expect::Any)).await;
         acknowledged.push((name, revision));
         // The partitioned replica loses contact, and the others keep it.
-        in_touch(&cluster.stores[&old], false).await;
+        wait_for_contact(&cluster.stores[&old], false).await;
         assert!(*cluster.stores[&new].contact().borrow());
         cluster.links.heal();
         cluster.all_reach(revision).await;
-        in_touch(&cluster.stores[&old], true).await;
+        wait_for_contact(&cluster.stores[&old], true).await;
     }
     let last = cluster.commit(1, put("last", Expect::Any)).await;
     cluster.all_reach(last).await;
@@ -309,7 +317,7 @@ async fn a_cut_off_leader_is_replaced_and_loses_nothing_acknowledged() {
 /// The same server becomes the leader again. Writes of its former epoch are still refused, both before they are
 /// proposed and when they are applied.
 #[tokio::test(start_paused = true)]
-async fn a_plan_from_a_former_epoch_is_never_done() {
+async fn a_write_of_a_former_epoch_is_never_applied() {
     let cluster = Cluster::new(in_memory).await;
     let first = cluster.leader(None).await;
     let leader_epoch = |id: u64| *cluster.stores[&id].leadership().borrow();
@@ -325,15 +333,15 @@ async fn a_plan_from_a_former_epoch_is_never_done() {
     }
     assert!(leader_epoch(first).unwrap() > former);
     let store = &cluster.stores[&first];
-    let plan = put("ghost", Expect::Any);
-    let asked = store.commit_under(former, plan.clone()).await;
-    assert_eq!(asked, Err(CommitError::Deposed));
+    let stale_write = put("ghost", Expect::Any);
+    let refused = store.commit_under(former, stale_write.clone()).await;
+    assert_eq!(refused, Err(CommitError::Deposed));
     let held_back = Proposal {
         epoch: Some(former),
-        txn: plan,
+        txn: stale_write,
     };
-    let judged = store.peer().propose(Batch(Arc::new(vec![held_back]))).await;
-    assert_eq!(judged.unwrap().0, [Err(Refusal::Deposed)]);
+    let outcomes = store.peer().propose(Batch(Arc::new(vec![held_back]))).await;
+    assert_eq!(outcomes.unwrap().0, [Err(Refusal::Deposed)]);
     let last = cluster.commit(first, put("last", Expect::Any)).await;
     cluster.all_reach(last).await;
     for store in cluster.stores.values() {
@@ -342,7 +350,7 @@ async fn a_plan_from_a_former_epoch_is_never_done() {
 }
 
 #[tokio::test]
-async fn one_that_was_long_away_catches_up_by_a_snapshot() {
+async fn a_replica_that_is_far_behind_catches_up_by_a_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let limits = Limits {
         log_bytes: 3_000,
@@ -376,10 +384,10 @@ async fn one_that_was_long_away_catches_up_by_a_snapshot() {
             .await;
     }
     // Purging waits for replication in flight. The missed entries must be purged before the partition heals.
-    let missed = |cluster: &Cluster| cluster.stores[&leader].status().log_bytes;
-    let whole = missed(&cluster);
+    let leader_log_bytes = |cluster: &Cluster| cluster.stores[&leader].status().log_bytes;
+    let initial_bytes = leader_log_bytes(&cluster);
     for n in 0.. {
-        if missed(&cluster) < whole.max(100_000) / 3 {
+        if leader_log_bytes(&cluster) < initial_bytes.max(100_000) / 3 {
             break;
         }
         assert!(n < 10_000, "the leader's log was never purged");

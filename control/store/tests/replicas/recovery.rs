@@ -1,4 +1,5 @@
-//! States that Raft must leave by itself, and messages that openraft does not check.
+//! Tests that a replica recovers by itself from stalled disks and interrupted operations, and that
+//! it refuses malformed requests which openraft does not check.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::{Cluster, in_memory, put};
 
+/// The configuration of an empty replica that waits to be added to a cluster.
 fn joining() -> StoreConfig {
     StoreConfig {
         node_id: 2,
@@ -36,7 +38,7 @@ fn append(previous: Option<u64>, entries: &[u64]) -> AppendEntriesRequest<TypeCo
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_takes_no_entries_with_a_gap() {
+async fn a_follower_refuses_entries_with_a_gap() {
     let store = Store::open(joining()).await.unwrap();
     let peer = store.peer();
     for (previous, entries) in [(None, &[1, 2][..]), (None, &[0, 2])] {
@@ -50,7 +52,7 @@ async fn a_follower_takes_no_entries_with_a_gap() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_goes_on_when_its_disk_returns_after_an_hour() {
+async fn a_replica_continues_after_its_disk_stalled_for_an_hour() {
     const STALL: Duration = Duration::from_secs(3600);
     let is_stalled = Arc::new(AtomicBool::new(false));
     let stalls = is_stalled.clone();
@@ -138,6 +140,8 @@ async fn a_follower_whose_disk_hangs_loses_contact_until_it_returns() {
             .await
             .is_err()
     );
+    // The disk hangs for 20 s. After 12 s of heartbeats the follower has lost contact with its
+    // leader, and after 24 s it has contact again.
     for has_contact in [false, true] {
         for _ in 0..12 {
             let _ = tokio::join!(
@@ -150,7 +154,7 @@ async fn a_follower_whose_disk_hangs_loses_contact_until_it_returns() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_former_leaders_entries_are_no_sign_of_a_hung_disk() {
+async fn a_former_leaders_entries_are_not_mistaken_for_a_hung_disk() {
     let store = Store::open(joining()).await.unwrap();
     let peer = store.peer();
     peer.append(append(None, &[0, 1])).await.unwrap();

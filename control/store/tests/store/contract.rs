@@ -1,4 +1,6 @@
 //! The store's contract, tested both on disk and in memory.
+//!
+//! An *epoch* is one leader's term.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -113,7 +115,7 @@ async fn each_changed_object_has_a_revision_of_its_own() {
 }
 
 #[tokio::test]
-async fn a_transaction_happens_whole_or_not_at_all() {
+async fn a_transaction_is_atomic() {
     on_each(std::convert::identity, async |store| {
         let first = store
             .commit(one(put("a", Expect::Absent, "1")))
@@ -146,7 +148,7 @@ async fn a_transaction_happens_whole_or_not_at_all() {
             Err(CommitError::Conflict(key("b"), Revision(0)))
         );
         assert_eq!(store.snapshot().revision(), first);
-        // Deleting what is not there changes nothing.
+        // Deleting an absent key changes nothing.
         let nothing = store
             .commit(one(Change::Delete {
                 key: key("b"),
@@ -162,7 +164,7 @@ async fn a_transaction_happens_whole_or_not_at_all() {
             .commit(one(put("big", Expect::Any, &"x".repeat(MAX_OBJECT))))
             .await;
         assert_eq!(too_large, Err(CommitError::TooLarge(Excess::Object)));
-        // Just below the limit is kept, in pieces.
+        // An object just below the limit is accepted.
         store
             .commit(one(put("big", Expect::Any, &"x".repeat(MAX_OBJECT - 200))))
             .await
@@ -256,7 +258,7 @@ async fn a_watch_sees_every_change_once_and_in_order() {
 }
 
 #[tokio::test]
-async fn a_watch_that_falls_behind_is_told() {
+async fn a_watch_that_falls_behind_ends_with_gone() {
     let small = |config: StoreConfig| StoreConfig {
         rings: RingLimits {
             bytes: 20_000,
@@ -305,7 +307,7 @@ async fn a_watch_that_falls_behind_is_told() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn idle_watches_report_how_far_they_are() {
+async fn idle_watches_report_their_progress() {
     let store = Store::memory().await.unwrap();
     let mut watch = store
         .watch(
@@ -324,7 +326,7 @@ async fn idle_watches_report_how_far_they_are() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_future_is_waited_for_a_little() {
+async fn a_future_revision_is_awaited_for_a_limited_time() {
     let store = Store::memory().await.unwrap();
     let ahead = Revision(store.snapshot().revision().0 + 1);
     let maps = KeyRange::prefix("/registry/core/configmaps/");
@@ -379,7 +381,7 @@ async fn only_the_current_leader_writes_under_its_epoch() {
 }
 
 #[tokio::test]
-async fn too_many_writes_are_refused_and_leave_room_again() {
+async fn writes_beyond_the_limit_are_refused_and_later_ones_succeed() {
     let narrow = |config: StoreConfig| StoreConfig {
         limits: Limits {
             proposals: 8,
@@ -492,7 +494,7 @@ async fn owners_and_nodes_are_found_across_kinds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn applied_log_entries_leave_the_memory() {
+async fn applied_log_entries_are_dropped_from_memory() {
     let store = Store::memory().await.unwrap();
     for number in 0..20 {
         let key = Key::from(format!("/registry/core/configmaps/default/{number}"));
@@ -521,6 +523,7 @@ async fn an_unread_index_is_updated_early_when_much_was_replaced() {
     });
     store.commit(put.clone()).await.unwrap();
     assert_eq!(store.snapshot().lookup(&INDEX, None, "").count(), 0);
+    // The index is updated once 16 MiB of objects were replaced.
     for (writes, is_updated) in [(15, false), (1, true)] {
         for _ in 0..writes {
             store.commit(put.clone()).await.unwrap();

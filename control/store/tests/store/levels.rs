@@ -1,5 +1,9 @@
-//! A cluster in which one of three replicas imitates an older release. All replicas have the same state after every
-//! entry, the level rises once the old one is replaced, and a replica that does not support it is refused.
+//! Tests *feature levels*: the versions of the log entry formats. A cluster uses a level only once
+//! all its members support it.
+//!
+//! One of three replicas imitates an older release. All replicas must have the same state after
+//! every entry, the level rises once the old replica is upgraded, and a replica that does not
+//! support the level is refused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -115,7 +119,7 @@ impl Cluster {
         }
     }
 
-    /// Creates, updates, deletes and conflicts, through every replica that is there.
+    /// Creates, updates, deletes and conflicts, through every running replica.
     async fn write(&self, from: u64, count: u64) {
         let ids: Vec<u64> = self.stores.keys().copied().collect();
         for n in from..from + count {
@@ -155,7 +159,8 @@ impl Cluster {
     }
 
     /// Checks that all replicas have applied the same entries, with the same state after each.
-    async fn same_after_every_entry(&self) -> usize {
+    /// Returns the number of entries.
+    async fn assert_same_states(&self) -> usize {
         let deadline = Instant::now() + WITHIN;
         let applied = |store: &Store| store.place().applied;
         let newest = applied(self.leader().await);
@@ -173,7 +178,7 @@ impl Cluster {
                 );
             }
         }
-        // None of them left out an entry.
+        // No replica has skipped an entry.
         for (id, digests) in &self.digests {
             let seen: BTreeSet<u64> = digests.all().into_iter().map(|(index, _)| index).collect();
             let last = self.stores[id].place().applied.map(|applied| applied.index);
@@ -196,7 +201,7 @@ fn log_bytes(store: &Store) -> u64 {
 }
 
 #[tokio::test]
-async fn two_levels_in_one_cluster_and_the_raise() {
+async fn the_level_rises_only_once_every_member_supports_it() {
     let mut cluster = Cluster::new([NEW, NEW, OLD]).await;
     cluster.leader().await;
     cluster.write(0, 60).await;
@@ -212,7 +217,7 @@ async fn two_levels_in_one_cluster_and_the_raise() {
     );
     assert!(refused.to_string().contains("server 3"), "{refused}");
     cluster.write(60, 20).await;
-    let entries = cluster.same_after_every_entry().await;
+    let entries = cluster.assert_same_states().await;
     assert!(entries > 60, "{entries}");
     assert!(cluster.stores.values().all(|store| store.level() == OLD));
 
@@ -233,7 +238,7 @@ async fn two_levels_in_one_cluster_and_the_raise() {
         })
     );
     cluster.write(80, 12).await;
-    cluster.same_after_every_entry().await;
+    cluster.assert_same_states().await;
     let leader = cluster.leader().await;
     leader.members().remove(4).await.unwrap();
     cluster.stop(4).await;
@@ -244,7 +249,7 @@ async fn two_levels_in_one_cluster_and_the_raise() {
     let before = log_bytes(cluster.leader().await);
     cluster.write(100, 60).await;
     let at_level_2 = log_bytes(cluster.leader().await) - before;
-    cluster.same_after_every_entry().await;
+    cluster.assert_same_states().await;
     for (id, store) in &cluster.stores {
         assert_eq!(store.level(), NEW, "{id}");
         let snapshot = store.snapshot();
@@ -260,13 +265,13 @@ async fn two_levels_in_one_cluster_and_the_raise() {
             assert_eq!(entry.json, expected, "{} on {id}", entry.key);
         }
     }
-    // What level 2 is for: an entry carries what changed, not the whole object.
+    // At level 2 an entry carries only what changed, not the whole object.
     assert!(
         at_level_2 * 2 < at_level_1,
         "{at_level_1} bytes before, {at_level_2} after"
     );
 
-    // It survives a restart, of one and of all.
+    // The level survives a restart of all replicas.
     for id in 1..=3 {
         cluster.stop(id).await;
     }
@@ -275,18 +280,19 @@ async fn two_levels_in_one_cluster_and_the_raise() {
         assert_eq!(cluster.stores[&id].level(), NEW);
     }
     cluster.write(160, 20).await;
-    cluster.same_after_every_entry().await;
+    cluster.assert_same_states().await;
     cluster.end().await;
 }
 
 #[tokio::test]
-async fn who_supports_less_than_the_level_is_refused_and_stops() {
+async fn a_replica_that_does_not_support_the_level_is_refused_or_stops() {
     let mut cluster = Cluster::new([NEW, NEW, NEW]).await;
     assert_eq!(cluster.raise().await, Ok(NEW));
     cluster.write(0, 10).await;
-    cluster.same_after_every_entry().await;
+    cluster.assert_same_states().await;
 
-    // The replica's data is above its level. It refuses to start, and does not report corruption.
+    // The replica's data has a higher level than the older release supports. It refuses to start,
+    // and does not report corruption.
     cluster.stop(3).await;
     let older = config(cluster.dir.path(), 3, OLD, &Digests::default());
     let refused = Store::open_with(older, cluster.links.transport(3)).await;
@@ -298,9 +304,9 @@ async fn who_supports_less_than_the_level_is_refused_and_stops() {
     );
     cluster.start(3, NEW).await;
     cluster.write(10, 5).await;
-    cluster.same_after_every_entry().await;
+    cluster.assert_same_states().await;
 
-    // A new one that supports less is not admitted.
+    // A new replica that supports less is not admitted.
     let leader = cluster.leader().await;
     let refused = leader.admit(4, "server-4", OLD).await.unwrap_err();
     assert!(matches!(refused, MemberError::Level { id: 4, .. }));

@@ -36,10 +36,12 @@ fn contents(store: &Store) -> Vec<(Key, u64)> {
     let snapshot = store.snapshot();
     let range = KeyRange::all();
     let entries = snapshot.list(&range);
-    entries.map(|it| (it.key.clone(), it.revision.0)).collect()
+    entries
+        .map(|entry| (entry.key.clone(), entry.revision.0))
+        .collect()
 }
 
-/// Writes a little until `is_done`.
+/// Makes small writes until `is_done` returns true.
 async fn write_until(store: &Store, is_done: impl Fn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(120);
     let mut tick = interval(Duration::from_millis(20));
@@ -83,6 +85,7 @@ async fn the_space_of_deleted_objects_comes_back_without_a_restart() {
     let expected = contents(&store);
     store.shutdown().await;
 
+    // An interrupted defragmentation would leave this directory, and the next start removes it.
     let leftover = config.dir.join("sled.new");
     fs::create_dir_all(leftover.join("blobs")).unwrap();
     let store = Store::open(config).await.unwrap();

@@ -1,5 +1,8 @@
 //! Acknowledged writes survive restarts and `kill -9`. A damaged datastore is refused, and the error
 //! names the file.
+//!
+//! The data directory has the database in `sled`, with its main file `db` and two *journal* files
+//! for the newest log entries. The file `guard` beside it records what the database must contain.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -45,7 +48,7 @@ fn contents(store: &Store) -> Vec<(String, u64, usize)> {
 }
 
 #[tokio::test]
-async fn a_restart_finds_everything_as_it_was() {
+async fn a_restart_keeps_all_objects_and_the_identity() {
     let dir = tempfile::tempdir().unwrap();
     let mut expected = Vec::new();
     let mut identity = None;
@@ -174,7 +177,7 @@ async fn the_log_is_purged_and_the_state_is_not() {
     store.shutdown().await;
 }
 
-/// Runs in the child process that the next test kills.
+/// Runs in the child process that `kill_minus_nine_loses_nothing_acknowledged` starts and kills.
 async fn write_until_killed(dir: &Path) {
     let limits = Limits {
         log_bytes: 300_000,
@@ -311,6 +314,7 @@ async fn damage_is_refused_and_named() {
         }
     };
     type Harm<'a> = Box<dyn Fn(&Path) + 'a>;
+    // Each case has a name, the file that the error must name, and the damage.
     let cases: Vec<(&str, &str, Harm)> = vec![
         (
             "no database",
@@ -323,7 +327,7 @@ async fn damage_is_refused_and_named() {
             Box::new(|data| fs::remove_file(data.join("guard")).unwrap()),
         ),
         (
-            "a guard of nothing",
+            "an empty guard",
             "guard",
             Box::new(|data| fs::write(data.join("guard"), b"").unwrap()),
         ),
@@ -364,7 +368,7 @@ async fn damage_is_refused_and_named() {
         );
     }
 
-    // Every write is still in a journal.
+    // Truncating the database alone loses nothing, because every write is still in a journal.
     let dir = tempfile::tempdir().unwrap();
     copy(origin.path(), dir.path());
     halve(&dir.path().join("data"));
@@ -372,7 +376,8 @@ async fn damage_is_refused_and_named() {
     assert_eq!(contents(&store), expected);
     store.shutdown().await;
 
-    // Wherever bytes are overwritten: either it is noticed, or nothing that was acknowledged is missing.
+    // Wherever bytes are overwritten, either the damage is reported, or no acknowledged write is
+    // missing.
     let length = fs::metadata(origin.path().join("data/sled/db"))
         .unwrap()
         .len();
@@ -408,7 +413,7 @@ async fn keys_and_identity_must_be_the_right_ones() {
     let raw = fs::read(dir.path().join("data/sled/db")).unwrap();
     assert!(
         !raw.windows(9).any(|window| window == b"xxxxxxxxx"),
-        "an object lies on the disk unsealed"
+        "an object is stored unencrypted"
     );
 
     let foreign = Store::open(StoreConfig {
@@ -424,7 +429,11 @@ async fn keys_and_identity_must_be_the_right_ones() {
         ..config(dir.path())
     });
     let renumbered = renumbered.await.unwrap();
-    assert_eq!(renumbered.identity().node, 1, "a disk keeps its number");
+    assert_eq!(
+        renumbered.identity().node,
+        1,
+        "a data directory keeps its node ID"
+    );
     renumbered.shutdown().await;
     let inside = Store::open(StoreConfig::single(
         dir.path().join("d2"),

@@ -1,4 +1,5 @@
-//! Rotates the key while the store is in use, and across restarts. Records of the old key are re-encrypted.
+//! Rotates the encryption key while the store is in use, and across restarts. Records of the old
+//! key are re-encrypted.
 
 use caravel_api::{Encoded, Key, KeyRange};
 use caravel_store::{Change, Expect, KeyError, Store, StoreConfig, Txn};
@@ -16,7 +17,7 @@ async fn open(dir: &Path) -> Store {
 
 async fn fill(store: &Store, name: &str) {
     for n in 0..OBJECTS {
-        // Some are longer than a piece of the disk.
+        // Some objects are so large that the disk backend splits them into pieces.
         let text = "s3cret".repeat(if n % 50 == 0 { 30_000 } else { 20 });
         let json = format!(r#"{{"metadata":{{"name":"{name}-{n}"}},"x":"{text}"}}"#);
         let txn = Txn::new().with(Change::Put {
@@ -35,7 +36,7 @@ fn count(store: &Store) -> usize {
         .count()
 }
 
-async fn reencrypted(store: &Store) {
+async fn wait_until_reencrypted(store: &Store) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while store.encryption_status().is_reencrypting() {
         assert!(Instant::now() < deadline, "{:?}", store.encryption_status());
@@ -55,11 +56,11 @@ async fn a_replaced_key_is_not_needed_any_more() {
     store.use_key(2).await.unwrap();
     assert!(store.retire_key(1).is_err());
     fill(&store, "after").await;
-    reencrypted(&store).await;
+    wait_until_reencrypted(&store).await;
     store.retire_key(1).unwrap();
     assert_eq!(store.encryption_status().holds, [2]);
     store.shutdown().await;
-    // Only the new key is there to open it with.
+    // The store opens with only the new key.
     let again = open(dir.path()).await;
     assert_eq!(count(&again), 2 * OBJECTS);
     assert!(!again.encryption_status().is_reencrypting());
@@ -68,7 +69,7 @@ async fn a_replaced_key_is_not_needed_any_more() {
 }
 
 #[tokio::test]
-async fn a_restart_goes_on_where_it_stopped() {
+async fn reencryption_resumes_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
     fill(&store, "before").await;
@@ -85,7 +86,7 @@ async fn a_restart_goes_on_where_it_stopped() {
         (encryption.key, encryption.holds.as_slice()),
         (2, &[1, 2][..])
     );
-    reencrypted(&store).await;
+    wait_until_reencrypted(&store).await;
     store.retire_key(1).unwrap();
     store.shutdown().await;
     let store = open(dir.path()).await;
