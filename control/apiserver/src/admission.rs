@@ -97,9 +97,9 @@ pub(crate) struct Admission<'a> {
     pub warnings: Vec<String>,
 }
 
-/// The new object, which is `None` in a deletion. `Old` is the stored one, which is `None` in a
-/// creation.
+/// The new object, which is `None` in a deletion.
 type New<'a> = Option<&'a mut dyn Object>;
+/// The stored object, which is `None` in a creation.
 type Old<'a> = Option<&'a dyn Object>;
 
 impl Admission<'_> {

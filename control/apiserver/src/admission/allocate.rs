@@ -33,8 +33,8 @@ fn port_key(port: u16) -> Key {
     Key::from(format!("/registry/caravel/nodeports/{port}"))
 }
 
-/// The node ports that are allocated to the Service. Earlier releases accepted any number in an
-/// ExternalName Service, but did not allocate it.
+/// The node ports that are allocated to the Service. An ExternalName Service has none, even if it
+/// lists some: earlier releases stored its `nodePort` fields without allocating them.
 fn node_ports_of(service: &Service) -> Vec<u16> {
     let Some(spec) = service
         .spec
@@ -57,7 +57,8 @@ fn node_ports_of(service: &Service) -> Vec<u16> {
     ports
 }
 
-/// The records that reserve the cluster IPs and node ports of a Service that is stored without admission.
+/// The keys and values that allocate the cluster IPs and node ports of a Service. A caller that
+/// stores a Service without running admission must store these with it.
 ///
 /// # Errors
 /// A record cannot be encoded.
@@ -82,17 +83,18 @@ fn port_record(namespace: &str, name: &str) -> Result<Encoded, MetaError> {
 
 /// Whether a change allocates or frees a cluster IP or a node port.
 fn is_allocation(change: &Change) -> bool {
-    let samples = [port_key(0), ip_key([0; 4].into())];
-    let is_ours = |key: &Key| {
-        samples
+    let sample_keys = [port_key(0), ip_key([0; 4].into())];
+    let is_allocation_key = |key: &Key| {
+        sample_keys
             .iter()
             .any(|sample| sample.kind_prefix() == key.kind_prefix())
     };
-    matches!(change, Change::Put { key, .. } | Change::Delete { key, .. } if is_ours(key))
+    matches!(change, Change::Put { key, .. } | Change::Delete { key, .. } if is_allocation_key(key))
 }
 
-/// Frees the cluster IPs and node ports of a deleted Service. If an update deletes it, by removing
-/// the last finalizer, the allocations of that update are dropped.
+/// Frees the cluster IPs and node ports of a deleted Service. An update deletes a Service if it
+/// removes the last finalizer. Whatever that update has already allocated or freed is first removed
+/// from the transaction.
 pub(crate) fn release(write: &mut Admission<'_>, old: &dyn Object) {
     let Some(service) = old.typed::<Service>() else {
         return;
@@ -163,6 +165,7 @@ fn allocate_ports(
     old: Option<&Service>,
     errors: &mut Vec<FieldError>,
 ) {
+    // `held` lists the Service's node ports before this write, and `taken` those after it.
     let held = old.map(node_ports_of).unwrap_or_default();
     let mut taken = Vec::new();
     if may_have_node_ports(service) {
@@ -250,7 +253,7 @@ fn assign_node_ports(
             None if node_port_by_port.contains_key(&port.port) => {
                 port.node_port = node_port_by_port.get(&port.port).copied();
             }
-            None => match free_port(write, &[&taken[..], held].concat()) {
+            None => match pick_free_port(write, &[&taken[..], held].concat()) {
                 Some(number) => {
                     port.node_port = Some(i32::from(number));
                     taken.push(number);
@@ -294,7 +297,7 @@ fn assign_health_check_port(
     let wanted = spec
         .health_check_node_port
         .or(had)
-        .or_else(|| free_port(write, &[taken, held].concat()).map(i32::from));
+        .or_else(|| pick_free_port(write, &[taken, held].concat()).map(i32::from));
     let is_free = |port: &u16| {
         !taken.contains(port)
             && (held.contains(port)
@@ -336,7 +339,8 @@ fn record_ports(write: &mut Admission<'_>, held: &[u16], mut taken: Vec<u16>) {
     }
 }
 
-fn free_port(write: &Admission<'_>, taken: &[u16]) -> Option<u16> {
+/// Picks a node port that is neither allocated nor in `taken`.
+fn pick_free_port(write: &Admission<'_>, taken: &[u16]) -> Option<u16> {
     node_port_order::candidates(&write.inputs.node_ports, &mut caravel_host::random::rng())
         .find(|port| !taken.contains(port) && write.snapshot.entry(&port_key(*port)).is_none())
 }
@@ -355,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn node_ports_stay_with_the_names_of_their_ports() {
+    fn an_omitted_node_port_is_copied_from_the_old_port_of_the_same_name() {
         let ports = |text: &str| -> Vec<ServicePort> {
             let port = |text: &str| {
                 let (name, rest) = text.split_once(':').unwrap();
@@ -369,6 +373,8 @@ mod tests {
             };
             text.split(' ').map(port).collect()
         };
+        // Each case has the old ports and the new ports, written as `NAME:PORT/NODE_PORT`, and the
+        // resulting node ports. 0 means that the port has none.
         for (old, new, kept) in [
             (":80/30001", ":8080/", vec![30001]),
             (

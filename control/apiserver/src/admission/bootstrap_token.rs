@@ -1,4 +1,8 @@
-//! Enables a bootstrap token when its Secret is created, so that an upgrade enables none that was stored before (ADR 107).
+//! Enables a bootstrap token by adding the annotation `caravel.io/bootstrap-token-enabled` when its
+//! Secret is created.
+//!
+//! Only a token with this annotation authenticates. Earlier releases stored such Secrets but
+//! ignored them, and an upgrade must not turn those into valid credentials (ADR 107).
 
 use super::{Admission, New, Old};
 use caravel_api::ApiError;
@@ -6,7 +10,8 @@ use caravel_api::storage::annotation;
 use caravel_auth::bootstrap_token::{ENABLED, SECRET_TYPE};
 use k8s_openapi::api::core::v1::Secret;
 
-/// An update that omits the annotation keeps its value.
+/// Adds the annotation to a new token's Secret. If an update omits the annotation, the stored value
+/// is kept.
 pub(super) fn enable(
     _: &mut Admission<'_>,
     object: &mut New<'_>,

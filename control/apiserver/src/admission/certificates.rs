@@ -38,13 +38,13 @@ pub(super) fn admit(
             .and_then(|old| old.typed())
             .is_some_and(|old| same_bundle(new, old))
     {
-        return require(write, "attest", "for", signer);
+        return require_permission(write, "attest", "for", signer);
     }
     if let Some(new) = object.typed::<PodCertificateRequest>()
         && let Some(old) = old.and_then(|old| old.typed::<PodCertificateRequest>())
         && new.status != old.status
     {
-        return require(write, "sign", "requests with", &old.spec.signer_name);
+        return require_permission(write, "sign", "requests with", &old.spec.signer_name);
     }
     Ok(())
 }
@@ -84,7 +84,7 @@ fn update(
     let (signer, status) = (&old.spec.signer_name, new.status.get_or_insert_default());
     if write.target.subresource == "approval" {
         status.certificate = old.status.as_ref().and_then(|old| old.certificate.clone());
-        return require(write, "approve", "requests with", signer);
+        return require_permission(write, "approve", "requests with", signer);
     }
     let mut added = None;
     for given in status.conditions.iter_mut().flatten() {
@@ -101,7 +101,7 @@ fn update(
         }
     }
     if new.status != old.status {
-        require(write, "sign", "requests with", signer)?;
+        require_permission(write, "sign", "requests with", signer)?;
     }
     let Some(why) = added else { return Ok(()) };
     let error = FieldError::forbidden(&Path::new("status").child("conditions"), why);
@@ -112,8 +112,14 @@ fn update(
     ))
 }
 
-/// Requires that the user may perform `verb` on the signer, or on `<its domain>/*`.
-fn require(write: &Admission<'_>, verb: &str, what: &str, signer: &str) -> Result<(), ApiError> {
+/// Requires that the user may perform `verb` on the signer, or on `<its domain>/*`. `what` is the
+/// text between the verb and the signer in the error message.
+fn require_permission(
+    write: &Admission<'_>,
+    verb: &str,
+    what: &str,
+    signer: &str,
+) -> Result<(), ApiError> {
     let domain = format!("{}/*", signer.split('/').next().unwrap_or_default());
     let allowed = |name| {
         let attributes = Attributes::resource(write.user, verb, GROUP, "signers", "").named(name);

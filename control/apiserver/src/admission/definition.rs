@@ -21,19 +21,19 @@ pub(super) fn require_unchanged_crd(
     if write.operation == Operation::Delete {
         return Ok(());
     }
-    let (resource_type, known) = (
+    let (resource_type, crd_meta) = (
         CustomResourceDefinition::resource_type(),
         &custom.definition.metadata,
     );
-    let key = resource_type.key("", &known.name);
+    let key = resource_type.key("", &crd_meta.name);
     let found = write.snapshot.entry(&key);
     let entry = found
-        .filter(|entry| entry.meta.uid == known.uid)
+        .filter(|entry| entry.meta.uid == crd_meta.uid)
         .ok_or_else(ApiError::no_such_resource)?;
-    if entry.meta.generation != known.generation {
+    if entry.meta.generation != crd_meta.generation {
         return Err(ApiError::unavailable(format!(
             "the CRD of {} changed while this request was in flight; try again",
-            known.name
+            crd_meta.name
         )));
     }
     if write.operation == Operation::Create && entry.meta.is_terminating() {

@@ -31,14 +31,14 @@ pub(super) fn admit(
         object.typed::<ResourceClaimTemplate>(),
     );
     let checked = match (claim, old.and_then(|old| old.typed::<ResourceClaim>())) {
-        (Some(new), Some(old)) => status(
+        (Some(new), Some(old)) => check_status(
             write,
             &new.status.clone().unwrap_or_default(),
             &old.status.clone().unwrap_or_default(),
         ),
-        (Some(new), None) => requests(write, new.spec.as_ref()),
+        (Some(new), None) => check_requests(write, new.spec.as_ref()),
         // A template's spec is immutable.
-        (None, _) => requests(
+        (None, _) => check_requests(
             write,
             template
                 .filter(|_| old.is_none())
@@ -54,19 +54,19 @@ pub(super) fn admit(
 /// The error holds the path of the forbidden field, and the reason.
 type Checked = Result<(), (&'static str, String)>;
 
-fn requests(write: &Admission<'_>, spec: Option<&ResourceClaimSpec>) -> Checked {
+fn check_requests(write: &Admission<'_>, spec: Option<&ResourceClaimSpec>) -> Checked {
     let requests = spec.and_then(|spec| spec.devices.as_ref()?.requests.as_ref());
     let mut exact = requests
         .into_iter()
         .flatten()
         .filter_map(|request| request.exactly.as_ref());
     if exact.any(|request| request.admin_access == Some(true)) {
-        return admin_access(write, "spec.devices.requests");
+        return check_admin_access(write, "spec.devices.requests");
     }
     Ok(())
 }
 
-fn admin_access(write: &Admission<'_>, path: &'static str) -> Checked {
+fn check_admin_access(write: &Admission<'_>, path: &'static str) -> Checked {
     let namespace = write
         .snapshot
         .entry(&Namespace::resource_type().key("", &write.target.namespace));
@@ -98,9 +98,13 @@ fn has_admin_access(status: &ResourceClaimStatus) -> bool {
         .any(|result| result.admin_access == Some(true))
 }
 
-fn status(write: &Admission<'_>, new: &ResourceClaimStatus, old: &ResourceClaimStatus) -> Checked {
+fn check_status(
+    write: &Admission<'_>,
+    new: &ResourceClaimStatus,
+    old: &ResourceClaimStatus,
+) -> Checked {
     if has_admin_access(new) && !has_admin_access(old) {
-        admin_access(write, "status.allocation.devices.results")?;
+        check_admin_access(write, "status.allocation.devices.results")?;
     }
     let is_allowed_to = |prefix: &str, subresource, namespace, name| {
         ["update", "patch"].iter().any(|verb| {

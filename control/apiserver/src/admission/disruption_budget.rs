@@ -9,12 +9,13 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::StatusCause;
 
-/// The index term of a budget whose selector requires no label value. Every eviction in its
+/// The index key of a budget whose selector requires no label value. Every eviction in its
 /// namespace must check such a budget.
 const ANY_POD: &str = "";
 
-/// Indexes each budget by the values that its selector accepts for one label. A pod has at most one
-/// value for that label, so it finds each budget once.
+/// Indexes each budget by the values that its selector accepts for one of the labels that it
+/// requires. An eviction looks up each of the pod's labels. The pod has at most one value for the
+/// indexed label, so no budget is found twice.
 static BY_SELECTOR: Index<PodDisruptionBudget> = Index::of_entry(|entry| {
     let budget = entry.decode::<PodDisruptionBudget>().ok();
     let terms = budget.and_then(|budget| required_terms(&selector(&budget)).pop());

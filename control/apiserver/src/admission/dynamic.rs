@@ -94,7 +94,8 @@ impl<'a> Review<'a> {
         }))
     }
 
-    /// Whether a mutating webhook or policy may apply. Cheap: the objects are not encoded.
+    /// Whether a mutating webhook or policy may apply. This check is cheap, because it does not
+    /// encode the objects.
     pub(crate) fn mutates(&self, new: Option<&dyn Object>, old: Option<&dyn Object>) -> bool {
         self.selects(&self.configuration.mutating, new, old)
     }

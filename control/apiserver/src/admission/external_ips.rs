@@ -1,7 +1,12 @@
-//! Admission of a Service's `externalIPs`. `record` notes when the Service first listed each
-//! address, and `warn` reports those that nodes do not translate (ADR 42). `deny` is
-//! DenyServiceExternalIPs, which is off by default: it refuses new addresses and allows existing
-//! ones.
+//! Admission of a Service's `externalIPs`.
+//!
+//! - `record` stores in an annotation when the Service first listed each address. If two Services
+//!   list the same address and port, nodes route it to the one that was first (ADR 42).
+//! - `warn` reports addresses and ports that are reserved, and that nodes therefore do not route to
+//!   the Service.
+//! - `deny` is DenyServiceExternalIPs, which is off by default. It refuses new addresses and allows
+//!   existing ones.
+//!
 //! Upstream: plugin/pkg/admission/network/denyserviceexternalips.
 
 use super::{Admission, New, Old};
@@ -20,7 +25,7 @@ const MAX_CHECKED: usize = 32;
 /// The default ports of SSH, the Ingress proxy, Raft and the kubelet API.
 const MACHINE_PORTS: [u16; 5] = [22, 80, 443, 2380, 10250];
 
-static BY_ADDRESS: Index<Node> = Index::new(|node| {
+static NODES_BY_ADDRESS: Index<Node> = Index::new(|node| {
     let addresses = ["InternalIP", "ExternalIP"].map(|kind| node::addresses(node, kind));
     addresses
         .iter()
@@ -29,12 +34,13 @@ static BY_ADDRESS: Index<Node> = Index::new(|node| {
         .collect()
 });
 
-static BUILT_IN: Index<Ingress> = Index::new(|ingress| {
+/// Indexes the Ingresses that Caravel's built-in Ingress controller serves.
+static BUILT_IN_INGRESSES: Index<Ingress> = Index::new(|ingress| {
     Vec::from_iter(caravel_ingress_rules::is_ours(ingress).then(|| CLASS.to_owned()))
 });
 
-/// Records in an annotation when each address was added. It also runs for status writes, which may
-/// change annotations.
+/// Records in an annotation when each address was added. It also runs for status writes, because a
+/// client could otherwise forge the annotation through one.
 pub(super) fn record(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
@@ -47,7 +53,7 @@ pub(super) fn record(
             caravel_host::blocking(|| {
                 write
                     .snapshot
-                    .lookup(&BUILT_IN, None, CLASS)
+                    .lookup(&BUILT_IN_INGRESSES, None, CLASS)
                     .next()
                     .is_some()
             })
@@ -104,7 +110,9 @@ fn reserved_warning(write: &Admission<'_>, service: &Service, ip: IpAddr) -> Opt
             "port {port} is reserved for the API server, and is not served at {ip}"
         ));
     }
-    let node = snapshot.lookup(&BY_ADDRESS, None, &ip.to_string()).next()?;
+    let node = snapshot
+        .lookup(&NODES_BY_ADDRESS, None, &ip.to_string())
+        .next()?;
     let port = Port::of_service(service).find(|port| {
         inputs.node_ports.contains(&port.number) || MACHINE_PORTS.map(Port::tcp).contains(port)
     })?;

@@ -7,10 +7,11 @@ use caravel_pod::spec::containers;
 use k8s_openapi::api::core::v1::Pod;
 use serde::Serialize;
 
-/// The same limit as that of a request body.
+/// The most bytes that a plugin may add to a pod. A request body has the same limit.
 const MAX_BYTES: usize = 3 << 20;
 
-/// Refuses the pod if `applied`, which are objects of `kind`, exceed the limit once they are repeated for each container.
+/// Refuses the pod if the JSON size of `applied`, times the number of containers, exceeds the
+/// limit. `applied` holds the LimitRanges or PodPresets, and `kind` names them in the error.
 pub(super) fn check(
     write: &Admission<'_>,
     pod: &Pod,

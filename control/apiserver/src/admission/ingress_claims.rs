@@ -1,11 +1,15 @@
-//! Records, on an Ingress of the built-in controller, the facts that every proxy must agree on:
+//! Writes annotations on an Ingress of the built-in controller. Every node runs an Ingress proxy,
+//! and the annotations record the decisions that all proxies must agree on:
 //!
-//! - which of its rules fit into its namespace's routing budget (ADR 46);
-//! - its *claims*: since when it has used each host, which decides conflicts between Ingresses (ADR
-//!   44);
-//! - whether its class is an alias of the built-in one (ADR 63).
+//! - Which of the Ingress's rules are served. Each namespace has a *budget* of proxy memory, and
+//!   rules beyond it are ignored (ADR 46).
+//! - Whether its *extras*, which are configuration snippets and host aliases, fit into their
+//!   separate budget.
+//! - When it made each of its *claims*. A claim is a host, or a path in a rule without a host, that
+//!   only one namespace can own. The oldest claim wins a conflict (ADR 44).
+//! - Whether its IngressClass is another name for the built-in class (ADR 63).
 //!
-//! This plugin refuses nothing, and warns of rules that will not be served.
+//! This plugin refuses nothing. It warns of rules that will not be served.
 
 use super::{Admission, New, Old};
 use caravel_api::{ApiError, ObjectMetaExt as _, ObjectName};
@@ -37,8 +41,9 @@ impl View for Routes {
     }
 }
 
-/// It also runs for status writes, because each write changes the revision that new claims refer
-/// to.
+/// Updates the annotations. This also runs for status writes. A new claim is dated by the Ingress's
+/// own `resourceVersion`, which every write changes, so the next write of any kind must record that
+/// version in the annotation.
 pub(super) fn record(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
@@ -91,8 +96,9 @@ fn admit(
     warnings
 }
 
+/// Returns a warning for each claim of `ingress` that conflicts with another Ingress in `table`.
 fn conflicts(mut table: Table, mut ingress: Ingress) -> Vec<String> {
-    // Without a resource version, its new claims rank after all existing ones.
+    // Without a resource version, the Ingress's new claims count as newer than all existing ones.
     ingress.metadata.resource_version = None;
     let Some(rules) = Rules::of(&ingress) else {
         return Vec::new();

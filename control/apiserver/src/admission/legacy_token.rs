@@ -54,6 +54,8 @@ pub(super) fn create_secret(
     })
 }
 
+/// An unnamed volume for the account's token Secret. `None` if the flag is off or the account has
+/// no such Secret.
 pub(super) fn volume(write: &Admission<'_>, account: &ServiceAccount) -> Option<Volume> {
     let secrets = account
         .secrets

@@ -34,10 +34,14 @@ pub(super) fn defaults(
         let mains = spec.containers.iter_mut().map(|main| ("", main));
         let inits = spec.init_containers.iter_mut().flatten();
         for (init, container) in mains.chain(inits.map(|init| ("init ", init))) {
-            let own = container.resources.get_or_insert_default();
+            let container_resources = container.resources.get_or_insert_default();
             for (word, list, defaults) in [
-                ("request", &mut own.requests, &item.default_request),
-                ("limit", &mut own.limits, &item.default),
+                (
+                    "request",
+                    &mut container_resources.requests,
+                    &item.default_request,
+                ),
+                ("limit", &mut container_resources.limits, &item.default),
             ] {
                 let mut missing = defaults.clone().unwrap_or_default();
                 missing.retain(|name, _| list.as_ref().is_none_or(|list| !list.contains_key(name)));
@@ -67,10 +71,10 @@ pub(super) fn enforce(
     old: Old<'_>,
 ) -> Result<(), ApiError> {
     let mut violations = Vec::new();
-    let is_sized = old.is_none() || write.target.subresource == "resize";
+    let sets_resources = old.is_none() || write.target.subresource == "resize";
     if let Some(pod) = object
         .as_deref()
-        .filter(|_| is_sized)
+        .filter(|_| sets_resources)
         .and_then(|object| object.typed::<Pod>()?.spec.as_ref())
     {
         for item in items(write)? {
@@ -82,8 +86,13 @@ pub(super) fn enforce(
                     &mut violations,
                 ),
                 "Container" => {
-                    for own in containers(pod).map(|container| container.resources.as_ref()) {
-                        check(&item, &requested(own), Some(&limited(own)), &mut violations);
+                    for declared in containers(pod).map(|container| container.resources.as_ref()) {
+                        check(
+                            &item,
+                            &requested(declared),
+                            Some(&limited(declared)),
+                            &mut violations,
+                        );
                     }
                 }
                 _ => {}
@@ -122,7 +131,9 @@ fn check(
         ("request", requests),
         limits.map_or(("request", requests), |limits| ("limit", limits)),
     );
-    for (bound, list, beyond, sides) in [
+    // Each row has the bound's name, its amounts, the ordering that violates it, and the two lists
+    // that it is compared with. The first of these lists must specify the resource.
+    for (bound, list, violating_order, sides) in [
         (
             "minimum",
             &item.min,
@@ -138,26 +149,27 @@ fn check(
     ] {
         for (name, amount) in read(list.as_ref()) {
             let rule = format!("{bound} {name} usage per {kind} is {amount}");
-            let (needed, own) = sides[0];
-            if !own.contains_key(&name) {
+            let (needed, actual) = sides[0];
+            if !actual.contains_key(&name) {
                 violations.push(format!("{rule}.  No {needed} is specified"));
                 continue;
             }
-            violations.extend(sides.iter().find_map(|(word, own)| {
-                own.get(&name)
-                    .filter(|own| (*own).cmp(&amount) == beyond)
-                    .map(|own| format!("{rule}, but {word} is {own}"))
+            violations.extend(sides.iter().find_map(|(word, actual)| {
+                actual
+                    .get(&name)
+                    .filter(|actual| (*actual).cmp(&amount) == violating_order)
+                    .map(|actual| format!("{rule}, but {word} is {actual}"))
             }));
         }
     }
     for (name, max_ratio) in read(item.max_limit_request_ratio.as_ref()) {
         let rule = format!("{name} max limit to request ratio per {kind} is {max_ratio}");
-        let of = |list: &ResourceList| {
+        let nonzero_amount = |list: &ResourceList| {
             list.get(&name)
-                .filter(|own| !own.is_zero())
-                .map(|own| own.nanos() as f64)
+                .filter(|actual| !actual.is_zero())
+                .map(|actual| actual.nanos() as f64)
         };
-        match (of(requests), of(limit_side.1)) {
+        match (nonzero_amount(requests), nonzero_amount(limit_side.1)) {
             (None, _) => violations.push(format!(
                 "{rule}, but no request is specified or request is 0"
             )),

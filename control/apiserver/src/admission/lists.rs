@@ -89,8 +89,8 @@ const VALIDATE: &[(&str, Plugin)] = &[
     ("ReservedExternalIPs", Immediate(external_ips::warn)),
 ];
 
-/// Plugins that add preconditions and charges to the transaction. They run again for each attempt
-/// to commit.
+/// Plugins that add preconditions to the transaction, or charge it to a ResourceQuota or a
+/// PodDisruptionBudget. They run again for each attempt to commit.
 const RESERVE: &[Rule] = &[
     namespace::lifecycle,
     definition::require_unchanged_crd,
@@ -101,8 +101,8 @@ const RESERVE: &[Rule] = &[
     quota::charge,
 ];
 
-/// Whether `ALLOCATE` may choose other values for this object in a retry. Each attempt must then
-/// start from a copy of the object.
+/// Whether `ALLOCATE` may choose different values for this object when the write is retried. Each
+/// attempt must then start from a copy of the object as it was before `ALLOCATE`.
 pub(crate) fn allocates_for(object: &dyn Object) -> bool {
     let object = object.as_any();
     object.is::<Service>()
@@ -119,8 +119,8 @@ pub(crate) async fn mutate(
     run("admit", MUTATE, write, &mut object, old).await
 }
 
-/// Runs NodeRestriction. It precedes the strategy's validation, whose messages quote objects that
-/// the node may not read.
+/// Runs NodeRestriction. It must run before the object is validated, because validation errors can
+/// quote a stored object that the node is not allowed to read.
 pub(crate) fn restrict_nodes(
     write: &mut Admission<'_>,
     mut object: New<'_>,
@@ -154,6 +154,7 @@ async fn run(
     let started = Instant::now();
     let mut previous = started;
     let mut result = Ok(());
+    // Each plugin's histogram is cached, to save a lookup by labels on every write.
     let cached = series.accepting_plugins[usize::from(step == "validate")]
         [write.operation as usize]
         .get_or_init(|| vec![OnceLock::new(); plugins.len()]);

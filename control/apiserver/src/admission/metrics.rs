@@ -8,8 +8,9 @@ const ADMISSION_BUCKETS: &[f64] = &[0.005, 0.025, 0.1, 0.5, 1.0, 2.5];
 
 pub(crate) struct Metrics {
     pub admission_plugins: HistogramVec,
-    /// Caches the series of `admission_plugins` for accepted writes, by step, operation and plugin.
-    /// Without it, each write would look up one series for every plugin.
+    /// Caches the series of `admission_plugins` for accepted writes. It is indexed by step
+    /// (mutating or validating), by operation (create, update or delete), and by plugin. Without
+    /// it, each write would look up one series for every plugin.
     pub accepting_plugins: [[OnceLock<Vec<OnceLock<Histogram>>>; 3]; 2],
     pub admission_steps: HistogramVec,
 }

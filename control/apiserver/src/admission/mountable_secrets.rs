@@ -59,13 +59,13 @@ fn unlisted(account: &ServiceAccount, spec: &PodSpec, ephemeral: bool) -> Option
         let variables = variables.filter_map(|variable| {
             Some(&variable.value_from.as_ref()?.secret_key_ref.as_ref()?.name)
         });
-        let whole = container
+        let env_from_secrets = container
             .env_from
             .iter()
             .flatten()
             .filter_map(|source| Some(&source.secret_ref.as_ref()?.name));
         let secret = variables
-            .chain(whole)
+            .chain(env_from_secrets)
             .find(|name| !listed.contains(name.as_str()))?;
         Some(format!(
             "container {} referencing secret.secretName={secret:?}",
@@ -84,19 +84,19 @@ fn unlisted(account: &ServiceAccount, spec: &PodSpec, ephemeral: bool) -> Option
         .flatten()
         .filter_map(|volume| volume.secret.as_ref()?.secret_name.as_deref())
         .find(|name| !listed.contains(name));
-    let pullable: HashSet<&String> = account
+    let listed_pull_secrets: HashSet<&String> = account
         .image_pull_secrets
         .iter()
         .flatten()
         .map(|secret| &secret.name)
         .collect();
-    let pulled = spec
+    let unlisted_pull_secret = spec
         .image_pull_secrets
         .iter()
         .flatten()
-        .find(|secret| !pullable.contains(&secret.name));
+        .find(|secret| !listed_pull_secrets.contains(&secret.name));
     in_volumes
         .map(|name| format!("volume with secret.secretName={name:?}"))
         .or_else(|| caravel_pod::spec::containers(spec).find_map(in_container))
-        .or_else(|| pulled.map(|secret| format!("imagePullSecret {:?}", secret.name)))
+        .or_else(|| unlisted_pull_secret.map(|secret| format!("imagePullSecret {:?}", secret.name)))
 }

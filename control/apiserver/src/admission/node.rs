@@ -42,8 +42,9 @@ pub(super) fn restriction(
     node_restriction::admit(&change, &write.view()).map_err(|why| write.forbidden(why))
 }
 
-/// Refuses to register a revoked machine. A request that is in flight, or reaches a lagging server,
-/// must not recreate its Node.
+/// Refuses to create a Node for a machine whose credentials have been revoked. Authentication
+/// checks this too, but it misses a request that was already in flight or that reached a lagging
+/// server. So the transaction also requires that the revocation record is unchanged.
 pub(super) fn not_revoked(
     write: &mut Admission<'_>,
     _: &mut New<'_>,
@@ -96,8 +97,8 @@ pub(super) fn taint(
     Ok(())
 }
 
-/// Lowers a node Lease's duration to the servers' grace period for nodes. The node reads the new
-/// duration, and renews more often.
+/// Caps the duration of a node's Lease at the grace period after which the servers consider a node
+/// failed. The node reads the new duration, and renews its Lease more often.
 pub(super) fn lease(
     write: &mut Admission<'_>,
     object: &mut New<'_>,

@@ -1,7 +1,10 @@
-//! Keeps the addresses that a node has told its cloud provider as the Node's first `InternalIP`s.
+//! Keeps a node's own addresses at the start of its `status.addresses`, as `InternalIP`s. With an
+//! external cloud provider, a node lists them in the annotation
+//! `alpha.kubernetes.io/provided-node-ip`.
 //!
-//! A cloud controller replaces all addresses, and may list the node's own only as an `ExternalIP`. Other nodes route pod
-//! traffic to the `InternalIP`, so it must not be missing even for a moment.
+//! A cloud controller replaces all of a Node's addresses, and may list the node's own address only
+//! as an `ExternalIP`. Other nodes route pod traffic to the `InternalIP`, so it must not be missing
+//! even for a moment.
 
 use super::{Admission, New, Old};
 use caravel_api::ApiError;

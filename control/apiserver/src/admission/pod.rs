@@ -81,7 +81,8 @@ pub(super) fn supported(
     if pod.is_some_and(support::is_supported) {
         return Ok(());
     }
-    // Nobody reads the warnings of a controller that copies a template.
+    // A workload controller only copies a template, and nobody would read the warnings that it
+    // gets.
     let account = write
         .user
         .name

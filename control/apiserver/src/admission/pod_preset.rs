@@ -81,6 +81,8 @@ fn add(pod: &mut Pod, preset: &PodPreset) -> Result<(), String> {
     Ok(())
 }
 
+/// Appends the items of `more` whose key is not in `list` yet. If an item differs from the one with
+/// the same key in `list`, returns that key as the error.
 fn merge<T: Clone + PartialEq>(
     list: &mut Option<Vec<T>>,
     more: &[T],
@@ -91,11 +93,11 @@ fn merge<T: Clone + PartialEq>(
     }
     let list = list.get_or_insert_default();
     let positions = list.iter().enumerate().rev();
-    let mut first: HashMap<String, usize> = positions
+    let mut index_by_key: HashMap<String, usize> = positions
         .map(|(at, existing)| (key(existing).clone(), at))
         .collect();
     for item in more {
-        let at = *first.entry(key(item).clone()).or_insert(list.len());
+        let at = *index_by_key.entry(key(item).clone()).or_insert(list.len());
         match list.get(at) {
             None => list.push(item.clone()),
             Some(existing) if existing == item => {}

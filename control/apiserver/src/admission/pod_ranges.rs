@@ -17,13 +17,13 @@ static BY_RANGE: Index<Node> = Index::new(|node| {
     pod_ranges(node)
         .into_iter()
         .flat_map(Cidrs::iter)
-        .map(term)
+        .map(index_key)
         .collect()
 });
 
-/// The index term of a CIDR: its family and its prefix in binary, such as `IPv4-00001010` for
-/// 10.0.0.0/8. It starts with the term of every CIDR that contains it.
-fn term(range: IpNet) -> String {
+/// The index key of a CIDR: its family and its prefix in binary, such as `IPv4-00001010` for
+/// 10.0.0.0/8. If one CIDR contains another, its key is a prefix of the other's key.
+fn index_key(range: IpNet) -> String {
     let width = usize::from(range.max_prefix_len());
     let bits = format!("{:0width$b}", number(range.network()));
     format!(
@@ -34,10 +34,11 @@ fn term(range: IpNet) -> String {
 }
 
 fn overlapping(snapshot: &Snapshot, range: IpNet) -> Vec<Arc<Node>> {
-    let (first, end) = (term(range), term(range) + "2");
+    // `2` sorts after both binary digits, so these bounds enclose the keys of all CIDRs in `range`.
+    let (first, end) = (index_key(range), index_key(range) + "2");
     let mut found = Vec::from_iter(snapshot.lookup_range(&BY_RANGE, first.as_str()..end.as_str()));
     for outer in std::iter::successors(range.supernet(), IpNet::supernet) {
-        found.extend(snapshot.lookup(&BY_RANGE, None, &term(outer)));
+        found.extend(snapshot.lookup(&BY_RANGE, None, &index_key(outer)));
     }
     found
         .into_iter()
@@ -45,7 +46,8 @@ fn overlapping(snapshot: &Snapshot, range: IpNet) -> Vec<Arc<Node>> {
         .collect()
 }
 
-/// Sets the node's rank. It also runs for status writes, which may change annotations.
+/// Sets the node's rank. It also runs for status writes, because a node could otherwise change the
+/// annotation through one.
 pub(super) fn record(
     write: &mut Admission<'_>,
     object: &mut New<'_>,

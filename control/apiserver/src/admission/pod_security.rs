@@ -44,14 +44,14 @@ fn policy(labels: &BTreeMap<String, String>, mode: &str) -> Option<Policy> {
     })
 }
 
-/// Checks a pod or a pod template in all three modes. `pointer` locates the pod within the object,
-/// and is empty for a Pod.
+/// Checks a pod or a pod template in all three modes.
 pub(super) fn enforce(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
     old: Old<'_>,
 ) -> Result<(), ApiError> {
     let target = write.target;
+    // `pointer` is the JSON pointer to the pod template within the object. It is empty for a Pod.
     let (Some(object), Some(pointer), "" | "ephemeralcontainers") = (
         object.as_deref(),
         caravel_registry::support::pod_in(&target.resource_type),

@@ -13,28 +13,29 @@ use k8s_openapi::api::admissionregistration::v1::{
     ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding,
 };
 
-/// The `paramKind`, and the policy name with the `paramRef`, that a policy or a binding selects. A
-/// policy has no reference. A binding whose policy is missing has no kind.
-type Choice = (Option<ParamKind>, Option<(String, ParamRef)>);
+/// The parameters that a policy or a binding selects: the `paramKind`, and the binding's policy
+/// name and `paramRef`. The second element is `None` for a policy. The first is `None` for a
+/// binding whose policy does not exist or has no `paramKind`.
+type ParamSelection = (Option<ParamKind>, Option<(String, ParamRef)>);
 
 pub(super) fn readable(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
     old: Old<'_>,
 ) -> Result<(), ApiError> {
-    let Some(choice) = object
+    let Some(selection) = object
         .as_deref()
         .filter(|_| write.target.resource_type.group == "admissionregistration.k8s.io")
-        .and_then(|new| choice(write, new))
+        .and_then(|new| selected_params(write, new))
     else {
         return Ok(());
     };
-    if old.and_then(|old| self::choice(write, old)).as_ref() == Some(&choice) {
+    if old.and_then(|old| selected_params(write, old)).as_ref() == Some(&selection) {
         return Ok(());
     }
     let (kind, reference) = (
-        choice.0.unwrap_or_default(),
-        choice.1.map(|(_, reference)| reference),
+        selection.0.unwrap_or_default(),
+        selection.1.map(|(_, reference)| reference),
     );
     let (version, catalog) = (
         kind.api_version.unwrap_or_default(),
@@ -82,7 +83,7 @@ pub(super) fn readable(
     ))
 }
 
-fn choice(write: &Admission<'_>, object: &dyn Object) -> Option<Choice> {
+fn selected_params(write: &Admission<'_>, object: &dyn Object) -> Option<ParamSelection> {
     let validating = |policy: &ValidatingAdmissionPolicy| policy.spec.as_ref()?.param_kind.clone();
     let mutating = |policy: &MutatingAdmissionPolicy| policy.spec.as_ref()?.param_kind.clone();
     if let Some(kind) = object

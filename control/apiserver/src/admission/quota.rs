@@ -1,9 +1,10 @@
 //! Charges a write to its namespace's ResourceQuotas. Upstream:
 //! apiserver/pkg/admission/plugin/resourcequota.
 //!
-//! A quota's `status.used` rises in the object's own transaction, so concurrent writers cannot
-//! exceed a limit together.
-//! `resource_quota` commits the charges, and the quota controller lowers the usage.
+//! A quota's `status.used` is raised in the same transaction that stores the object, so concurrent
+//! writers cannot exceed a limit together. This plugin computes the increase, which is called a
+//! *charge*. The module `resource_quota` commits it, and the quota controller lowers the usage
+//! again later.
 
 use super::{Admission, New, Old};
 use crate::resource_quota::ledger::Charge;
@@ -70,8 +71,8 @@ pub(super) fn charge(
     Ok(())
 }
 
-/// A ResourceClaim's usage in terms of extended resources. A claim that the scheduler creates for a
-/// pod's extended resources was already charged with that pod.
+/// A ResourceClaim's usage in terms of extended resources. The scheduler may create a claim for a
+/// pod's extended resources. What that pod was already charged for is not counted again.
 fn as_extended(write: &Admission<'_>, claim: &ResourceClaim) -> ResourceList {
     let uid =
         extended_usage::made_for(claim).filter(|_| write.user.name == "system:kube-scheduler");

@@ -34,22 +34,23 @@ pub(super) fn fits_node(
             .and_then(|status| status.allocatable.as_ref()),
     );
     let wanted = requests(new);
-    let short = |name: &str| {
+    let shortfall = |name: &str| {
         let amount = if name == "cpu" {
             Quantity::milli
         } else {
             Quantity::value
         };
-        let (wanted, most) = (amount(wanted.get(name)?), amount(allocatable.get(name)?));
-        (wanted > most).then(|| format!("{name}, requested: {wanted}, allocatable: {most}"))
+        let (wanted, available) = (amount(wanted.get(name)?), amount(allocatable.get(name)?));
+        (wanted > available)
+            .then(|| format!("{name}, requested: {wanted}, allocatable: {available}"))
     };
-    let short: Vec<String> = RESIZABLE.into_iter().filter_map(short).collect();
-    if short.is_empty() {
+    let shortfalls: Vec<String> = RESIZABLE.into_iter().filter_map(shortfall).collect();
+    if shortfalls.is_empty() {
         return Ok(());
     }
-    let short = short.join("; ");
+    let shortfalls = shortfalls.join("; ");
     let mut error = write.forbidden(format!(
-        "node didn't have enough allocatable resources: {short}"
+        "node didn't have enough allocatable resources: {shortfalls}"
     ));
     error.details.get_or_insert_default().causes = Some(vec![StatusCause {
         reason: Some("NodeCapacity".to_owned()),
@@ -58,8 +59,9 @@ pub(super) fn fits_node(
     Err(error)
 }
 
-/// Whether the node runs a Caravel release without in-place resize. Such a node copies the spec
-/// into the status without changing the cgroups, which would free quota that is still in use.
+/// Whether the node runs a Caravel release without in-place resize. Such a node would report the
+/// new resources in the pod's status without changing its cgroups. A pod that shrinks would then
+/// release ResourceQuota for resources that it still uses.
 fn predates_resize(node: &Node) -> bool {
     node.status.as_ref().is_some_and(|status| {
         let runtime = status.node_info.as_ref();

@@ -20,11 +20,11 @@ pub(super) fn apply(
     write.needs_defaults |= spec.runtime_class_name.is_some();
     // Only a RuntimeClass may set the overhead. A pod that set its own could evade the maximum of a
     // LimitRange.
-    let states_overhead = spec
+    let has_overhead = spec
         .overhead
         .as_ref()
         .is_some_and(|overhead| !overhead.is_empty());
-    let without_overhead = || match states_overhead {
+    let require_no_overhead = || match has_overhead {
         true => Err(write.forbidden(
             "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead",
         )),
@@ -35,7 +35,7 @@ pub(super) fn apply(
         .as_deref()
         .filter(|name| !name.is_empty())
     else {
-        return without_overhead();
+        return require_no_overhead();
     };
     let class = write
         .snapshot
@@ -48,7 +48,7 @@ pub(super) fn apply(
         .as_ref()
         .and_then(|overhead| overhead.pod_fixed.as_ref());
     if fixed.is_none() {
-        without_overhead()?;
+        require_no_overhead()?;
     }
     if let Some(fixed) = fixed
         && spec.overhead.get_or_insert_with(|| fixed.clone()) != fixed

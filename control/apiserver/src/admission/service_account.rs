@@ -15,8 +15,8 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 const TOKEN_MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// The token's lifetime in seconds. Upstream adds 7 to the hour, to distinguish these tokens from
-/// those that users request.
+/// The token's lifetime in seconds. Upstream adds 7 seconds to the hour, to distinguish these
+/// tokens from those that users request.
 const TOKEN_EXPIRY_SECONDS: i64 = 3607;
 const MODE: i32 = 0o644;
 const MIRROR: &str = "kubernetes.io/config.mirror";
@@ -165,7 +165,7 @@ fn mount(spec: &mut PodSpec, legacy: Option<Volume>) {
         .iter()
         .flatten()
         .find(|volume| volume.name.starts_with("kube-api-access-"));
-    let (name, new) = match existing {
+    let (name, is_new_volume) = match existing {
         Some(volume) => (volume.name.clone(), false),
         None => (generate::name("kube-api-access-"), true),
     };
@@ -184,7 +184,7 @@ fn mount(spec: &mut PodSpec, legacy: Option<Volume>) {
             });
         mounted = true;
     }
-    if mounted && new {
+    if mounted && is_new_volume {
         spec.volumes.get_or_insert_default().push(match legacy {
             Some(secret) => Volume { name, ..secret },
             None => volume(name),

@@ -70,8 +70,8 @@ pub(crate) struct Range {
 }
 
 impl Range {
-    /// The precondition of an allocation from this range: its ServiceCIDR is unchanged, and so not
-    /// being deleted.
+    /// The precondition for an allocation from this range: its ServiceCIDR must be unchanged at the
+    /// commit, which ensures that its deletion has not begun.
     pub fn check(&self) -> Option<Change> {
         self.service_cidr.as_ref().map(|entry| Change::Check {
             key: entry.key.clone(),
@@ -80,19 +80,20 @@ impl Range {
     }
 }
 
-/// All usable ranges, in the order of allocation. `own` are the server's configured CIDRs.
-pub(crate) fn all(own: Cidrs, snapshot: &Snapshot) -> Vec<Range> {
-    let own = Vec::from_iter(
-        own.iter()
+/// All usable ranges, in the order of allocation: the server's configured CIDRs come first.
+pub(crate) fn all(configured_cidrs: Cidrs, snapshot: &Snapshot) -> Vec<Range> {
+    let configured_cidrs = Vec::from_iter(
+        configured_cidrs
+            .iter()
             .filter_map(|network| ServiceRange::new(network).ok()),
     );
-    let configured = own.iter().map(|&network| Range {
+    let configured = configured_cidrs.iter().map(|&network| Range {
         network,
         service_cidr: None,
     });
     let mut ranges: Vec<Range> = configured.collect();
-    let more = <ServiceCIDR as caravel_api::Kind>::resource_type().prefix(None);
-    for entry in snapshot.list(&more) {
+    let service_cidr_keys = <ServiceCIDR as caravel_api::Kind>::resource_type().prefix(None);
+    for entry in snapshot.list(&service_cidr_keys) {
         let Ok(cidr) = entry.decode::<ServiceCIDR>() else {
             tracing::error!(key = %entry.key, "a ServiceCIDR cannot be read");
             continue;
@@ -107,7 +108,7 @@ pub(crate) fn all(own: Cidrs, snapshot: &Snapshot) -> Vec<Range> {
         let networks = networks.filter_map(|text| ServiceRange::new(text.parse().ok()?).ok());
         ranges.extend(
             networks
-                .filter(|network| !own.contains(network))
+                .filter(|network| !configured_cidrs.contains(network))
                 .map(|network| Range {
                     network,
                     service_cidr: Some(entry.clone()),

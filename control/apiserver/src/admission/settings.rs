@@ -11,7 +11,8 @@ pub struct AdmissionSettings {
     pub legacy_token_secrets: bool,
     /// Enables the admission plugin DenyServiceExternalIPs.
     pub deny_service_external_ips: bool,
-    /// The pod CIDRs and this server's port, for warnings about `externalIPs`.
+    /// The cluster's pod CIDRs. A Service with an external IP in them gets a warning.
     pub cluster_cidr: Option<caravel_net::Cidrs>,
+    /// This server's port. A Service that uses it on an external IP gets a warning.
     pub api_port: Option<u16>,
 }

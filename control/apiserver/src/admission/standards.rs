@@ -110,16 +110,22 @@ impl<'a> Review<'a> {
             let on_host = list(&spec["volumes"]).filter(|volume| is_set(&volume["hostPath"]));
             self.report_named("hostPath volumes", "volume", on_host, "");
         }
-        self.report_uses("hostPort", "container", self.all(), "hostPort", |fields| {
-            let ports = list(&fields["ports"]).map(|port| &port["hostPort"]);
-            ports
-                .filter(|port| is_set(port))
-                .map(Value::to_string)
-                .collect()
-        });
+        self.report_uses(
+            "hostPort",
+            "container",
+            self.all_containers(),
+            "hostPort",
+            |fields| {
+                let ports = list(&fields["ports"]).map(|port| &port["hostPort"]);
+                ports
+                    .filter(|port| is_set(port))
+                    .map(Value::to_string)
+                    .collect()
+            },
+        );
         if level.minor >= 34 {
             let check = "probe or lifecycle host";
-            self.report_uses(check, "container", self.all(), check, |fields| {
+            self.report_uses(check, "container", self.all_containers(), check, |fields| {
                 let probes =
                     ["livenessProbe", "readinessProbe", "startupProbe"].map(|name| &fields[name]);
                 let hooks = ["postStart", "preStop"].map(|name| &fields["lifecycle"][name]);
@@ -237,7 +243,7 @@ impl<'a> Review<'a> {
     }
 
     fn added_capabilities(&mut self, check: &'static str, allowed: &str) {
-        let (containers, names) = offenders(self.all(), |container| {
+        let (containers, names) = offenders(self.all_containers(), |container| {
             let added = list(&container["securityContext"]["capabilities"]["add"]);
             added
                 .filter(|name| !is_in(name, allowed))
@@ -257,18 +263,18 @@ impl<'a> Review<'a> {
         &mut self,
         check: &'static str,
         noun: &str,
-        all: impl Iterator<Item = &'a Value>,
+        items: impl Iterator<Item = &'a Value>,
         what: &str,
         forbidden: fn(&Value) -> Vec<String>,
     ) {
-        let (users, values) = offenders(all, forbidden);
-        let verb = if users.len() == 1 { "uses" } else { "use" };
+        let (offending, values) = offenders(items, forbidden);
+        let verb = if offending.len() == 1 { "uses" } else { "use" };
         let plural = if values.len() == 1 { "" } else { "s" };
         let advice = format!("{verb} {what}{plural} {}", values.join(", "));
-        self.report_named(check, noun, users.into_iter(), &advice);
+        self.report_named(check, noun, offending.into_iter(), &advice);
     }
 
-    fn all(&self) -> impl Iterator<Item = &'a Value> + use<'a> {
+    fn all_containers(&self) -> impl Iterator<Item = &'a Value> + use<'a> {
         let spec = self.spec;
         ["initContainers", "containers", "ephemeralContainers"]
             .into_iter()
@@ -279,7 +285,8 @@ impl<'a> Review<'a> {
         self.report_named(
             check,
             "container",
-            self.all().filter(|container| violates(container)),
+            self.all_containers()
+                .filter(|container| violates(container)),
             advice,
         );
     }
@@ -315,7 +322,7 @@ impl<'a> Review<'a> {
         self.report_named(
             check,
             "pod or container",
-            self.all().filter(|container| {
+            self.all_containers().filter(|container| {
                 !container["securityContext"]
                     .get(field)
                     .or(of_pod)
@@ -325,6 +332,7 @@ impl<'a> Review<'a> {
         );
     }
 
+    /// Reports one violation that names all `offenders`, as in `containers "a", "b" ADVICE`.
     fn report_named(
         &mut self,
         check: &'static str,
@@ -420,10 +428,13 @@ mod tests {
     }
 
     #[test]
-    fn each_breach_is_found_at_its_level() {
+    fn each_violation_is_found_at_its_level() {
         let context = json!({"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}});
         let good = json!({"securityContext": {"runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"}}, "containers": [{"name": "c", "securityContext": context}]});
-        let own = "/containers/0/securityContext";
+        let of_container = "/containers/0/securityContext";
+        // Each case sets one field of a compliant pod. It has the JSON pointer of the field's
+        // parent, the field, its value, and the check that fails at the baseline and at the
+        // restricted level.
         #[rustfmt::skip]
         let cases = [
             ("", "hostname", json!("h"), "", ""),
@@ -433,11 +444,11 @@ mod tests {
             ("/containers/0", "ports", json!([{"hostPort": 80}]), "hostPort", "hostPort"),
             ("/securityContext", "sysctls", json!([{"name": "vm.x"}]), "forbidden sysctls", "forbidden sysctls"),
             ("/securityContext", "runAsUser", json!(0), "", "runAsUser=0"),
-            (own, "privileged", json!(true), "privileged", "privileged"),
-            (own, "runAsNonRoot", json!(false), "", "runAsNonRoot != true"),
-            (own, "seccompProfile", json!({"type": "Unconfined"}), "seccompProfile", "seccompProfile"),
-            (own, "capabilities", json!({"drop": ["ALL"], "add": ["NET_RAW"]}), "non-default capabilities", "unrestricted capabilities"),
-            (own, "capabilities", json!({"drop": ["ALL"], "add": ["CAP_SYS_ADMIN"]}), "non-default capabilities", "unrestricted capabilities"),
+            (of_container, "privileged", json!(true), "privileged", "privileged"),
+            (of_container, "runAsNonRoot", json!(false), "", "runAsNonRoot != true"),
+            (of_container, "seccompProfile", json!({"type": "Unconfined"}), "seccompProfile", "seccompProfile"),
+            (of_container, "capabilities", json!({"drop": ["ALL"], "add": ["NET_RAW"]}), "non-default capabilities", "unrestricted capabilities"),
+            (of_container, "capabilities", json!({"drop": ["ALL"], "add": ["CAP_SYS_ADMIN"]}), "non-default capabilities", "unrestricted capabilities"),
         ];
         for (parent, field, value, baseline, restricted) in cases {
             let mut pod = json!({"spec": good});

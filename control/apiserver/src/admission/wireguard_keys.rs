@@ -7,7 +7,7 @@ use caravel_net::node::WIREGUARD_KEY;
 use caravel_store::Index;
 use k8s_openapi::api::core::v1::Node;
 
-/// Longer values are not indexed. A valid key has 44 characters.
+/// The maximum length of a key that is indexed and checked. A valid key has 44 characters.
 const MAX_INDEXED: usize = 64;
 
 static BY_KEY: Index<Node> = Index::new(|node| key(node).cloned().into_iter().collect());
@@ -17,7 +17,8 @@ fn key(node: &Node) -> Option<&String> {
     key.filter(|key| key.len() <= MAX_INDEXED)
 }
 
-/// It also runs for status writes, which may change annotations.
+/// Refuses a write that sets a Node's key to that of another Node. This also runs for status
+/// writes, because they can change the annotation that holds the key.
 pub(super) fn refuse_copy(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
@@ -28,13 +29,13 @@ pub(super) fn refuse_copy(
     let Some(new) = node.and_then(key).filter(|new| Some(*new) != before) else {
         return Ok(());
     };
-    let holders = write.snapshot.lookup(&BY_KEY, None, new);
-    let mut holders = holders.filter_map(|entry| entry.decode::<Node>().ok());
+    let owners = write.snapshot.lookup(&BY_KEY, None, new);
+    let mut owners = owners.filter_map(|entry| entry.decode::<Node>().ok());
     let own_name = node.map(|node| node.metadata.name());
-    match holders.find(|holder| Some(holder.metadata.name()) != own_name) {
-        Some(holder) => {
-            let holder = holder.metadata.name();
-            Err(write.forbidden(format!("{WIREGUARD_KEY} is the key of node {holder:?}")))
+    match owners.find(|owner| Some(owner.metadata.name()) != own_name) {
+        Some(owner) => {
+            let owner = owner.metadata.name();
+            Err(write.forbidden(format!("{WIREGUARD_KEY} is the key of node {owner:?}")))
         }
         None => Ok(()),
     }

@@ -57,6 +57,8 @@ pub(super) fn allocate(
     }
 }
 
+/// Checks the cluster IPs that the Service requests, and picks one for each family that lacks one.
+/// `held` contains the addresses that the Service had before this write.
 fn assign_ips(
     write: &mut Admission<'_>,
     spec: &mut ServiceSpec,
@@ -76,8 +78,11 @@ fn assign_ips(
             })?;
         }
     }
-    let is_new = old.is_none_or(|old| old.ip_families != spec.ip_families);
-    if ips.first().is_none_or(|first| first != "None" && is_new) {
+    let families_changed = old.is_none_or(|old| old.ip_families != spec.ip_families);
+    if ips
+        .first()
+        .is_none_or(|first| first != "None" && families_changed)
+    {
         let families = spec.ip_families.iter().flatten().take(2).skip(ips.len());
         for family in families.filter_map(|name| Family::named(name)) {
             ips.push(pick_free_ip(write, family)?.to_string());
@@ -89,10 +94,13 @@ fn assign_ips(
 }
 
 fn check_requested_ip(write: &mut Admission<'_>, ip: IpAddr) -> Result<(), String> {
-    let own = write.inputs.services;
-    let ranges = range::all(own, &write.snapshot);
+    let configured = write.inputs.services;
+    let ranges = range::all(configured, &write.snapshot);
     let Some(range) = ranges.iter().find(|range| range.network.holds(ip)) else {
-        let valid = own.of(Family::of(ip)).unwrap_or(own.primary()).trunc();
+        let valid = configured
+            .of(Family::of(ip))
+            .unwrap_or(configured.primary())
+            .trunc();
         return Err(format!(
             "the provided IP ({ip}) is not in the valid range. The range of valid IPs is {valid}"
         ));

@@ -12,8 +12,8 @@ use std::net::IpAddr;
 const SINGLE: &str = "SingleStack";
 const REQUIRE: &str = "RequireDualStack";
 
-/// `cluster` lists the cluster's families, the primary one first. Malformed values are left to
-/// validation.
+/// Fills in `ipFamilies` and `ipFamilyPolicy`, and checks them. `cluster` lists the cluster's
+/// families, the primary one first. Malformed values are left to validation.
 pub(super) fn complete(
     spec: &mut ServiceSpec,
     old: Option<&ServiceSpec>,
@@ -23,21 +23,27 @@ pub(super) fn complete(
         (&old.cluster_ips, &old.ip_families) == (&spec.cluster_ips, &spec.ip_families)
             && old.ip_family_policy == spec.ip_family_policy
     };
-    // An update that leaves these fields alone is not checked again. A Service thus gains no family
-    // when the cluster does, and one that an earlier release stored can still be updated.
+    // An update that leaves these fields alone is not checked again. An existing Service therefore
+    // stays single-stack when the cluster becomes dual-stack, and a Service that an earlier release
+    // accepted can still be updated.
     if spec.ip_families.is_some() && old.is_some_and(same) {
         return Ok(());
     }
     let at = Path::new("spec");
     // A headless Service without a selector gets no IP and selects no pod, so any family is valid.
-    let is_manual = spec.cluster_ip.as_deref() == Some("None") && spec.selector.is_none();
-    let default = if is_manual { REQUIRE } else { SINGLE };
+    let is_headless_without_selector =
+        spec.cluster_ip.as_deref() == Some("None") && spec.selector.is_none();
+    let default = if is_headless_without_selector {
+        REQUIRE
+    } else {
+        SINGLE
+    };
     let policy = (spec.ip_family_policy).get_or_insert_with(|| default.to_owned());
     let bad_policy = |why: &str| FieldError::invalid(&at.child("ipFamilyPolicy"), &**policy, why);
     let ips = spec.cluster_ips.as_deref().unwrap_or_default();
     let families = spec.ip_families.get_or_insert_default();
     for (count, what) in [(ips.len(), "cluster IPs"), (families.len(), "IP families")] {
-        if policy == SINGLE && count == 2 && !is_manual {
+        if policy == SINGLE && count == 2 && !is_headless_without_selector {
             return Err(bad_policy(&format!(
                 "must be 'RequireDualStack' or 'PreferDualStack' when multiple {what} are specified"
             )));
@@ -52,7 +58,7 @@ pub(super) fn complete(
         }
         families.push(family.to_string());
     }
-    if !is_manual {
+    if !is_headless_without_selector {
         if policy == REQUIRE && cluster.len() < 2 {
             return Err(bad_policy(
                 "this cluster is not configured for dual-stack services",
@@ -72,13 +78,13 @@ pub(super) fn complete(
     if families.is_empty() {
         families.extend(cluster.first().map(Family::to_string));
     }
-    // An update that drops the secondary family must change the policy too, so it is not added
-    // back.
+    // A dual-stack policy adds the second family. The exception is an update that has just removed
+    // that family: the client must also change the policy, and validation reports it if not.
     let had_two = old.and_then(|old| old.ip_families.as_ref().map(Vec::len)) == Some(2);
     if let [only] = &families[..]
         && policy != SINGLE
         && !had_two
-        && (is_manual || cluster.len() == 2)
+        && (is_headless_without_selector || cluster.len() == 2)
     {
         let other = Family::named(only).map(|family| family.other().to_string());
         families.extend(other);
@@ -94,6 +100,8 @@ mod tests {
     #[test]
     fn families_follow_from_the_policy_the_ips_and_the_cluster() {
         let (prefer, require) = ("PreferDualStack", REQUIRE);
+        // Each case has the cluster's families, the Service's spec, and either the resulting
+        // families or the path of the invalid field.
         #[rustfmt::skip] // a table
         let cases: [(&[Family], _, _); 13] = [
             (&[V4], json!({}), "IPv4"),

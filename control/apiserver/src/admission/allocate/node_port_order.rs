@@ -1,13 +1,15 @@
-//! The order in which node ports are tried for a Service that names none.
+//! The order in which node ports are tried for a Service that does not specify one.
 //!
-//! The lowest ports come last, so that a manifest can name one of them without a collision. Upstream: `calculateRangeOffset` in
+//! The lowest ports of the range are the *static band*. They are tried last, so that a manifest can
+//! specify one of them with little risk of a collision. Upstream: `calculateRangeOffset` in
 //! pkg/registry/core/service/portallocator.
 
 use std::ops::RangeInclusive;
 
 use rand::{Rng, RngExt as _};
 
-/// Every port of the range once: the upper band from a random start, and then the static band likewise.
+/// Yields every port of the range once: first those above the static band, and then the static
+/// band. Each of the two parts starts at a random port and wraps around.
 pub(super) fn candidates<R: Rng>(
     range: &RangeInclusive<u16>,
     random: &mut R,

@@ -50,7 +50,11 @@ impl<'a> Scope<'a> {
         }
     }
 
-    fn raw(&self, expression: &Expression, budget: &mut Budget) -> Result<Value, Failure> {
+    fn evaluate_program(
+        &self,
+        expression: &Expression,
+        budget: &mut Budget,
+    ) -> Result<Value, Failure> {
         match &expression.program {
             Ok(program) => program.evaluate_in(self, budget),
             Err(why) => Err(Failure::Error(why.to_string())),
@@ -62,7 +66,7 @@ impl<'a> Scope<'a> {
         expression: &Expression,
         budget: &mut Budget,
     ) -> Result<Value, String> {
-        self.raw(expression, budget)
+        self.evaluate_program(expression, budget)
             .map_err(|failure| match failure {
                 Failure::OutOfBudget => failure.to_string(),
                 _ => format!(
@@ -134,6 +138,7 @@ impl Host for Scope<'_> {
         })
     }
 
+    /// Evaluates one of the policy's `variables`, and caches the result.
     fn composed(&self, name: &str, budget: &mut Budget) -> Result<Value, Failure> {
         if let Some(known) = self.computed.borrow().get(name) {
             return known.clone();
@@ -141,13 +146,14 @@ impl Host for Scope<'_> {
         let expression = self.variables.and_then(|variables| variables.get(name));
         let expression =
             expression.ok_or_else(|| Failure::Error(format!("no such key: {name}")))?;
-        // A variable that repeats the name of an earlier one can refer to itself.
+        // A variable that repeats the name of an earlier one can refer to itself. Caching this
+        // error during the evaluation prevents endless recursion.
         let cycle = Failure::Error(format!("variable {name:?} refers to itself"));
         self.computed
             .borrow_mut()
             .insert(name.to_owned(), Err(cycle));
         let result = self
-            .raw(expression, budget)
+            .evaluate_program(expression, budget)
             .map_err(|failure| match failure {
                 Failure::Variable(_) => failure,
                 _ if failure.is_fatal() => failure,

@@ -26,7 +26,9 @@ pub(super) struct Expression {
 }
 
 pub(crate) struct Webhook {
+    /// The name of the webhook configuration object that contains this webhook.
     pub configuration: String,
+    /// The webhook's spec. A ValidatingWebhook is converted to this type as well.
     pub spec: MutatingWebhook,
     pub mutating: bool,
     /// The time and error of this server's latest call, if that call failed.
@@ -38,6 +40,7 @@ pub(crate) struct Webhook {
 pub(super) struct Policy {
     pub name: String,
     pub ignores_failures: bool,
+    /// Whether the policy has `reinvocationPolicy: IfNeeded`.
     pub reinvoked: bool,
     pub param_kind: Option<ParamKind>,
     pub matcher: Matcher,
@@ -57,8 +60,8 @@ pub(super) struct Binding {
     pub actions: Vec<String>,
 }
 
-/// The policies and webhooks of the mutating or the validating phase. They are invoked in this
-/// order, which is that of their objects' names.
+/// The policies and webhooks of the mutating or the validating phase. Policies are invoked before
+/// webhooks, and each list is sorted by the names of its objects.
 #[derive(Default)]
 pub(crate) struct Phase {
     pub(super) policies: Vec<(Arc<Policy>, Arc<Binding>)>,
@@ -69,6 +72,7 @@ pub(crate) struct Phase {
 pub(crate) struct Configuration {
     pub mutating: Phase,
     pub validating: Phase,
+    /// The revision and the compiled form of each object that this configuration was built from.
     sources: Vec<(Revision, Compiled)>,
 }
 

@@ -20,7 +20,8 @@ pub(crate) async fn admit(
         annotations: Some(&context.annotations),
         dry_run: false,
     };
-    // The name in a proxy's path may be `scheme:name:port`. Rules match the name alone, so a port does not evade them.
+    // The name in a proxy's path may be `scheme:name:port`. Rules are matched against the bare
+    // name, so that a client cannot evade them by adding a port.
     let parts: Vec<&str> = target.name.split(':').collect();
     let name = parts[usize::from(parts.len() == 3)].to_owned();
     let Some(review) = Review::of(
@@ -73,6 +74,8 @@ fn options(context: &RequestContext, target: &Target) -> Value {
     let query = &context.query;
     let mut options = match target.subresource {
         "proxy" => {
+            // Skips the segments of `/api/v1/namespaces/NS/pods/NAME/proxy`, or those of
+            // `/api/v1/nodes/NAME/proxy`, including the empty one before the first slash.
             let skipped = if target.resource_type.is_namespaced() {
                 8
             } else {

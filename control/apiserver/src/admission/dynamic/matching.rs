@@ -18,16 +18,19 @@ pub(super) struct Subject<'a, 'n> {
 
 /// The compiled rules and selectors of one webhook, policy or binding.
 pub(crate) struct Matcher {
-    /// None matches every resource.
+    /// The rules that select requests. If this is `None`, every resource matches.
     rules: Option<Vec<NamedRuleWithOperations>>,
     excluded: Vec<NamedRuleWithOperations>,
+    /// Whether `matchPolicy` is `Equivalent`, so that a rule also matches requests for other
+    /// versions of its resource.
     equivalent: bool,
     pub(super) namespaces: Selector,
     pub(super) objects: Selector,
 }
 
 impl Matcher {
-    /// For a policy or a binding, which match every resource if they have no rules.
+    /// Builds the matcher of a policy or a binding. These match every resource if they have no
+    /// rules.
     pub(super) fn new(resources: Option<&MatchResources>) -> Self {
         let resources = resources.cloned().unwrap_or_default();
         let selector = |given: &Option<LabelSelector>| {
@@ -45,7 +48,7 @@ impl Matcher {
         }
     }
 
-    /// A webhook without rules matches nothing.
+    /// Builds the matcher of a webhook. A webhook without rules matches nothing.
     pub(super) fn of_webhook(resources: &MatchResources) -> Self {
         let mut matcher = Self::new(Some(resources));
         matcher.rules.get_or_insert_default();
@@ -67,7 +70,7 @@ impl Matcher {
         &self,
         rules: &[NamedRuleWithOperations],
         subject: &Subject<'a, '_>,
-        unknown_name: bool,
+        matches_unknown_name: bool,
     ) -> Option<&'a ResourceTypeRef> {
         let count = if self.equivalent {
             subject.versions.len()
@@ -80,9 +83,9 @@ impl Matcher {
             .unwrap_or_default()
         {
             [] => true,
-            names => subject
-                .name
-                .map_or(unknown_name, |name| names.iter().any(|one| one == name)),
+            names => subject.name.map_or(matches_unknown_name, |name| {
+                names.iter().any(|one| one == name)
+            }),
         };
         let mut versions = subject.versions.iter().take(count);
         versions.find(|resource_type| {
@@ -126,7 +129,8 @@ mod tests {
     fn rules_select_a_version() {
         let versions = ["", "events.k8s.io"]
             .map(|group| ResourceTypeRef::from(by_resource(group, "v1", "events").unwrap()));
-        // Group, resource, scope and match policy of the rule; the request's subresource; the group that is chosen.
+        // Each case has the rule's group, resource, scope and match policy, then the request's
+        // subresource, and finally the API group in which the rule is expected to match.
         for (group, resource, scope, policy, subresource, expected) in [
             ("", "events", "*", "Exact", "", Some("")),
             ("*", "*", "Namespaced", "Equivalent", "", Some("")),

@@ -1,4 +1,5 @@
-//! Metrics of webhooks and policies. A name that promtool accepts is the same as in Kubernetes.
+//! The metrics of admission webhooks and policies. They have the same names as in Kubernetes,
+//! unless promtool's linter rejects that name.
 
 use super::configuration::Webhook;
 use crate::outbound::webhook::DURATION_BUCKETS;

@@ -21,7 +21,9 @@ use std::sync::Arc;
 /// object.
 #[derive(Default)]
 pub(crate) struct Rounds {
+    /// The number of finished rounds.
     finished: usize,
+    /// The number of times that the object has been changed.
     changes: usize,
     /// For each position with `reinvocationPolicy: IfNeeded`, the value of `changes` when its call
     /// returned.
@@ -31,7 +33,7 @@ pub(crate) struct Rounds {
 impl Rounds {
     pub(crate) const COUNT: usize = 2;
 
-    /// Records a change of the object from outside a round.
+    /// Records that a built-in plugin has changed the object between two rounds.
     pub(crate) fn changed(&mut self) {
         self.changes += 1;
     }
@@ -44,9 +46,9 @@ impl Rounds {
                 .is_some_and(|changes_seen| *changes_seen < self.changes)
     }
 
-    fn invoked(&mut self, position: usize, changed: bool, reinvoked: bool) {
+    fn record_call(&mut self, position: usize, changed: bool, may_reinvoke: bool) {
         self.changes += usize::from(changed);
-        if reinvoked {
+        if may_reinvoke {
             self.changes_seen.insert(position, self.changes);
         }
     }
@@ -69,7 +71,7 @@ pub(super) async fn round(
             if changed {
                 objects = adopt(request, &objects, &mutated).await?;
             }
-            rounds.invoked(position, changed, policy.reinvoked);
+            rounds.record_call(position, changed, policy.reinvoked);
         }
     }
     for (index, hook) in phase.webhooks.iter().enumerate() {
@@ -89,7 +91,7 @@ pub(super) async fn round(
             format!("mutation.webhook.admission.k8s.io/{call}"),
             &record.to_string(),
         );
-        rounds.invoked(
+        rounds.record_call(
             position,
             patched.is_some(),
             hook.spec.reinvocation_policy.as_deref() == Some("IfNeeded"),
@@ -118,12 +120,14 @@ async fn adopt(
     objects: &Objects,
     mutated: &Objects,
 ) -> Result<Arc<Objects>, ApiError> {
-    let alone = Objects::new(
+    let without_old = Objects::new(
         mutated.resource_type.clone(),
         mutated.new.clone(),
         Arc::default(),
     );
-    let converted = request.in_version(&alone, &objects.resource_type).await?;
+    let converted = request
+        .in_version(&without_old, &objects.resource_type)
+        .await?;
     Ok(Objects::new(
         objects.resource_type.clone(),
         converted.new.clone(),

@@ -30,8 +30,8 @@ async fn selected(
     }
 }
 
-/// Loads the parameter objects that the binding selects. The policy is evaluated once for each. An
-/// error is subject to its `failurePolicy`.
+/// Loads the parameter objects that the binding selects. The policy is evaluated once for each of
+/// them. If loading fails, the caller applies the policy's `failurePolicy`.
 async fn params(
     request: &Request<'_>,
     policy: &Policy,

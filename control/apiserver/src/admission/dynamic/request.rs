@@ -28,8 +28,9 @@ pub(crate) struct Caller<'a> {
     pub dry_run: bool,
 }
 
-/// The webhook responses so far, for reuse by retries. The key is the `Webhook`'s address in memory
-/// and the request that was sent to it.
+/// The webhook responses that this request has received. When the write is retried, they are
+/// reused. The key is the `Webhook`'s address in memory and the AdmissionRequest that was sent to
+/// it.
 type Responses = HashMap<(usize, Bytes), Result<Bytes, String>>;
 
 pub(super) struct Request<'a> {
@@ -39,7 +40,8 @@ pub(super) struct Request<'a> {
     pub responses: Mutex<Responses>,
     options: Value,
     versions: Vec<ResourceTypeRef>,
-    /// Group, version and kind of a subresource whose body is not the object itself.
+    /// The group, version and kind of the request's body, if that is not the object itself. For
+    /// example, the body of the `scale` subresource is a Scale.
     body_kind: Option<(&'static str, &'static str, &'static str)>,
 }
 
@@ -124,17 +126,17 @@ impl<'a> Request<'a> {
         operation: &'static str,
         options: Value,
     ) -> Self {
-        let (own, subresource) = (&target.version, target.subresource);
+        let (requested, subresource) = (&target.version, target.subresource);
         let catalog = snapshot.catalog();
         let others = catalog.resource_types().filter(|resource_type| {
-            own.is_stored()
-                && resource_type.storage == own.storage
-                && *resource_type != own
+            requested.is_stored()
+                && resource_type.storage == requested.storage
+                && *resource_type != requested
                 && (subresource.is_empty() || resource_type.subresource(subresource).is_some())
         });
-        let body_kind = match (own.plural.as_str(), subresource) {
+        let body_kind = match (requested.plural.as_str(), subresource) {
             (_, "scale") => Some(("autoscaling", "v1", "Scale")),
-            _ if !own.group.is_empty() => None,
+            _ if !requested.group.is_empty() => None,
             ("bindings", _) | (_, "binding") => Some(("", "v1", "Binding")),
             (_, "eviction") => Some(("policy", "v1", "Eviction")),
             (_, "token") => Some(("authentication.k8s.io", "v1", "TokenRequest")),
@@ -152,7 +154,7 @@ impl<'a> Request<'a> {
             operation,
             responses: Mutex::default(),
             options,
-            versions: [own].into_iter().chain(others).cloned().collect(),
+            versions: [requested].into_iter().chain(others).cloned().collect(),
             body_kind,
         }
     }
@@ -217,7 +219,8 @@ impl<'a> Request<'a> {
         let selected = if matcher.namespaces.is_empty() {
             true
         } else if self.is_namespace() {
-            // A write to a subresource is matched by the stored labels, which come last.
+            // `identity.labels` has the new labels first and the stored ones last. A write to a
+            // subresource is matched by the stored labels.
             let labels = match self.target.subresource {
                 "" => identity.labels.first(),
                 _ => identity.labels.last(),
@@ -319,7 +322,8 @@ impl<'a> Request<'a> {
             Some(object) => Ok(version::shown(resource_type, object)),
         };
         let (new, mut old) = (shown(new)?, shown(old)?);
-        // A deletion reads a custom resource in the version that it is stored in.
+        // In a deletion, a custom resource is still in the version that it was stored in, so it
+        // must be converted to the request's version.
         if self.operation == "DELETE" && conversion::applies(resource_type) {
             old = self.convert(old, resource_type, resource_type).await?;
         }

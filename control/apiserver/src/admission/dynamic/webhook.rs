@@ -24,8 +24,8 @@ fn ignores_failures(hook: &Webhook) -> bool {
     hook.spec.failure_policy.as_deref() == Some("Ignore")
 }
 
-/// Whether a node is renewing its Lease. Webhooks skip this write: if one could fail or delay it,
-/// every node would be marked as lost.
+/// Whether a node is renewing its Lease. Webhooks are not called for this write: if a webhook could
+/// fail or delay it, every node would be marked as unreachable.
 fn is_heartbeat(request: &Request<'_>) -> bool {
     let target = &request.target;
     request.caller.user.as_node().is_some()
@@ -180,6 +180,7 @@ async fn response(
         object: &'a Value,
         old_object: &'a Value,
     }
+    // Adds the empty fields that Go's JSON encoder always writes, because webhooks may expect them.
     let object = version::completed(&objects.new);
     let old_object = version::completed(&objects.old);
     let review = AdmissionRequest {
@@ -216,6 +217,7 @@ async fn post(
     let head = format!(
         r#"{{"kind":"AdmissionReview","apiVersion":"admission.k8s.io/{version}","request":{{"uid":"{uid}","#
     );
+    // `review` is a JSON object. Its opening brace is dropped, so that its members follow `uid`.
     let body = [head.as_bytes(), review.get(1..).unwrap_or_default(), b"}"].concat();
     let seconds = spec.timeout_seconds.unwrap_or(10).unsigned_abs().into();
     let body = Client::new(&spec.client_config)?

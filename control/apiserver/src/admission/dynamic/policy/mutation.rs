@@ -21,10 +21,10 @@ pub(in crate::admission::dynamic) async fn mutate(
     binding: &Binding,
     objects: &Arc<Objects>,
 ) -> Result<Option<(Arc<Objects>, bool)>, ApiError> {
-    let Some(first) = selected(request, policy, binding, objects).await? else {
+    let Some(original) = selected(request, policy, binding, objects).await? else {
         return Ok(None);
     };
-    let failed = |why: String| match policy.ignores_failures {
+    let apply_failure_policy = |why: String| match policy.ignores_failures {
         true => Ok(()),
         false => Err(request.forbidden(
             objects,
@@ -36,14 +36,14 @@ pub(in crate::admission::dynamic) async fn mutate(
     };
     let params = params(request, policy, binding)
         .await
-        .or_else(|why| failed(why).map(|()| Vec::new()))?;
-    let (mut current, mut invoked) = (first.clone(), false);
+        .or_else(|why| apply_failure_policy(why).map(|()| Vec::new()))?;
+    let (mut current, mut invoked) = (original.clone(), false);
     for param in &params {
         let holds = || Scope::new(request, &current, param, None).holds(&policy.conditions);
         if !policy.conditions.is_empty()
             && !cel::run(holds)
                 .await
-                .or_else(|why| failed(why).map(|()| false))?
+                .or_else(|why| apply_failure_policy(why).map(|()| false))?
         {
             continue;
         }
@@ -51,7 +51,7 @@ pub(in crate::admission::dynamic) async fn mutate(
         for (purpose, expression) in &policy.mutations {
             let apply = || {
                 let scope = Scope::new(request, &current, param, Some(&policy.variables));
-                let mutated = applied(
+                let mutated = apply_mutation(
                     &scope,
                     *purpose,
                     expression,
@@ -65,15 +65,15 @@ pub(in crate::admission::dynamic) async fn mutate(
                     current =
                         Objects::new(current.resource_type.clone(), mutated, current.old.clone())
                 }
-                Err(why) => failed(why)?,
+                Err(why) => apply_failure_policy(why)?,
             }
         }
     }
-    let changed = current.new != first.new;
+    let changed = current.new != original.new;
     Ok(invoked.then_some((current, changed)))
 }
 
-fn applied(
+fn apply_mutation(
     scope: &Scope<'_>,
     purpose: Purpose,
     expression: &Expression,
@@ -91,7 +91,7 @@ fn applied(
     }
 }
 
-/// A `test` operation that fails leaves the object as it is.
+/// Applies a JSON patch. If one of its `test` operations fails, the object is returned unchanged.
 fn json_patch(object: &Value, patch: &Value) -> Result<Value, String> {
     match json::apply(object, patch.to_string().as_bytes()) {
         Err(PatchError::TestFailed { .. }) => Ok(object.clone()),
@@ -104,7 +104,8 @@ fn merge(object: &Value, patch: &Value, ty: TypeRef<'_>) -> Result<Value, String
     if !patch.is_object() {
         return Err("an apply configuration must evaluate to an Object".to_owned());
     }
-    check(patch, ty, "").map_err(|why| format!("invalid ApplyConfiguration: {why}"))?;
+    check_apply_configuration(patch, ty, "")
+        .map_err(|why| format!("invalid ApplyConfiguration: {why}"))?;
     let writer = managed::Writer {
         manager: "mutating-admission-policy",
         api_version: object["apiVersion"].as_str().unwrap_or_default(),
@@ -123,8 +124,9 @@ fn merge(object: &Value, patch: &Value, ty: TypeRef<'_>) -> Result<Value, String
     Ok(merged)
 }
 
-/// Rejects unknown fields, and atomic values: applying one would drop the parts that the policy does not mention.
-fn check(patch: &Value, ty: TypeRef<'_>, path: &str) -> Result<(), String> {
+/// Rejects unknown fields and atomic values. An atomic list, map or struct is replaced as a whole,
+/// so applying one would drop the parts that the policy does not mention.
+fn check_apply_configuration(patch: &Value, ty: TypeRef<'_>, path: &str) -> Result<(), String> {
     match (patch, ty.shape()) {
         (
             Value::Object(_),
@@ -139,14 +141,15 @@ fn check(patch: &Value, ty: TypeRef<'_>, path: &str) -> Result<(), String> {
         ) => Err(format!(
             "may not mutate atomic arrays, maps or structs: {path}"
         )),
-        (Value::Array(items), Shape::List { .. }) => items
-            .iter()
-            .enumerate()
-            .try_for_each(|(at, item)| check(item, ty.item(), &format!("{path}[{at}]"))),
+        (Value::Array(items), Shape::List { .. }) => {
+            items.iter().enumerate().try_for_each(|(at, item)| {
+                check_apply_configuration(item, ty.item(), &format!("{path}[{at}]"))
+            })
+        }
         (Value::Object(members), Shape::Struct { .. } | Shape::Map { .. }) => members
             .iter()
             .try_for_each(|(key, value)| match ty.child(key) {
-                Some(child) => check(value, child, &format!("{path}.{key}")),
+                Some(child) => check_apply_configuration(value, child, &format!("{path}.{key}")),
                 None if matches!(ty.shape(), Shape::Struct { open: true, .. }) => Ok(()),
                 None => Err(format!("{path}.{key}: field not declared in schema")),
             }),

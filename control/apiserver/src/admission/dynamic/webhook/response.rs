@@ -7,9 +7,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{StatusCause, StatusDetails}
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
-/// The maximum number of characters of a webhook's message, and of its causes, that the client
-/// receives.
+/// The maximum number of characters of a webhook's message that the client receives.
 const MAX_MESSAGE: usize = 32 << 10;
+/// The maximum number of a webhook's status causes that the client receives.
 const MAX_CAUSES: usize = 100;
 const REASONS: &[&str] = &[
     "AlreadyExists",
@@ -82,6 +82,7 @@ pub(super) fn cut(text: &str) -> String {
     text.chars().take(1024).collect()
 }
 
+/// Returns the response in an AdmissionReview, and the review's `apiVersion` and `kind`.
 fn review(body: &[u8]) -> Result<(Response, Option<String>, Option<String>), String> {
     let review: Review = serde_json::from_slice(body)
         .map_err(|error| format!("not an AdmissionReview: {}", cut(&error.to_string())))?;
@@ -97,8 +98,8 @@ pub(super) fn decode(body: &[u8]) -> Result<Response, String> {
     review(body).map(|(response, ..)| response)
 }
 
-/// Decodes a response and checks it against the request. In `v1beta1` it need not repeat the uid,
-/// the version or the patch type.
+/// Decodes a response and checks it against the request. A `v1beta1` response is not checked,
+/// because it may omit the uid, the API version and the patch type.
 pub(super) fn verify(
     body: &[u8],
     version: &str,
