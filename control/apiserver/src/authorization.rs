@@ -8,7 +8,8 @@ use caravel_api::ApiError;
 use caravel_auth::{Attributes, Authorizer, Decision};
 use caravel_store::Store;
 
-/// Authorizes on the current snapshot. A member of `system:masters` is always allowed.
+/// Decides on a request, using the store's current snapshot. A member of `system:masters` is always
+/// allowed.
 pub(crate) fn decide(store: &Store, attributes: &Attributes<'_>) -> Decision {
     if attributes.user.is_master() {
         return Decision::Allow(String::new());

@@ -67,6 +67,7 @@ pub(crate) struct Mappings {
     pub extra: Vec<Extra>,
 }
 
+/// The source of a user attribute: a claim with a prefix, or an expression.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Prefixed {
@@ -131,6 +132,7 @@ impl Configuration {
 
 impl From<OidcFlags> for Configuration {
     fn from(flags: OidcFlags) -> Self {
+        // As upstream, the default prefix is the issuer's URL, and `-` means no prefix.
         let prefix = match flags.username_prefix.as_str() {
             "" if flags.username_claim != "email" => format!("{}#", flags.issuer_url),
             "-" => String::new(),

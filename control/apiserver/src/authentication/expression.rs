@@ -46,7 +46,8 @@ pub(crate) struct Expression {
 }
 
 impl Expression {
-    /// `result` names the type that the expression must return, or is `dyn` for any.
+    /// Compiles and type-checks an expression. `result` names the type that it must return, or is
+    /// `dyn` for any type.
     pub(crate) fn compile(source: &str, variable: Variable, result: &str) -> Result<Self, String> {
         let failed = |why| format!("compilation failed: {why}");
         let program = Program::parse(source).map_err(failed)?;
@@ -74,6 +75,7 @@ impl Expression {
     }
 
     pub(crate) fn evaluate(&self, input: &Json, budget: &mut Budget) -> Result<Value, String> {
+        // An expression with `__` may use escaped member names, such as `a__dot__b`.
         let input = value(input, self.source.contains("__"));
         let result = self
             .program

@@ -65,8 +65,8 @@ impl Authentication {
         self.apply(&config)
     }
 
-    /// Replaces the providers. An issuer keeps its cached keys, so that a reload while it is down
-    /// signs nobody out.
+    /// Replaces the providers. An issuer keeps its cached keys, so that its users can still
+    /// authenticate if the file is reloaded while the issuer is down.
     fn apply(&self, config: &Configuration) -> Result<(), String> {
         let mappings = validation::compile(config, &self.service_account_issuers)?;
         let providers = config.jwt.iter().zip(mappings).map(|(jwt, mapping)| {
@@ -114,7 +114,8 @@ impl Authentication {
     }
 }
 
-/// The requested audiences that mean the API server, which are the service account issuers and the default one.
+/// Returns those of the requested audiences that identify the API server: the service account
+/// issuers, and the default issuer. If no audience is requested, returns `issuers`.
 fn valid_audiences(requested: &[String], issuers: &[String]) -> Result<Vec<String>, String> {
     if requested.is_empty() {
         return Ok(issuers.to_vec());
@@ -135,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reload_refuses_every_issuer_that_a_start_would() {
+    fn a_reload_refuses_the_issuers_of_service_account_tokens() {
         let issuers = ["https://a", "https://b"].map(str::to_owned);
         let authentication =
             Authentication::new(AuthenticationSettings::default(), &issuers).unwrap();

@@ -1,7 +1,8 @@
 //! A provider's public keys (RFC 7517) and the signature algorithms of RFC 7518 that upstream accepts. Pure.
 //!
-//! A key's type and curve must fit the token's algorithm. Symmetric keys, and keys in a token's own header, are never used.
-//! Not `jsonwebtoken`: it has no ES512, and its providers would add a second set of crypto libraries.
+//! A key's type and curve must fit the token's algorithm. Symmetric keys, and keys in a token's own
+//! header, are never used. The crate `jsonwebtoken` is not used, because it lacks ES512 and would
+//! add a second set of cryptography libraries.
 
 use super::jwt::Token;
 use base64::Engine as _;
@@ -37,7 +38,7 @@ enum Key {
     Ec(String, Vec<u8>),
 }
 
-/// Keys with their IDs.
+/// A provider's keys, each with its key ID (`kid`).
 #[derive(Debug)]
 pub struct KeySet(Vec<(String, Key)>);
 
@@ -51,7 +52,8 @@ pub enum KeySetError {
 }
 
 impl KeySet {
-    /// Skips keys that are malformed, of other types, or for encryption.
+    /// Parses a JWK Set. Skips keys that are malformed, neither RSA nor EC, or meant for
+    /// encryption.
     pub fn parse(json: &[u8]) -> Result<Self, KeySetError> {
         #[derive(Deserialize)]
         struct Document<'a> {
@@ -60,7 +62,7 @@ impl KeySet {
         }
         let document: Document<'_> = serde_json::from_slice(json)?;
         let keys = document.keys.iter().filter_map(|text| {
-            // Go reads null as an absent member.
+            // Upstream's Go decoder treats a null member as absent, so nulls are removed.
             let mut members: serde_json::Map<_, _> = serde_json::from_str(text.get()).ok()?;
             members.retain(|_, value| !value.is_null());
             let jwk = Jwk::deserialize(members).ok()?;
@@ -100,6 +102,7 @@ impl Key {
             ("EC", "P-521") => 66,
             _ => return None,
         };
+        // The leading 4 marks an uncompressed point (SEC 1).
         let mut point = vec![4];
         for coordinate in [number(&jwk.x)?, number(&jwk.y)?] {
             point.extend(std::iter::repeat_n(0, size.checked_sub(coordinate.len())?));

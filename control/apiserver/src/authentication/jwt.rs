@@ -1,7 +1,8 @@
 //! A compact JWT that is not yet verified, and the checks of its header and registered claims. Pure.
 //!
-//! Follows RFC 7515, RFC 7519 and the ID token verifier that upstream uses. Errors never contain the token.
-//! Not `jsonwebtoken`: it has no ES512, and refuses the quoted `exp` that upstream accepts.
+//! Follows RFC 7515, RFC 7519 and the ID token verifier that upstream uses. Errors never contain
+//! the token. The crate `jsonwebtoken` is not used, because it lacks ES512, and refuses an `exp`
+//! claim that is a string, which upstream accepts.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -31,7 +32,7 @@ pub struct InvalidToken(String);
 
 pub struct Token<'a> {
     pub(crate) header: Header,
-    /// Always a JSON object.
+    /// The token's claims, which are always a JSON object.
     pub(crate) claims: Value,
     /// The signed part of the token: the encoded header and claims.
     pub(crate) message: &'a str,

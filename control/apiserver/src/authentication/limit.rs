@@ -1,9 +1,12 @@
 //! Rate and concurrency limits of the sign-in endpoints.
 //!
+//! The web UI's OIDC sign-in has two endpoints: one lists the providers, and the other relays a
+//! token request to a provider.
+//!
 //! Client addresses are hashed to a fixed number of buckets, so memory is constant. The rate limit
-//! is GCRA: each request moves its bucket's time forward by its *cost*, and is refused if that time
-//! would be more than `BURST` in the future. At 500 ms, a client gets 30 requests at once, and then
-//! 2 a second.
+//! is the generic cell rate algorithm (GCRA). Each bucket stores a time. A request moves that time
+//! forward by its *cost*, and is refused if the time would then be more than `BURST` in the future.
+//! With a cost of 500 ms, a client gets 30 requests at once, and then 2 a second.
 
 use caravel_api::ApiError;
 use parking_lot::Mutex;
@@ -14,12 +17,14 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-/// The cost of listing the providers (20 a second) and of relaying a token request (2 a second).
+/// The cost of listing the providers, which allows 20 requests a second.
 pub(super) const LIST: Duration = Duration::from_millis(50);
+/// The cost of relaying a token request, which allows 2 requests a second.
 pub(super) const RELAY: Duration = Duration::from_millis(500);
 /// How far into the future a bucket's time may move.
 const BURST: Duration = Duration::from_secs(15);
 const BUCKETS: u64 = 256;
+/// The maximum number of token requests that are relayed concurrently.
 const MAX_RELAYED: usize = 32;
 
 pub(crate) struct Limits {
@@ -60,6 +65,7 @@ impl Limits {
         Ok(())
     }
 
+    /// Takes a permit to relay one token request, or fails if none is left.
     pub(super) fn enter(&self) -> Result<SemaphorePermit<'_>, ApiError> {
         self.relayed.try_acquire().map_err(|_| too_many())
     }
@@ -76,6 +82,7 @@ mod tests {
         assert_eq!((0..100).filter(|_| admits(0)).count(), 30);
         tokio::time::advance(Duration::from_secs(2)).await;
         assert_eq!((0..100).filter(|_| admits(0)).count(), 4);
+        // Other clients are not limited, unless they happen to share the bucket.
         assert!((1..20).any(admits));
     }
 }

@@ -32,6 +32,7 @@ pub(crate) struct Mapping {
     pub groups: Source,
     pub uid: Source,
     pub extra: Vec<(String, Expression)>,
+    /// The name and value of each claim that a token must have.
     pub required: Vec<(String, String)>,
     pub claim_rules: Vec<Rule>,
     pub user_rules: Vec<Rule>,
@@ -112,8 +113,9 @@ impl Mapping {
             }
         };
         let groups = match claims.get(name) {
-            // A distributed groups claim is refused: signing in without the groups would evade
-            // rules that exclude a group.
+            // A distributed claim (OIDC Core, 5.6.2) must be fetched from another server, which is
+            // not supported. The token is refused, because a user without groups would evade rules
+            // that exclude a group.
             None if claims["_claim_names"].get(name).is_some() => {
                 return Err(format!(
                     "could not expand distributed claims: {name:?} is a distributed claim, which is not supported"

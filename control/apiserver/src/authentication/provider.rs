@@ -1,6 +1,8 @@
-//! One configured issuer, with its cached discovery document and keys. `refresh` fills the cache; a request only waits for it.
+//! One configured OIDC issuer, with its cached discovery document and keys. A background loop in
+//! `refresh` fills the cache. A request never fetches keys itself.
 //!
-//! A request waits only if no cached key verifies its token and the provider was reachable at the last attempt.
+//! A request waits for that loop only if no cached key verifies its token and the provider was
+//! reachable at the last attempt.
 
 use super::config::Issuer;
 use super::jwks::KeySet;
@@ -35,8 +37,9 @@ pub(crate) struct Discovery {
 pub(crate) struct Cache {
     pub discovery: Option<Arc<Discovery>>,
     pub keys: Option<Arc<KeySet>>,
-    /// When the last finished attempt began. `error` is set if it failed.
+    /// When the last finished attempt began.
     pub attempt: Option<Instant>,
+    /// The error of that attempt, if it failed.
     pub error: Option<String>,
 }
 

@@ -17,8 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The shortest and the longest time between two fetches of the keys. The second bounds how long a withdrawn key works.
+/// The shortest time between two fetches of the keys.
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
+/// The longest time between two fetches. It bounds how long a key keeps working after the provider
+/// has withdrawn it.
 const MAX_INTERVAL: Duration = Duration::from_secs(300);
 /// The longest pause after a failure, as upstream.
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
@@ -49,10 +51,12 @@ pub(crate) async fn run(authentication: &Authentication, outbound: &Outbound) {
 /// Polls the configuration file, and returns once a change has been applied.
 async fn reload(authentication: &Authentication, file: &mut ConfigFile) {
     let mut unreadable = false;
+    // The server reports a warning for as long as the value exists.
     let mut warning = None;
     loop {
         sleep(FILE_POLL).await;
-        let _round = caravel_supervisor::busy();
+        // While this guard exists, the supervisor checks that the loop does not stall.
+        let _busy = caravel_supervisor::busy();
         let applied = match settings::read(&file.path).await {
             Err(_) if unreadable => continue,
             Err(error) => {
@@ -87,14 +91,14 @@ async fn reload(authentication: &Authentication, file: &mut ConfigFile) {
 async fn keep_keys_current(outbound: &Outbound, provider: &Provider) {
     let issuer = &provider.issuer.url;
     let mut backoff = Backoff::new(MIN_INTERVAL, MAX_BACKOFF);
-    let mut discovered = None::<Instant>;
+    let mut last_discovery = None::<Instant>;
     let mut warning = None;
     loop {
         let began = Instant::now();
-        let discover = discovered.is_none_or(|at| at.elapsed() >= MAX_INTERVAL);
-        let round = caravel_supervisor::busy();
+        let discover = last_discovery.is_none_or(|at| at.elapsed() >= MAX_INTERVAL);
+        let busy = caravel_supervisor::busy();
         let result = fetch(outbound, provider, discover).await;
-        drop(round);
+        drop(busy);
         let (error, mut changed) = (result.as_ref().err().cloned(), false);
         provider.cache.send_modify(|cache| {
             changed = cache.error != error || cache.attempt.is_none();
@@ -115,14 +119,14 @@ async fn keep_keys_current(outbound: &Outbound, provider: &Provider) {
                 tracing::error!(%issuer, %error, "oidc: cannot fetch the provider's keys; retrying");
             }
             sleep(backoff.next_delay()).await;
-            discovered = None;
+            last_discovery = None;
             continue;
         }
         if changed {
             tracing::info!(%issuer, "oidc: fetched the provider's keys");
         }
         if discover {
-            discovered = Some(began);
+            last_discovery = Some(began);
         }
         backoff.reset();
         sleep(MIN_INTERVAL).await;

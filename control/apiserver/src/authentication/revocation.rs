@@ -1,7 +1,8 @@
 //! Refuses the credentials of revoked machines, and aborts their open requests (ADR 74).
 //!
-//! A *machine* is a node name together with the UID in its credentials. Revoking a name stores a
-//! new UID for it, so credentials with any other UID are refused.
+//! A *machine* is a node name together with the UID in its credentials. Revoking a node name stores
+//! a new random UID for it. From then on, credentials for that name are refused unless they carry
+//! the new UID, which a machine gets only by joining the cluster again.
 
 use crate::connection::streams::Revocable;
 use caravel_auth::UserInfo;
@@ -34,11 +35,13 @@ fn check_machine(snapshot: &Snapshot, machine: &Machine) -> Result<(), Revoked> 
     machine.check(machine_uid(snapshot, &machine.node).as_deref())
 }
 
-/// The requests that were authenticated with a machine's credential, each with the token that aborts it.
+/// The open requests of each machine. A request is represented by the `CancellationToken` that
+/// aborts it.
 #[derive(Default)]
 pub(crate) struct OpenRequests(Mutex<HashMap<Machine, Vec<Weak<CancellationToken>>>>);
 
 impl OpenRequests {
+    /// Registers a request. It stays registered for as long as the returned handle exists.
     pub(crate) fn add(&self, machine: Machine, abort: CancellationToken) -> Revocable {
         let request = Arc::new(abort);
         let weak = Arc::downgrade(&request);

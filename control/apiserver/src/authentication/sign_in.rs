@@ -1,4 +1,5 @@
-//! The web UI's OIDC sign-in: lists the providers and relays token requests, since the page may connect to no other host.
+//! The web UI's OIDC sign-in. One endpoint lists the providers, and the other relays token requests
+//! to a provider. The relay is needed because the UI's page may connect only to this server.
 //!
 //! Both endpoints are unauthenticated and grant nothing themselves. A request goes only to the token endpoint that a configured
 //! issuer's discovery document names, and the caller gets tokens only for a code or refresh token that it already holds.
@@ -58,7 +59,7 @@ pub(crate) async fn serve(
             let providers = sign_in.authentication.providers();
             providers
                 .iter()
-                .filter_map(|provider| offer(sign_in, provider))
+                .filter_map(|provider| sign_in_parameters(sign_in, provider))
                 .collect()
         }
         (&Method::POST, TOKEN) => {
@@ -76,7 +77,7 @@ pub(crate) async fn serve(
 
 /// The parameters that the UI needs to redirect the browser to a provider. If discovery has not
 /// succeeded yet, only the issuer is returned.
-fn offer(sign_in: &SignIn, provider: &Provider) -> Option<Value> {
+fn sign_in_parameters(sign_in: &SignIn, provider: &Provider) -> Option<Value> {
     let Some(discovery) = provider.cache.borrow().discovery.clone() else {
         return Some(json!({ "issuer": provider.issuer.url }));
     };
@@ -139,9 +140,10 @@ impl Grant {
 }
 
 async fn read(context: &RequestContext, body: Body) -> Result<Grant, ApiError> {
-    // A page of another origin cannot send this content type without a preflight, which fails.
-    let typed = context.headers.contains_key(header::CONTENT_TYPE);
-    if !typed
+    // Requiring JSON prevents cross-site requests: a page of another origin can send this content
+    // type only after a CORS preflight, which this server refuses.
+    let has_content_type = context.headers.contains_key(header::CONTENT_TYPE);
+    if !has_content_type
         || !matches!(
             negotiate::body_encoding(&context.headers),
             Ok(Encoding::Json)

@@ -1,4 +1,5 @@
-//! Tables of configurations, tokens and claims. Fetching keys is tested by tests/e2e/auth/oidc.sh.
+//! Table-driven tests of OIDC configurations, tokens and claim mappings. The fetching of keys is
+//! tested by tests/e2e/auth/oidc.sh.
 
 use super::config::Configuration;
 use super::jwks::{ALGORITHMS, KeySet};
@@ -23,23 +24,25 @@ fn jwt(mappings: &str, rest: &str) -> String {
     format!("jwt: [{{{ISSUER}, claimMappings: {{{mappings}}}, {rest}}}]")
 }
 
-fn with(mut base: Value, changes: Value) -> Value {
+/// Returns `base` with the members of `changes`. A null removes the member.
+fn merged(mut base: Value, changes: Value) -> Value {
     let members = base.as_object_mut().unwrap();
     members.extend(changes.as_object().unwrap().clone());
     members.retain(|_, value| !value.is_null());
     base
 }
 
-/// The user as `NAME UID GROUPS EXTRA`, or the error.
-fn mapped(config: &Configuration, changes: Value) -> String {
+/// Maps a fixed set of claims, overridden by `changes`, to a user. Returns `NAME UID GROUPS EXTRA`,
+/// or the error.
+fn mapped_user(config: &Configuration, changes: Value) -> String {
     let claims = json!({"sub": "1", "email": "j@x", "roles": "a,,b", "exp": 900, "iat": 300, "k.io": {"ns": "n"}});
-    match compile(config, &[]).unwrap()[0].user(&with(claims, changes)) {
-        Ok(it) => format!(
+    match compile(config, &[]).unwrap()[0].user(&merged(claims, changes)) {
+        Ok(user) => format!(
             "{} {} {} {:?}",
-            it.name,
-            it.uid,
-            it.groups.join(","),
-            it.extra
+            user.name,
+            user.uid,
+            user.groups.join(","),
+            user.extra
         ),
         Err(error) => error,
     }
@@ -89,7 +92,7 @@ fn invalid_configurations() {
         (users("{expression: user.name == ''}"), "compilation failed"),
     ];
     for (text, expected) in cases {
-        let error = config(&text).and_then(|it| compile(&it, &["https://own".to_owned()]));
+        let error = config(&text).and_then(|parsed| compile(&parsed, &["https://own".to_owned()]));
         let error = error.unwrap_err();
         assert!(error.contains(expected), "{text}: {error}");
     }
@@ -113,6 +116,7 @@ fn claims_become_a_user() {
         BY_SUB,
         "claimValidationRules: [{claim: hd, requiredValue: x}]",
     );
+    // Each case has the configuration, changes to the claims, and a part of the expected result.
     #[rustfmt::skip]
     let cases = [
         (&email, json!({"jti": "7"}), "j@x  system:authenticated {\"authentication.kubernetes.io/credential-id\": [\"JTI=7\"]}"),
@@ -137,7 +141,7 @@ fn claims_become_a_user() {
         (&required, json!({}), "required claim hd not present"),
     ];
     for (text, claims, expected) in cases {
-        let found = mapped(&config(text).unwrap(), claims.clone());
+        let found = mapped_user(&config(text).unwrap(), claims.clone());
         assert!(found.contains(expected), "{claims}: {found}");
     }
 }
@@ -157,19 +161,21 @@ fn the_flags_prefix_usernames_as_upstream() {
             username_prefix: prefix.into(),
             ..OidcFlags::default()
         };
-        let found = mapped(&flags.into(), json!({}));
+        let found = mapped_user(&flags.into(), json!({}));
         assert!(found.starts_with(expected), "{found}");
     }
 }
 
-fn message(header: &Value, claims: &Value) -> String {
+fn signing_input(header: &Value, claims: &Value) -> String {
     [header, claims]
-        .map(|it| BASE64.encode(it.to_string()))
+        .map(|part| BASE64.encode(part.to_string()))
         .join(".")
 }
 
 #[test]
 fn headers_and_registered_claims() {
+    // Each case has changes to the header, changes to the claims, and a part of the expected error,
+    // which is empty for a valid token. The current time is 1000.
     #[rustfmt::skip]
     let cases = [
         (json!({}), json!({}), ""),
@@ -187,8 +193,8 @@ fn headers_and_registered_claims() {
         (json!({}), json!({"nbf": 1061}), "before the nbf"),
     ];
     for (header, claims, expected) in cases {
-        let header = with(json!({"alg": "RS256"}), header);
-        let text = message(&header, &with(json!({"aud": "k", "exp": 1001}), claims)) + ".";
+        let header = merged(json!({"alg": "RS256"}), header);
+        let text = signing_input(&header, &merged(json!({"aud": "k", "exp": 1001}), claims)) + ".";
         let checked = Token::parse(&text)
             .unwrap()
             .check(&ALGORITHMS, &["k".into()], 1000);
@@ -196,7 +202,7 @@ fn headers_and_registered_claims() {
         assert!(error.contains(expected), "{expected}: {error}");
         assert_eq!(error.is_empty(), expected.is_empty(), "{error}");
     }
-    let long = message(&json!({}), &json!({"a": "a".repeat(50_000)})) + ".";
+    let long = signing_input(&json!({}), &json!({"a": "a".repeat(50_000)})) + ".";
     for text in ["", "a.b", "e30.e30.e30.e30", "e30.W10.", &long] {
         assert!(Token::parse(text).is_none());
     }
@@ -205,16 +211,16 @@ fn headers_and_registered_claims() {
 #[test]
 fn a_signature_needs_the_key_with_its_id_and_curve() {
     type Sign = Box<dyn Fn(&[u8]) -> Vec<u8>>;
-    let by_ring = |algorithm| -> (Vec<u8>, Sign) {
+    let generate_key = |algorithm| -> (Vec<u8>, Sign) {
         let random = SystemRandom::new();
         let der = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
         let pair = EcdsaKeyPair::from_pkcs8(algorithm, der.as_ref(), &random).unwrap();
         let point = pair.public_key().as_ref().to_vec();
-        let sign = move |it: &[u8]| pair.sign(&random, it).unwrap().as_ref().to_vec();
+        let sign = move |bytes: &[u8]| pair.sign(&random, bytes).unwrap().as_ref().to_vec();
         (point, Box::new(sign))
     };
-    let p256 = by_ring(&signature::ECDSA_P256_SHA256_FIXED_SIGNING);
-    let p384 = by_ring(&signature::ECDSA_P384_SHA384_FIXED_SIGNING);
+    let p256 = generate_key(&signature::ECDSA_P256_SHA256_FIXED_SIGNING);
+    let p384 = generate_key(&signature::ECDSA_P384_SHA384_FIXED_SIGNING);
     for (alg, curve, (point, sign)) in [("ES256", "P-256", p256), ("ES384", "P-384", p384)] {
         let (x, y) = point[1..].split_at(point.len() / 2);
         let jwk = json!({"kty": "EC", "crv": curve, "kid": "1", "x": BASE64.encode(x), "y": BASE64.encode(y)});
@@ -226,11 +232,11 @@ fn a_signature_needs_the_key_with_its_id_and_curve() {
             (json!({"alg": "RS256"}), json!({}), false, false),
             (json!({}), json!({"use": "enc"}), false, false),
         ] {
-            let keys = json!({"keys": [{"kty": "oct", "k": "AA"}, 7, with(jwk.clone(), key)]});
+            let keys = json!({"keys": [{"kty": "oct", "k": "AA"}, 7, merged(jwk.clone(), key)]});
             let keys = KeySet::parse(keys.to_string().as_bytes()).unwrap();
-            let header = with(json!({"alg": alg, "kid": "1"}), header);
-            let signature = sign(message(&header, &json!({"admin": false})).as_bytes());
-            let sent = message(&header, &json!({"admin": tampered}));
+            let header = merged(json!({"alg": alg, "kid": "1"}), header);
+            let signature = sign(signing_input(&header, &json!({"admin": false})).as_bytes());
+            let sent = signing_input(&header, &json!({"admin": tampered}));
             let text = format!("{sent}.{}", BASE64.encode(signature));
             assert_eq!(
                 keys.verifies(&Token::parse(&text).unwrap()),
@@ -241,7 +247,7 @@ fn a_signature_needs_the_key_with_its_id_and_curve() {
     }
 }
 
-/// Signed by OpenSSL.
+/// The key and the signature in this test were generated with OpenSSL.
 #[test]
 fn es512() {
     let x =
@@ -253,7 +259,7 @@ fn es512() {
         json!({"keys": [{"kty": "EC", "crv": "P-521", "x": x, "y": y, "n": null, "use": null}]});
     let keys = KeySet::parse(keys.to_string().as_bytes()).unwrap();
     for (claims, valid) in [(json!({}), true), (json!({"a": 1}), false)] {
-        let signed = message(&json!({"alg": "ES512"}), &claims);
+        let signed = signing_input(&json!({"alg": "ES512"}), &claims);
         let text = format!("{signed}.{signature}");
         assert_eq!(keys.verifies(&Token::parse(&text).unwrap()), valid);
     }

@@ -15,9 +15,12 @@ const NEITHER: &str = "claim or expression is required";
 const ONLY_WITH_CLAIM: &str = "may not be specified when expression is set";
 const UNVERIFIED_EMAIL: &str = "claims.email_verified must be used in claimMappings.username.expression or claimMappings.extra[*].valueExpression or claimValidationRules[*].expression when claims.email is used in claimMappings.username.expression";
 
-/// Returns the mapping of each issuer, in order. `own` are the issuers of service account tokens,
-/// which no provider may use.
-pub(crate) fn compile(config: &Configuration, own: &[String]) -> Result<Vec<Mapping>, String> {
+/// Returns the mapping of each issuer, in order. `disallowed` lists the issuers of service account
+/// tokens, which no provider may use.
+pub(crate) fn compile(
+    config: &Configuration,
+    disallowed: &[String],
+) -> Result<Vec<Mapping>, String> {
     let (mut errors, root) = (ErrorList(FieldErrors::new()), Path::new("jwt"));
     if config.jwt.len() > MAX_ISSUERS {
         return Err(FieldError::too_many(&root, config.jwt.len(), MAX_ISSUERS).to_string());
@@ -26,7 +29,7 @@ pub(crate) fn compile(config: &Configuration, own: &[String]) -> Result<Vec<Mapp
     let mut mappings = Vec::new();
     for (index, jwt) in config.jwt.iter().enumerate() {
         let at = root.index(index).child("issuer");
-        errors.issuer(&jwt.issuer, own, &at);
+        errors.issuer(&jwt.issuer, disallowed, &at);
         mappings.push(errors.mapping(jwt, &root.index(index)));
         errors.unique(&mut urls, &jwt.issuer.url, &at.child("url"));
         if !jwt.issuer.discovery_url.is_empty() {
@@ -66,6 +69,7 @@ impl ErrorList {
         self.0.push(FieldError::required(at, why));
     }
 
+    /// Reports a duplicate if `value` is already in `seen`. Returns whether it was new.
     fn unique<'a>(&mut self, seen: &mut HashSet<&'a str>, value: &'a str, at: &Path) -> bool {
         let new = seen.insert(value);
         if !new {
@@ -107,13 +111,13 @@ impl ErrorList {
         }
     }
 
-    fn issuer(&mut self, issuer: &Issuer, own: &[String], at: &Path) {
+    fn issuer(&mut self, issuer: &Issuer, disallowed: &[String], at: &Path) {
         let (url, discovery) = (&issuer.url, &issuer.discovery_url);
         if url.is_empty() {
             self.required(&at.child("url"), "");
-        } else if own.iter().any(|own| own == url) {
-            let own = own.join(" ");
-            let why = format!("URL must not overlap with disallowed issuers: [{own}]");
+        } else if disallowed.iter().any(|other| other == url) {
+            let disallowed = disallowed.join(" ");
+            let why = format!("URL must not overlap with disallowed issuers: [{disallowed}]");
             self.invalid(&at.child("url"), url, &why);
         } else {
             self.url(url, &at.child("url"));

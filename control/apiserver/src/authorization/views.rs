@@ -53,6 +53,7 @@ impl View<'_> {
         entries.into_iter().filter_map(decoded).collect()
     }
 
+    /// The UID and the deletion time of an object that a service account token is bound to.
     fn bound<K: Kind>(&self, namespace: &str, name: &str) -> Option<BoundObject> {
         let meta = &self.0.entry(&K::resource_type().key(namespace, name))?.meta;
         Some(BoundObject {
@@ -114,8 +115,8 @@ impl NodeView for View<'_> {
             .clone()
     }
 
-    /// The CSI source of a claim's volume, only if the volume's `claimRef` points back to the
-    /// claim. A claim alone can name any volume.
+    /// The CSI source of a PersistentVolumeClaim's volume. It is returned only if the volume's
+    /// `claimRef` points back to the claim, because a user can name any volume in a claim.
     fn csi_source(
         &self,
         namespace: &str,
