@@ -32,9 +32,9 @@ use tokio::sync::{mpsc, oneshot};
 
 /// The most records that wait to be written.
 pub(crate) const QUEUE: usize = 4_096;
-/// The most bytes of request and response bodies in those records.
+/// The most bytes of request and response bodies in all queued records.
 const QUEUED_BODIES: usize = 32 << 20;
-/// How long a request waits for a place in the queue before its record is lost.
+/// How long a request waits for space in the queue before its record is dropped.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long shutdown waits for the last records to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,7 +48,7 @@ pub struct AuditLog {
     pub max_bytes: u64,
     /// The number of rotated files that are kept.
     pub backups: usize,
-    /// Without one, every request is recorded at level Metadata.
+    /// The audit policy. Without one, every request is recorded at level Metadata.
     pub policy: Option<Arc<AuditPolicy>>,
 }
 
@@ -62,7 +62,7 @@ impl AuditLog {
 
 /// A message to the thread that writes the log.
 pub(crate) enum Job {
-    /// A record, and the permits for the memory of its bodies.
+    /// A serialized record, and the permits that account for its request and response bodies.
     Line(Vec<u8>, Vec<Permit<Holder>>),
     /// A request for a signal once all earlier records have been written to the kernel.
     Flush(oneshot::Sender<()>),
@@ -73,14 +73,17 @@ pub(crate) enum Job {
 pub(crate) struct Log {
     jobs: mpsc::Sender<Job>,
     policy: Option<Arc<AuditPolicy>>,
-    /// The memory of queued bodies. A record is written even if its permit is revoked, so a larger holder never displaces another
-    /// user's bodies.
+    /// Limits the bytes of bodies in queued records, fairly among *holders*: the users or
+    /// namespaces that sent the requests. When the pool is full, the largest holder's new records
+    /// are written without bodies. The pool may revoke a permit to make room for a smaller holder,
+    /// but a record that is already queued keeps its bodies.
     permits: Pool<Holder>,
     events: IntCounter,
     errors: IntCounter,
 }
 
 impl Log {
+    /// Completes when the thread that writes the log has exited.
     pub(crate) fn writer_ended(&self) -> impl Future<Output = ()> + use<> {
         let jobs = self.jobs.clone();
         async move { jobs.closed().await }
@@ -91,12 +94,12 @@ impl Log {
         registry: &Registry,
         policy: Option<Arc<AuditPolicy>>,
     ) -> Result<(Self, mpsc::Receiver<Job>, IntCounter), MetricsError> {
-        let bad = MetricsError::Register;
+        let register_error = MetricsError::Register;
         let events = IntCounter::new(
             "apiserver_audit_event_total",
             "Counter of audit events generated and sent to the audit backend.",
         )
-        .map_err(bad)?;
+        .map_err(register_error)?;
         let errors = IntCounterVec::new(
             Opts::new(
                 "apiserver_audit_error_total",
@@ -104,7 +107,7 @@ impl Log {
             ),
             &["plugin"],
         )
-        .map_err(bad)?;
+        .map_err(register_error)?;
         registry.register(events.clone())?;
         registry.register(errors.clone())?;
         let errors = errors.with_label_values(&["log"]);
@@ -174,12 +177,15 @@ impl PendingEvent {
         }
     }
 
-    /// Whether the bodies of this level are recorded. Those of long-running requests and non-resource URLs never are.
-    fn copies(&self, level: Level, context: &RequestContext) -> bool {
+    /// Whether this request's body (`Level::Request`) or its response's body
+    /// (`Level::RequestResponse`) is recorded. The bodies of long-running requests and of
+    /// non-resource URLs never are.
+    fn records_body(&self, level: Level, context: &RequestContext) -> bool {
         self.verdict.level >= level && context.info.is_resource && !context.is_long_running()
     }
 
-    /// The record of a stage, unless the policy omits it. It loses its bodies when too many wait for the disk.
+    /// Builds the record of a stage, unless the policy omits that stage. The bodies are left out if
+    /// too many bytes of bodies are already queued.
     fn record(&mut self, stage: Stage) -> Option<Job> {
         if !self.verdict.records(stage) {
             return None;
@@ -204,7 +210,8 @@ impl PendingEvent {
         }
     }
 
-    /// Writes the only record of a tunnel or a call. If the policy omits ResponseStarted, it uses ResponseComplete instead.
+    /// Writes the final record of an upgraded connection or a gRPC call, at the stage
+    /// ResponseStarted. If the policy omits that stage, it uses ResponseComplete instead.
     async fn write_started(&mut self) {
         let stage = match self.verdict.records(Stage::ResponseStarted) {
             true => Stage::ResponseStarted,
@@ -260,7 +267,7 @@ impl AuditContext {
         if let Some(pending) = self
             .0
             .as_mut()
-            .filter(|pending| pending.copies(Level::Request, context))
+            .filter(|pending| pending.records_body(Level::Request, context))
         {
             pending.request = Some(Captured::of_request(request));
         }
@@ -268,7 +275,7 @@ impl AuditContext {
 
     pub(crate) fn copies_response(&self, context: &RequestContext) -> bool {
         let pending = self.0.as_ref();
-        pending.is_some_and(|pending| pending.copies(Level::RequestResponse, context))
+        pending.is_some_and(|pending| pending.records_body(Level::RequestResponse, context))
     }
 
     pub(crate) async fn copy_response(
@@ -278,9 +285,9 @@ impl AuditContext {
         outcome: &Outcome,
     ) {
         if let Some(pending) = &mut self.0
-            && pending.copies(Level::RequestResponse, context)
+            && pending.records_body(Level::RequestResponse, context)
         {
-            // The client may disconnect during the copy.
+            // The status is recorded first, because the client may disconnect during the copy.
             pending.event.outcome(response.status().as_u16(), outcome);
             pending.response = Some(Box::pin(Captured::of_response(response)).await);
         }
@@ -311,13 +318,14 @@ impl AuditContext {
         mut self,
         response: Response<Body>,
         outcome: Outcome,
-        long: bool,
+        is_long_running: bool,
     ) -> Response<Body> {
         let Some(mut pending) = self.0.take() else {
             return response;
         };
         pending.event.outcome(response.status().as_u16(), &outcome);
-        if !long || !response.status().is_success() && response.status().as_u16() != 101 {
+        if !is_long_running || !response.status().is_success() && response.status().as_u16() != 101
+        {
             let stage = match outcome {
                 Outcome::Panicked => Stage::Panic,
                 _ => Stage::ResponseComplete,
@@ -326,7 +334,7 @@ impl AuditContext {
             return response;
         }
         if response.status().as_u16() == 101 {
-            // The tunnel is not a response body, so its end cannot be observed here.
+            // An upgraded connection has no response body, so its end cannot be observed here.
             pending.write_started().await;
             return response;
         }
@@ -338,7 +346,8 @@ impl AuditContext {
 }
 
 impl AuditContext {
-    /// Records that a tunnel or a gRPC call was admitted. Its end cannot be observed here.
+    /// Records that a node's tunnel or a gRPC call was admitted. There is no later record, because
+    /// the end of the call cannot be observed here.
     pub(crate) async fn began(mut self) {
         if let Some(mut pending) = self.0.take() {
             pending.event.outcome(200, &Outcome::Answered);
@@ -440,6 +449,7 @@ mod tests {
     async fn a_users_queued_audit_bodies_do_not_truncate_anothers() {
         let store = caravel_store::Store::memory().await.unwrap();
         let (log, _queue, _) = Log::new(&Registry::new(), None).unwrap();
+        // Returns the record of one request, or `None` if its body was left out.
         let record = async |user: &str| {
             let json = format!(r#"{{"text":"{}"}}"#, "x".repeat(250_000));
             let request =

@@ -1,4 +1,5 @@
-//! Identifies a request's user by a client certificate or a bearer token, and refuses revoked machines.
+//! Identifies a request's user by a client certificate or a bearer token. It also refuses the
+//! credentials of a machine that an administrator has revoked.
 
 use crate::authentication::issuers::Authentication;
 use crate::authentication::revocation::{self, OpenRequests};
@@ -21,9 +22,10 @@ const EXPIRY_HOURS: [f64; 14] = [
 /// The inputs of authentication.
 pub(crate) struct Authenticators {
     pub store: Store,
-    /// It verifies client certificates and the cluster's own tokens.
+    /// Verifies client certificates and the tokens that the cluster itself issues.
     pub authenticator: Arc<Authenticator>,
     pub oidc: Arc<Authentication>,
+    /// The open requests of each node's machine, which are aborted if it is revoked.
     pub machine_requests: Arc<OpenRequests>,
     pub certificate_expiration: Histogram,
 }
@@ -54,7 +56,8 @@ pub(crate) async fn authenticate(
     let machine =
         revocation::check(&filter.store.snapshot(), &context.user).map_err(|revoked| {
             context.user = UserInfo::anonymous();
-            // A revoked machine retries many times a second, for as long as it runs.
+            // This is logged only at debug level, because a revoked machine retries many times a
+            // second.
             tracing::debug!(%revoked, "unauthenticated");
             ApiError::unauthorized()
         })?;
@@ -82,6 +85,8 @@ async fn identify(
             filter.certificate_expiration.observe(left.as_secs_f64());
         }
     };
+    // The connection caches the user of its client certificate. The cache does not apply to a front
+    // proxy, which names a different user in the headers of each request.
     let proxied = context.headers.contains_key("x-remote-user");
     if let Some(user) = peer.filter(|_| !proxied).and_then(Peer::known) {
         observe_expiry();

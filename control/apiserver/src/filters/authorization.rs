@@ -20,7 +20,9 @@ pub(super) fn authorize(
     let Some(resources) = context.replaced_watches else {
         return check(context.info.attributes(&context.user));
     };
-    // A feed needs the permissions of the requests that it replaces.
+    // Some endpoints combine the watches of several resources into one stream, such as the one from
+    // which nodes read Services, EndpointSlices and Nodes. Such a request needs the permission to
+    // list and watch each of those resources.
     for (group, resource) in resources {
         for verb in ["list", "watch"] {
             check(Attributes::resource(

@@ -3,9 +3,10 @@
 //! A FlowSchema assigns each request a priority level and a *flow*, such as its user. The request needs a *seat* of that level to
 //! run. If none is free, it waits for a limited time in a bounded queue of its flow, and otherwise gets 429 with Retry-After.
 //!
-//! Follows `apiserver/pkg/util/flowcontrol`. [`config`] reads the cluster's FlowSchemas and priority levels, and [`fair`] decides
-//! which request runs next. Long-running requests (watches, logs, exec) take no seat; upstream's hold one only while they start.
-//! Administrators (`system:masters`) are exempt.
+//! Follows `apiserver/pkg/util/flowcontrol`. [`config`] reads the cluster's FlowSchemas and
+//! priority levels, and [`fair`] decides which request runs next. Long-running requests (watches,
+//! logs, exec) take no seat, whereas upstream gives them one while they start. Administrators
+//! (`system:masters`) are exempt.
 
 mod accounts;
 mod config;
@@ -35,7 +36,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// Upstream's defaults of `--max-requests-inflight` + `--max-mutating-requests-inflight`.
+/// The server's total number of seats. It is the sum of upstream's defaults for
+/// `--max-requests-inflight` and `--max-mutating-requests-inflight`.
 const SEATS: usize = 600;
 /// The longest wait in a queue: a quarter of a request's deadline, as upstream.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -43,13 +45,16 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The APF state of a server: its configuration, seats, queues and metrics.
 pub(crate) struct Flow {
     capacity: Arc<Capacity>,
-    /// The configuration, with the revision and the version at which it was read.
+    /// The configuration, with the store revision at which it was read, and a [`Version`] that
+    /// changes whenever a FlowSchema or a priority level does.
     config: RwLock<(Revision, Version, Config)>,
     /// The newest revision at which `config` is known to be current.
     checked: AtomicU64,
     metrics: Metrics,
     hasher: RandomState,
+    /// Limits how many service accounts of one namespace get separate flows.
     accounts: AccountFlows,
+    /// A queue in which the list requests of nodes wait before they request a seat.
     relists: Relists,
     /// The `Retry-After` of each priority level.
     retry_after: Mutex<HashMap<String, RetryAfter>>,
@@ -69,6 +74,7 @@ struct Waiter {
 struct Seat {
     capacity: Arc<Capacity>,
     ticket: Ticket,
+    /// False if the seat was already freed, so that dropping it must do nothing.
     taken: bool,
 }
 
@@ -152,7 +158,8 @@ impl Flow {
         Capacity::dispatch(&self.capacity);
     }
 
-    /// Takes a seat, waiting in the flow's queue if necessary. `continues` is true for a list with a continue token.
+    /// Takes a seat, waiting in the flow's queue if necessary. `continues` is true for a list with
+    /// a continue token.
     pub(crate) async fn enter(
         &self,
         schema: &Schema,
@@ -170,12 +177,13 @@ impl Flow {
                 && flow.0 == user.name
             {
                 own_flow = self.accounts.enter(namespace, account);
+                // Too many of the namespace's accounts are active, so this one uses a shared flow.
                 if own_flow.is_none() {
                     flow = ("", namespace);
                 }
             }
             let flow = self.hasher.hash_one((&schema.name, flow));
-            let _turn = if continues {
+            let _relist_permit = if continues {
                 None
             } else {
                 self.relists.enter(user, info).await.map_err(|TimedOut| {
@@ -347,7 +355,8 @@ mod tests {
         UserInfo::new(name, &["system:authenticated"])
     }
 
-    /// 24 seats: `global-default` keeps one of its two and may borrow what others lend.
+    /// Builds APF with 24 seats. The level `global-default` then has two nominal seats, of which
+    /// one is reserved for it, and it may borrow the seats that other levels lend.
     fn flow() -> (Flow, Registry) {
         let registry = Registry::new();
         (Flow::with(&registry, 24).unwrap(), registry)
@@ -380,23 +389,24 @@ mod tests {
                 .now_or_never()
                 .is_some()
         );
-        // joe's queues fill up, then he is refused, at once.
+        // Joe's flow has 6 queues of 50 requests. Once they are full, he is refused without
+        // waiting.
         let mut waiting: Vec<_> = (0..400)
             .map(|_| enter(&flow, &joe, &info).boxed())
             .collect();
-        let answered = join_all(
+        let finished = join_all(
             waiting
                 .iter_mut()
                 .map(|entry| async { entry.now_or_never() }),
         )
         .await;
-        let refused: Vec<_> = answered.into_iter().flatten().collect();
+        let refused: Vec<_> = finished.into_iter().flatten().collect();
         assert_eq!(refused.len(), 400 - 6 * 50);
         for refused in refused {
             let error = refused.err().unwrap();
             assert_eq!((error.code, error.retry_after_seconds()), (429, Some(1)));
         }
-        // ann waits for one seat only, not for all of joe's.
+        // Ann gets the next free seat, ahead of all of Joe's queued requests.
         let mut ann_waits = enter(&flow, &ann, &info).boxed();
         assert!(ann_waits.as_mut().now_or_never().is_none());
         running.pop();
@@ -414,7 +424,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_lists_of_many_nodes_wait_and_only_a_flood_is_rejected() {
-        // Nodes, the lists of each, how long one takes in ms, and whether any is rejected.
+        // Each case has the number of nodes, the number of lists that each node sends, the duration
+        // of one list in milliseconds, and whether any list is rejected.
         for (nodes, lists, time, is_rejected) in [
             (1000, 5, 20, false),
             (1, 1000, 20, true),
@@ -451,10 +462,11 @@ mod tests {
         let (other, info) = (account("other", 0), pods("a"));
         let users = accounts.iter().cycle().take(10_000);
         let mut flood = Vec::from_iter(users.map(|user| enter(&flow, user, &info).boxed()));
-        let answered = Vec::from_iter(flood.iter_mut().filter_map(FutureExt::now_or_never));
-        assert!(flood.len() - answered.len() <= 5 * 6 * 50);
+        let finished = Vec::from_iter(flood.iter_mut().filter_map(FutureExt::now_or_never));
+        // The namespace gets at most 5 flows, each with 6 queues of 50 requests.
+        assert!(flood.len() - finished.len() <= 5 * 6 * 50);
         let queued = enter(&flow, &other, &info).now_or_never();
-        assert!(queued.is_none(), "it waits, and is not refused");
+        assert!(queued.is_none(), "another namespace is queued, not refused");
     }
 
     #[tokio::test(start_paused = true)]
@@ -465,13 +477,13 @@ mod tests {
         while let Some(Ok(permit)) = enter(&flow, &joe, &info).now_or_never() {
             running.push(permit);
         }
-        let all = running.len();
+        let seat_count = running.len();
         // The clock is paused, so it jumps to the queue's timeout.
         let error = enter(&flow, &joe, &info).await.err().unwrap();
         assert_eq!(error.code, 429);
-        let mut gone = enter(&flow, &joe, &info).boxed();
-        assert!(gone.as_mut().now_or_never().is_none());
-        drop(gone);
+        let mut cancelled = enter(&flow, &joe, &info).boxed();
+        assert!(cancelled.as_mut().now_or_never().is_none());
+        drop(cancelled);
         // This request gets a seat, but is dropped before it is polled again.
         let mut late = enter(&flow, &joe, &info).boxed();
         assert!(late.as_mut().now_or_never().is_none());
@@ -481,8 +493,8 @@ mod tests {
         while let Some(Ok(permit)) = enter(&flow, &joe, &info).now_or_never() {
             running.push(permit);
         }
-        assert_eq!(running.len(), all, "no seat was lost");
-        for (line, holds) in [
+        assert_eq!(running.len(), seat_count, "no seat was lost");
+        for (line, is_present) in [
             (
                 "apiserver_flowcontrol_current_inqueue_requests{flow_schema=\"global-default\",priority_level=\"global-default\"} 0",
                 true,
@@ -492,7 +504,7 @@ mod tests {
                 true,
             ),
         ] {
-            assert_eq!(has_metric(&registry, line), holds, "{line}");
+            assert_eq!(has_metric(&registry, line), is_present, "{line}");
         }
     }
 }

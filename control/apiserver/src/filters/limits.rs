@@ -1,8 +1,17 @@
 //! Runs a request's handler within the server's limits (`docs/project/pools.md`).
 //!
-//! A long-running request holds a stream slot until its response is complete. Any other request has a deadline, and acquires four
-//! things in this order: memory for its body, memory for decoding, a seat of API Priority and Fairness, and, if its object
-//! decodes to megabytes, one of the few turns for such objects.
+//! Resources are charged to the request's *holder*: its user, the namespace of a service account,
+//! or the address of an anonymous client.
+//!
+//! A long-running request, such as a watch or an exec session, holds one of a limited number of
+//! *stream slots* until its response is complete. Any other request has a deadline, and acquires
+//! these things in order:
+//!
+//! 1. Memory for its body. The server revokes this *charge* if a smaller holder needs the memory.
+//! 2. Memory for decoding its object.
+//! 3. A seat of API Priority and Fairness.
+//! 4. If its object takes megabytes once decoded, a *turn*: one of the few permits to work on such
+//!    an object.
 
 mod decoding;
 mod pools;
@@ -27,15 +36,18 @@ use timeout::timed_out;
 /// The pools and queues that requests share.
 pub(crate) struct Limits {
     pub store: Store,
+    /// Limits the memory of responses that clients have not read yet.
     pub outbox: Arc<Outbox>,
     pub streams: Arc<Streams>,
+    /// Limits the memory of request bodies.
     pub inbox: Arc<Inbox>,
     pub decoding: Arc<DecodingBudgets>,
     pub flow: Flow,
     pub metrics: Arc<Metrics>,
 }
 
-/// Sets `flow` to the request's FlowSchema, even if the request is then refused.
+/// Acquires what the request needs, and runs `handler`. Sets `flow` to the request's FlowSchema,
+/// even if the request is then refused.
 pub(super) async fn enforce<F>(
     limits: &Limits,
     context: &RequestContext,
@@ -48,11 +60,11 @@ where
 {
     let holder = context.holder();
     offload::charge_to(holder.clone());
-    let terminated =
+    let count_termination =
         |error: &ApiError| metrics::terminated(&limits.metrics, context, "apiserver", error);
-    pools::admit_response(limits, context, &holder).inspect_err(terminated)?;
-    let slot =
-        pools::open_stream(limits, context, &holder, &mut request).inspect_err(terminated)?;
+    pools::admit_response(limits, context, &holder).inspect_err(count_termination)?;
+    let slot = pools::open_stream(limits, context, &holder, &mut request)
+        .inspect_err(count_termination)?;
     if context.is_long_running() {
         let response = handler(request).await?;
         return Ok(response.map(|stream| body::keeping(stream, slot)));
@@ -73,20 +85,20 @@ where
         .await
         .map_err(timed_out)
         .and_then(|read| read.map_err(ApiError::from))
-        .inspect_err(terminated)?;
+        .inspect_err(count_termination)?;
     let reservation = decoding::reserve(limits, context, &holder, &mut request, deadline);
     let reserved = pools::unless_revoked(charge.as_ref(), reservation)
         .await
-        .inspect_err(terminated)?;
+        .inspect_err(count_termination)?;
     let seat = limits
         .flow
         .enter(schema, &context.user, &context.info, continues);
     let permit = pools::unless_revoked(charge.as_ref(), seat)
         .await
-        .inspect_err(terminated)?;
+        .inspect_err(count_termination)?;
     let _turn = pools::unless_revoked(charge.as_ref(), reserved.turn(context, deadline))
         .await
-        .inspect_err(terminated)?;
+        .inspect_err(count_termination)?;
     let _counted = limits.metrics.requests.in_flight(!matches!(
         context.method,
         http::Method::GET | http::Method::HEAD
@@ -94,8 +106,9 @@ where
     let mut response = tokio::time::timeout(deadline, handler(request))
         .await
         .map_err(timed_out)
-        .inspect_err(terminated)??;
+        .inspect_err(count_termination)??;
     if context.info.verb == "list" {
+        // A list keeps its seat while its body is sent, because that is most of its cost.
         response.extensions_mut().insert(Seat(Arc::new(permit)));
     }
     Ok(response)

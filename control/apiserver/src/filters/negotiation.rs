@@ -20,7 +20,9 @@ pub(super) fn negotiate(context: &mut RequestContext) -> Result<(), ApiError> {
             resource_type.custom.is_none()
                 && caravel_protobuf::is_known(&resource_type.api_version(), &resource_type.kind)
         }
+        // The resource belongs to an aggregated API, a metrics API or a CRD that is not known yet.
         Route::Elsewhere => false,
+        // An unknown path, a non-resource URL or a wrong method can get a Status in protobuf.
         Route::Nowhere | Route::Page | Route::OtherMethod => true,
     };
     match negotiate::accept(&context.headers, pretty, has_protobuf) {
@@ -33,13 +35,14 @@ pub(super) fn negotiate(context: &mut RequestContext) -> Result<(), ApiError> {
             ) => {}
         None => {
             let protobuf = caravel_protobuf::MEDIA_TYPE;
-            let refused = context
+            let accept_header = context
                 .headers
                 .get(header::ACCEPT)
                 .and_then(|accept| accept.to_str().ok());
+            // If the client asked for protobuf, this resource lacks it, so the error omits it.
             let mut offered = respond::OFFERED.to_vec();
             offered.retain(|media| {
-                *media != protobuf || !refused.is_some_and(|accept| accept.contains(protobuf))
+                *media != protobuf || !accept_header.is_some_and(|accept| accept.contains(protobuf))
             });
             return Err(ApiError::not_acceptable(&offered));
         }

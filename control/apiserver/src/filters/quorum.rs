@@ -4,7 +4,8 @@ use crate::request::context::RequestContext;
 use caravel_api::ApiError;
 use caravel_store::Store;
 
-/// Health, metrics and the version describe the server itself, so they are still served.
+/// Fails with 503 if this server has no quorum. The endpoints for health, metrics and the version
+/// describe the server itself, so they are still served.
 pub(super) fn require(store: &Store, context: &RequestContext) -> Result<(), ApiError> {
     let local_paths = ["/livez", "/readyz", "/healthz", "/metrics", "/version"];
     if *store.contact().borrow()

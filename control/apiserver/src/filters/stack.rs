@@ -39,13 +39,14 @@ pub(crate) struct Stack {
 }
 
 impl Stack {
-    /// The future is boxed, because the compiler gives up on futures that are nested this deep.
+    /// Handles one request. The future is boxed, because its type is otherwise nested too deeply
+    /// for the compiler.
     pub(crate) fn handle(&self, request: Request<Body>) -> BoxFuture<'_, Response<Body>> {
         Box::pin(offload::scope(respond_to(self, request)))
     }
 }
 
-/// The filters, in order. Each may refuse the request.
+/// Runs the filters in order, and then the router. Each filter may refuse the request.
 async fn run(
     stack: &Stack,
     context: &mut RequestContext,
@@ -119,6 +120,7 @@ async fn respond_to(stack: &Stack, request: Request<Body>) -> Response<Body> {
     if negotiate::takes_gzip(&context.headers) && context.info.verb != "watch" {
         response = respond::gzip(response);
     }
+    // Keeps proxied content, such as a pod's page, from running scripts in the web UI's origin.
     ui::isolate(&context, &mut response);
     response
         .headers_mut()
@@ -138,14 +140,18 @@ async fn respond_to(stack: &Stack, request: Request<Body>) -> Response<Body> {
     let mut response = audit_context
         .answered(response, outcome, context.is_long_running())
         .await;
+    // Drains the part of the request's body that the handler did not read.
     unread.take(&mut response).await;
+    // If a node's credentials are revoked while its response is sent, the response is aborted.
     context.keep_revocable(response)
 }
 
+/// Builds the request's context. If the endpoint combines the watches of several resources into one
+/// stream, the context lists those resources, so that each of them is authorized.
 pub(crate) fn context(stack: &Stack, request: &Request<Body>) -> RequestContext {
     let mut context = RequestContext::new(&stack.store, request);
-    let feed = stack.router.extra_routes.watch(&context.info.path);
-    context.replaced_watches = feed.map(|(resources, _)| resources);
+    let combined_watch = stack.router.extra_routes.watch(&context.info.path);
+    context.replaced_watches = combined_watch.map(|(resources, _)| resources);
     context
 }
 

@@ -4,7 +4,7 @@ use crate::connection::body::Body;
 use caravel_api::ApiError;
 use http::Request;
 
-/// Longest path and query.
+/// The maximum length of the path and the query together, in bytes.
 const MAX_URI: usize = 64 * 1024;
 
 pub(super) fn limit(request: &Request<Body>) -> Result<(), ApiError> {

@@ -15,15 +15,19 @@ use serde_json::value::RawValue;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The largest body that is recorded, in bytes of compact JSON. A request is copied in full first, so that padding cannot hide it.
+/// The largest body that is recorded, in bytes of compact JSON. A request body is copied in full
+/// and compacted before this limit applies, so that a client cannot keep it out of the log by
+/// padding it with whitespace.
 const MAX_BODY: usize = 256 * 1024;
-/// The longest time that a response is delayed in order to copy it. Only a body from another server takes any time.
+/// The longest time that a response is delayed in order to copy it. This matters only for a body
+/// that is streamed from another server, since all others are already in memory.
 const READ_AHEAD: Duration = Duration::from_secs(1);
 
 /// Marks a body that is left out of the record, because it is too large or cannot be decoded.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Truncated;
 
+/// The bytes that were copied so far, or `Truncated` once they have exceeded the limit.
 type Bounded = Result<Vec<u8>, Truncated>;
 
 /// The copy of one body, which grows as the body is read.
@@ -67,7 +71,7 @@ impl Captured {
             return captured;
         }
         let (mut body, mut read) = (std::mem::take(response.body_mut()), Vec::new());
-        let whole = async {
+        let read_all = async {
             while let Some(frame) = body.frame().await {
                 let copied = frame
                     .as_ref()
@@ -80,9 +84,9 @@ impl Captured {
             }
             true
         };
-        let whole = tokio::time::timeout(READ_AHEAD, whole).await == Ok(true);
+        let is_complete = tokio::time::timeout(READ_AHEAD, read_all).await == Ok(true);
         *response.body_mut() = match &mut *captured.bytes.lock() {
-            Ok(bytes) if whole => body::full(bytes.clone()),
+            Ok(bytes) if is_complete => body::full(bytes.clone()),
             copy => {
                 *copy = Err(Truncated);
                 let frames = stream::iter(read).chain(BodyStream::new(body));

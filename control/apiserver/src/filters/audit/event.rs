@@ -208,7 +208,8 @@ fn now() -> String {
     time::rfc3339_micro(caravel_host::clock::machine_now())
 }
 
-/// The addresses in the proxy headers and then the peer's own, as upstream. Any client can forge those headers.
+/// The addresses in `X-Forwarded-For` and `X-Real-Ip`, followed by the peer's address, as upstream.
+/// Any client can forge those headers.
 fn source_ips(headers: &HeaderMap, peer: Option<SocketAddr>) -> Vec<String> {
     let forwarded = headers
         .get_all("x-forwarded-for")
@@ -264,7 +265,7 @@ mod tests {
 
     #[test]
     fn a_record_has_the_user_the_object_and_the_outcome() {
-        let mut seen = event(
+        let mut audit_event = event(
             "PUT",
             "/apis/apps/v1/namespaces/a/deployments/b/scale?dryRun=All",
             &[
@@ -272,15 +273,15 @@ mod tests {
                 ("x-forwarded-for", "198.51.100.1, nonsense"),
             ],
         );
-        seen.user(&UserInfo::new("joe", &["dev"]));
-        seen.impersonates(&UserInfo::new("ann", &[]));
-        seen.decided(false, "no rule");
-        seen.outcome(
+        audit_event.user(&UserInfo::new("joe", &["dev"]));
+        audit_event.impersonates(&UserInfo::new("ann", &[]));
+        audit_event.decided(false, "no rule");
+        audit_event.outcome(
             403,
             &Outcome::Failed(Box::new(ApiError::new(403, "Forbidden", "no"))),
         );
         assert_eq!(
-            read(seen),
+            read(audit_event),
             json!({
                 "kind": "Event", "apiVersion": "audit.k8s.io/v1", "level": "Metadata", "auditID": "id",
                 "stage": "ResponseComplete", "requestURI": "/apis/apps/v1/namespaces/a/deployments/b/scale?dryRun=All",
@@ -306,16 +307,16 @@ mod tests {
         let long = "x".repeat(20_000);
         let uri = format!("/api/v1/namespaces/{long}/pods/{long}?{long}");
         let hops = vec!["198.51.100.1, 198.51.100.2"; 1000].join(",");
-        let mut seen = event(
+        let mut audit_event = event(
             "GET",
             &uri,
             &[("user-agent", &long), ("x-forwarded-for", &hops)],
         );
-        seen.outcome(
+        audit_event.outcome(
             404,
             &Outcome::Failed(Box::new(ApiError::new(404, "NotFound", long))),
         );
-        let line = seen.line(Stage::ResponseComplete);
+        let line = audit_event.line(Stage::ResponseComplete);
         assert!(line.len() < 20_000, "{}", line.len());
     }
 }

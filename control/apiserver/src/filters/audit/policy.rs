@@ -17,7 +17,7 @@ const STAGES: [&str; 4] = [
     "Panic",
 ];
 
-/// In the order of [`LEVELS`].
+/// An audit level. The variants are in the order of [`LEVELS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub(crate) enum Level {
     None,
@@ -26,7 +26,7 @@ pub(crate) enum Level {
     RequestResponse,
 }
 
-/// In the order of [`STAGES`].
+/// An audit stage. The variants are in the order of [`STAGES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(crate) enum Stage {
     RequestReceived,
@@ -39,6 +39,7 @@ pub(crate) enum Stage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Verdict {
     pub level: Level,
+    /// Whether each stage is omitted, indexed by [`Stage`].
     omitted: [bool; 4],
     pub omit_managed_fields: bool,
 }
@@ -133,8 +134,8 @@ impl AuditPolicy {
     /// The verdict of the first rule that matches. `user` is `None` before authentication, or if that failed.
     pub(crate) fn verdict(&self, user: Option<&UserInfo>, info: &RequestInfo) -> Verdict {
         let rule = self.rules.iter().find(|rule| rule.matches(user, info));
-        let own = rule.iter().flat_map(|rule| &rule.omit_stages);
-        let omitted = own.chain(&self.omit_stages);
+        let omitted_by_rule = rule.iter().flat_map(|rule| &rule.omit_stages);
+        let omitted = omitted_by_rule.chain(&self.omit_stages);
         Verdict {
             level: match rule.map(|rule| rule.level.as_str()) {
                 Some("Metadata") => Level::Metadata,
@@ -149,7 +150,7 @@ impl AuditPolicy {
     }
 }
 
-/// An empty list matches everything.
+/// Whether any item of a rule's list matches. An empty list matches everything.
 fn any<T>(list: &[T], matches: impl Fn(&T) -> bool) -> bool {
     list.is_empty() || list.iter().any(matches)
 }
@@ -299,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_rule_decides_and_adds_to_the_policy() {
+    fn the_first_matching_rule_applies_together_with_the_policys_settings() {
         let policy =
             "metadata: {name: a}\nomitStages: [RequestReceived]\nomitManagedFields: true\nrules:
           - {level: Request, users: [jane], omitStages: [Panic], omitManagedFields: false}

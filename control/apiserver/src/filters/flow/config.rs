@@ -13,7 +13,9 @@ use std::sync::Arc;
 /// The most queues of a priority level, whatever it requests. Queues take memory even when they are unused.
 const QUEUES_MAX: usize = 1024;
 
-/// The number of objects and their newest revision: every change alters one of the two.
+/// Detects changes of the configuration. It is the number of FlowSchemas and priority levels, and
+/// their newest revision. A creation or an update raises the revision, and a deletion lowers the
+/// number.
 pub(super) type Version = (usize, Revision);
 
 pub(super) fn version(snapshot: &Snapshot) -> Version {
@@ -93,7 +95,8 @@ fn with_defaults<K: Kind>(mut objects: Vec<Arc<K>>, defaults: &[K]) -> Vec<Arc<K
     objects
 }
 
-/// The exempt level never takes a seat, and only withholds its share from the others.
+/// Converts a PriorityLevelConfiguration. Requests of an exempt level never take a seat, so its
+/// shares only reduce the seats of the other levels.
 fn level(object: &PriorityLevelConfiguration) -> Level {
     let count = |value: Option<i32>| value.and_then(|value| usize::try_from(value).ok());
     let (limited, exempt) = (
@@ -136,6 +139,7 @@ mod tests {
         let scheduler = UserInfo::component("system:kube-scheduler");
         let defaults = Config::new(Vec::new(), Vec::new());
         let leases = "/apis/coordination.k8s.io/v1/namespaces/a/leases";
+        // The expected text has the FlowSchema, the priority level and the flow distinguisher.
         for (user, method, path, want) in [
             (&masters, "DELETE", "/api/v1/nodes", "exempt exempt "),
             (&joe, "GET", "/readyz", "probes exempt "),

@@ -1,14 +1,16 @@
 //! Decides which requests run and which wait. Seats are divided among priority levels by their shares, and within a level among
 //! flows.
 //!
-//! A *seat* is the right to run one request. A level's *nominal* seats are its share of all seats. Those that it does not lend
-//! are *reserved* for it. Any other free seat goes to the level that uses the smallest part of its nominal seats, and there to
-//! the queue with the fewest running requests. A flow may use only a few of its level's queues, its *hand* (shuffle sharding), so
-//! a flooding flow cannot shut out the others.
+//! A *seat* is the right to run one request, and a *flow* is the requests of one user or namespace.
+//! A level's *nominal* seats are its share of all seats. Those that it does not lend are *reserved*
+//! for it. Any other free seat goes to the level that uses the smallest part of its nominal seats,
+//! and within that level to the queue with the fewest running requests. A flow may use only a few
+//! of its level's queues, which are called its *hand* (shuffle sharding). A flow that floods its
+//! own queues therefore cannot shut out the others.
 //!
 //! ```text
-//! 20 seats; a has 10 and lends half, b has 8 and c has 2, and both lend none
-//! b alone runs up to 13 requests: its own 8, and the 5 that a lends
+//! There are 20 seats. Level a has 10 and lends half. Levels b and c have 8 and 2, and lend none.
+//! If only b has requests, it runs up to 13: on its own 8 seats, and on the 5 that a lends.
 //! ```
 //!
 //! This follows the ideas of KEP-1040, and uses no clock or task. The configuration bounds the seats, the queues and their
@@ -73,7 +75,7 @@ struct Queue<T> {
     waiting: VecDeque<T>,
     running: usize,
     /// The sequence number of its last dispatch. In a tie, the queue that was served least recently is next.
-    turn: u64,
+    last_dispatch: u64,
 }
 
 #[derive(Debug)]
@@ -93,8 +95,10 @@ struct Seats<T> {
 pub(crate) struct SeatPool<T> {
     seats: usize,
     running: usize,
-    turns: u64,
-    numbers: u64,
+    /// The number of dispatches so far.
+    dispatches: u64,
+    /// The number that was last given to a queued request.
+    last_number: u64,
     levels: Vec<Seats<T>>,
 }
 
@@ -103,8 +107,8 @@ impl<T> SeatPool<T> {
         let mut pool = Self {
             seats,
             running: 0,
-            turns: 0,
-            numbers: 0,
+            dispatches: 0,
+            last_number: 0,
             levels: Vec::new(),
         };
         pool.configure(levels);
@@ -123,7 +127,7 @@ impl<T> SeatPool<T> {
                 seats.config.borrowing_percent,
             ) = (0, 0, None);
         }
-        let all = levels
+        let total_shares = levels
             .iter()
             .map(|level| level.shares)
             .sum::<usize>()
@@ -150,15 +154,15 @@ impl<T> SeatPool<T> {
             }
             let seats = &mut self.levels[at];
             seats.config.clone_from(config);
-            seats.nominal = (self.seats * config.shares).div_ceil(all);
+            seats.nominal = (self.seats * config.shares).div_ceil(total_shares);
             // Rounded down, so that the reserved seats of all levels never exceed the total.
             seats.reserved =
-                (self.seats * config.shares / all) * (100 - config.lendable_percent) / 100;
+                (self.seats * config.shares / total_shares) * (100 - config.lendable_percent) / 100;
             let queues = seats.queues.len().max(config.queues).max(1);
             seats.queues.resize_with(queues, || Queue {
                 waiting: VecDeque::new(),
                 running: 0,
-                turn: 0,
+                last_dispatch: 0,
             });
         }
     }
@@ -176,13 +180,16 @@ impl<T> SeatPool<T> {
 
     /// Returns a unique number that identifies a queued request.
     pub(crate) fn number(&mut self) -> u64 {
-        self.numbers += 1;
-        self.numbers
+        self.last_number += 1;
+        self.last_number
     }
 
-    /// Decides whether a new request of `flow` runs, waits or is rejected. One that `continues` a list may make a queue twice as
-    /// long. So under overload the lists that have begun finish before their tokens expire, instead of all lists advancing too
-    /// slowly.
+    /// Decides whether a new request of `flow` runs, waits or is rejected.
+    ///
+    /// `continues` is true for a further page of a paginated list. Such a request may exceed the
+    /// queue's length limit, up to twice that limit. Under overload, the lists that have begun then
+    /// finish before their continue tokens expire. Otherwise all lists would advance too slowly to
+    /// finish.
     pub(crate) fn arrive(&mut self, level: usize, flow: u64, continues: bool) -> Arrival {
         let queue = self.shortest(level, flow);
         let ticket = Ticket { level, queue };
@@ -243,7 +250,7 @@ impl<T> SeatPool<T> {
             .iter()
             .enumerate()
             .filter(|(_, queue)| !queue.waiting.is_empty())
-            .min_by_key(|(_, queue)| (queue.running, queue.turn))?;
+            .min_by_key(|(_, queue)| (queue.running, queue.last_dispatch))?;
         let request = self.levels[level].queues[queue].waiting.pop_front()?;
         self.levels[level].waiting -= 1;
         let ticket = Ticket { level, queue };
@@ -252,13 +259,13 @@ impl<T> SeatPool<T> {
     }
 
     fn take_seat(&mut self, ticket: Ticket) {
-        self.turns += 1;
+        self.dispatches += 1;
         self.running += 1;
         let level = &mut self.levels[ticket.level];
         level.running += 1;
         let queue = &mut level.queues[ticket.queue];
         queue.running += 1;
-        queue.turn = self.turns;
+        queue.last_dispatch = self.dispatches;
     }
 
     /// Whether a level may take another seat: one reserved for it, or else one that is not reserved for another level.
@@ -284,7 +291,8 @@ impl<T> SeatPool<T> {
         self.running + reserved_for_others < self.seats
     }
 
-    /// The queue of the flow's hand with the fewest waiting, then running.
+    /// Picks the queue in the flow's hand that has the fewest waiting requests. In a tie, it picks
+    /// the one with the fewest running requests.
     fn shortest(&self, level: usize, flow: u64) -> usize {
         let seats = &self.levels[level];
         hand(flow, seats.config.queues.max(1), seats.config.hand.max(1))

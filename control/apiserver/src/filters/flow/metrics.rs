@@ -7,7 +7,7 @@ use caravel_exporter::prometheus::{
 use caravel_exporter::{MetricsError, Registry};
 use std::time::Duration;
 
-/// (flow_schema, priority_level)
+/// The values of the labels `flow_schema` and `priority_level`.
 pub(super) type Labels<'a> = [&'a str; 2];
 
 const BUCKETS: &[f64] = &[

@@ -1,7 +1,9 @@
 //! Makes the list requests of nodes wait in a queue of their own before they enter their priority level.
 //!
-//! After a restart, every watch of every node lists again, which is many times what the level's queues hold. Rejecting a list
-//! costs about as much as serving it, and the nodes' writes would be rejected too. Waiting here costs no CPU time.
+//! After a server restarts, every watch of every node lists its resource again. Those lists are
+//! many times more than the queues of the nodes' priority level hold. Rejecting a list costs about
+//! as much as serving it, and the full queues would reject the nodes' writes too. Waiting here
+//! costs no CPU time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +16,13 @@ use tokio::time::timeout;
 use crate::connection::keyed::Keyed;
 use crate::request::info::RequestInfo;
 
-/// How many lists of pods, and how many of other kinds, may be in the priority level's queues at once.
+/// How many lists may be in the priority level's queues at once. The limit applies separately to
+/// lists of pods and to all other lists.
 const ADMITTED: usize = 128;
 /// The most lists of one user that wait here. Further ones go straight to the level's queues, which limit them.
 const PER_USER: usize = 16;
-/// This and the wait for a seat add up to a request's deadline.
+/// The longest wait here. With the 15 s that a request may then wait in its priority level, it adds
+/// up to the default request timeout.
 const MAX_WAIT: Duration = Duration::from_secs(45);
 
 pub(super) struct Relists {
@@ -28,7 +32,8 @@ pub(super) struct Relists {
     others: Semaphore,
 }
 
-/// Held until the list has a seat.
+/// The permits of the user and of the queue. The caller holds them until the priority level lets
+/// the list run.
 pub(super) type Turn<'a> = (OwnedSemaphorePermit, SemaphorePermit<'a>);
 
 pub(super) struct TimedOut;
@@ -44,19 +49,23 @@ impl Default for Relists {
 }
 
 impl Relists {
-    /// Waits for the turn of a node's list. For any other request it returns `None` at once.
+    /// Waits until a list may enter its priority level, if it comes from a node or from a node's
+    /// DNS server or Ingress proxy. For any other request it returns `None` at once.
     pub(super) async fn enter(
         &self,
         user: &UserInfo,
         info: &RequestInfo,
     ) -> Result<Option<Turn<'_>>, TimedOut> {
-        let is = |service| user.as_node_service(service).is_some();
-        if info.verb != "list" || !(user.as_node().is_some() || is(DNS_SERVER) || is(INGRESS_PROXY))
+        let is_node_service = |service| user.as_node_service(service).is_some();
+        if info.verb != "list"
+            || !(user.as_node().is_some()
+                || is_node_service(DNS_SERVER)
+                || is_node_service(INGRESS_PROXY))
         {
             return Ok(None);
         }
-        let own: Arc<Semaphore> = self.users.get(&user.name, || Semaphore::new(PER_USER));
-        let Ok(own) = own.try_acquire_owned() else {
+        let user_permits: Arc<Semaphore> = self.users.get(&user.name, || Semaphore::new(PER_USER));
+        let Ok(user_permit) = user_permits.try_acquire_owned() else {
             return Ok(None);
         };
         let queue = if info.resource == "pods" {
@@ -65,6 +74,6 @@ impl Relists {
             &self.others
         };
         let turn = timeout(MAX_WAIT, queue.acquire()).await.or(Err(TimedOut))?;
-        Ok(turn.ok().map(|turn| (own, turn)))
+        Ok(turn.ok().map(|turn| (user_permit, turn)))
     }
 }

@@ -35,18 +35,18 @@ impl Schema {
         self.object.spec.rules.iter().flatten().any(|rule| {
             rule.subjects
                 .iter()
-                .any(|subject| is_subject(subject, user))
+                .any(|subject| matches_subject(subject, user))
                 && match info.is_resource {
                     true => rule
                         .resource_rules
                         .iter()
                         .flatten()
-                        .any(|rule| is_resource(rule, info)),
+                        .any(|rule| matches_resource_rule(rule, info)),
                     false => rule
                         .non_resource_rules
                         .iter()
                         .flatten()
-                        .any(|rule| is_path(rule, info)),
+                        .any(|rule| matches_non_resource_rule(rule, info)),
                 }
         })
     }
@@ -85,7 +85,7 @@ fn matches_any(patterns: &[String], value: &str) -> bool {
         .any(|pattern| matches_pattern(pattern, value))
 }
 
-fn is_subject(subject: &Subject, user: &UserInfo) -> bool {
+fn matches_subject(subject: &Subject, user: &UserInfo) -> bool {
     match (&subject.user, &subject.group, &subject.service_account) {
         (Some(subject), ..) => matches_pattern(&subject.name, &user.name),
         (_, Some(group), _) => group.name == "*" || user.in_group(&group.name),
@@ -96,7 +96,7 @@ fn is_subject(subject: &Subject, user: &UserInfo) -> bool {
     }
 }
 
-fn is_resource(rule: &ResourcePolicyRule, info: &RequestInfo) -> bool {
+fn matches_resource_rule(rule: &ResourcePolicyRule, info: &RequestInfo) -> bool {
     let resource = |pattern: &String| {
         pattern == "*"
             || pattern.split_once('/').unwrap_or((pattern, ""))
@@ -112,8 +112,8 @@ fn is_resource(rule: &ResourcePolicyRule, info: &RequestInfo) -> bool {
         && rule.resources.iter().any(resource)
 }
 
-/// A URL matches itself and everything below it.
-fn is_path(rule: &NonResourcePolicyRule, info: &RequestInfo) -> bool {
+/// Whether a non-resource rule matches. A URL in the rule matches itself and every path below it.
+fn matches_non_resource_rule(rule: &NonResourcePolicyRule, info: &RequestInfo) -> bool {
     let below = |url: &String| {
         let rest = info.path.strip_prefix(url.trim_end_matches(['*', '/']));
         matches_pattern(url, &info.path) || rest.is_some_and(|rest| rest.starts_with('/'))

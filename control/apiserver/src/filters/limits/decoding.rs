@@ -1,4 +1,6 @@
-//! Reserves the memory for decoding a request's body and the object that it names, before the request takes a seat.
+//! Reserves the memory for decoding a request's body and the stored object that it names. This
+//! happens before the request takes a seat of API Priority and Fairness. The memory is charged to
+//! the request's *holder*, which is its user or its service account's namespace.
 
 use super::Limits;
 use crate::connection::body::{self, Body};
@@ -17,15 +19,17 @@ use serde::de::IgnoredAny;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// An object that takes this much memory once decoded is *huge*. A write of one waits for a turn, which all users share.
+/// An object that takes this many bytes once decoded is *huge*. A write of a huge object must wait
+/// for a *turn*, which is one of a few permits that all users share.
 const HUGE: usize = 4 << 20;
-/// A longer body in protobuf or YAML counts as huge without being converted.
+/// The longest protobuf or YAML body that is converted to JSON to estimate its decoded size. A
+/// longer one counts as huge.
 const MAX_CONVERTED: usize = 256 << 10;
 
 /// The decoding memory that a request holds from before it takes its seat until it responds.
 #[derive(Default)]
 pub(crate) struct Reserved {
-    _own: Option<Reservation>,
+    _reservation: Option<Reservation>,
     is_huge: bool,
 }
 
@@ -45,7 +49,8 @@ impl Reserved {
     }
 }
 
-/// Waits for the memory for at most a quarter of `deadline`, as upstream's queues do, so that the client has time to retry.
+/// Reserves the memory. As in upstream's queues, the wait is limited to a quarter of `deadline`, so
+/// that the client has time to retry.
 pub(crate) async fn reserve(
     limits: &Limits,
     context: &RequestContext,
@@ -64,8 +69,9 @@ pub(crate) async fn reserve(
     };
     let mut is_huge = false;
     let (account, bytes) = match info.verb.as_str() {
-        // A list is encoded an object at a time.
+        // A list needs no reservation, because it is encoded one object at a time.
         "list" => return Ok(Reserved::default()),
+        // `MAX_PRICED` is the size of JSON that gets the largest possible reservation.
         "deletecollection" => (Account::Writes(holder.clone()), MAX_PRICED),
         "get" => {
             let cost = stored().map_or(0, |entry| match subresource {
@@ -80,7 +86,8 @@ pub(crate) async fn reserve(
             let media_type = media_type.and_then(|value| value.to_str().ok());
             let media_type = media_type.unwrap_or_default();
             let size = json_size(media_type, &sent);
-            // Only administrators write cluster-scoped objects, and these two kinds are mostly text.
+            // Cluster-scoped objects need no turn, because only administrators write them. Nor do
+            // ConfigMaps and Secrets: they are mostly text, which does not grow when decoded.
             if !info.namespace.is_empty() && !matches!(&*resource_type.kind, "ConfigMap" | "Secret")
             {
                 let is_stored_huge = |entry: Arc<Entry>| {
@@ -101,14 +108,18 @@ pub(crate) async fn reserve(
     if bytes < SMALL {
         return Ok(Reserved::default());
     }
-    // Bounds the number of requests that wait, including those without a body.
+    // A waiting request is charged to the pool of request bodies, even if it has no body. This
+    // bounds the number of requests that wait.
     let waiting = limits.inbox.open(holder.clone(), &context.headers);
     let waiting = waiting.map_err(|_| too_many_requests(1))?;
     let reservation = async {
-        let own = limits.decoding.reserve(account, &info.namespace, bytes);
-        let own = tokio::time::timeout(deadline / 4, own).await;
-        let _own = own.map_err(|_| too_many_requests(1))?;
-        Ok(Reserved { _own, is_huge })
+        let pending = limits.decoding.reserve(account, &info.namespace, bytes);
+        let pending = tokio::time::timeout(deadline / 4, pending).await;
+        let _reservation = pending.map_err(|_| too_many_requests(1))?;
+        Ok(Reserved {
+            _reservation,
+            is_huge,
+        })
     };
     super::pools::unless_revoked(Some(&waiting), reservation).await
 }
@@ -124,6 +135,7 @@ fn may_be_huge(media_type: &str, body: &[u8], size: usize) -> bool {
                     .ok()
                     .is_none_or(|json| is_huge(&json))
         } else if size > body.len() {
+            // The body has YAML aliases or a JSON Patch `copy`, so it can expand to any size.
             true
         } else if matches!(body.trim_ascii_start(), [b'{' | b'[', ..]) {
             is_huge(body)

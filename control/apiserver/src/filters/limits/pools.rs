@@ -1,4 +1,12 @@
-//! Charges an authorized request to the pools of responses, streams and request bodies (`docs/project/pools.md`).
+//! Charges an authorized request to the server's shared pools (`docs/project/pools.md`):
+//!
+//! - The *outbox* limits the memory of responses that clients have not read yet.
+//! - The *stream slots* limit the number of watches and other long-running requests.
+//! - The *inbox* limits the memory of request bodies.
+//!
+//! The request is charged to its *holder*: its user, the namespace of a service account, or the
+//! address of an anonymous client. When a pool is full, the holder that uses the most is refused,
+//! or has its part revoked.
 
 use super::Limits;
 use crate::aggregation;
@@ -44,6 +52,8 @@ pub(crate) fn open_stream(
     } else {
         return Ok(None);
     };
+    // The slot keeps this handle, so that the stream is aborted if the node's credentials are
+    // revoked.
     if let Some(revocable) = &context.revocable {
         request.extensions_mut().insert(revocable.clone());
     }
@@ -56,7 +66,8 @@ pub(crate) fn open_stream(
     Ok(slot)
 }
 
-/// Reads the body of a write into memory. That of an aggregated API is streamed to its server instead.
+/// Reads the body of a write into memory, and returns its charge in the inbox. A body for an
+/// aggregated API is not read here, because it is streamed to that API's server.
 pub(crate) async fn read_body<'a>(
     limits: &'a Limits,
     context: &RequestContext,

@@ -7,13 +7,14 @@ use std::time::Duration;
 /// The default and the maximum timeout.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// A client may shorten the deadline with the parameter `timeout`.
+/// The request's timeout. A client may shorten it with the query parameter `timeout`.
 pub(super) fn deadline(context: &RequestContext) -> Result<Duration, ApiError> {
     let Some(text) = context.query.text("timeout") else {
         return Ok(DEADLINE);
     };
     let Ok(requested) = caravel_api::duration::parse(text) else {
-        // Release 0.2.0 ignored the parameter, so its clients may send `30` or `1d`.
+        // Caravel 0.2.0 ignored this parameter, so existing clients may send values that are not Go
+        // durations, such as `30` or `1d`. These get a warning instead of an error.
         if text.starts_with(|first: char| first.is_ascii_digit()) {
             context
                 .annotations

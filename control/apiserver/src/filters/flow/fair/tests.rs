@@ -1,4 +1,9 @@
-//! Tests on a small pool, with the levels `a` (10 of 20 shares, lends half), `b` (8, lends nothing) and `c` (2, no queues).
+//! Tests of the seat allocation of API Priority and Fairness. Most use 20 seats and three priority
+//! levels:
+//!
+//! - `a` has 10 seats and lends half of them.
+//! - `b` has 8 seats and lends none.
+//! - `c` has 2 seats, lends none, and has no queues.
 
 use super::*;
 
@@ -41,8 +46,8 @@ fn send(pool: &mut SeatPool<u64>, level: usize, flow: u64, count: usize) -> Stri
     for _ in 0..count {
         match pool.arrive(level, flow, false) {
             Arrival::Runs(_) => runs += 1,
-            Arrival::Waits(place) => {
-                pool.wait(place, flow);
+            Arrival::Waits(ticket) => {
+                pool.wait(ticket, flow);
                 waits += 1;
             }
             Arrival::Refused(_) => refused += 1,
@@ -54,9 +59,10 @@ fn send(pool: &mut SeatPool<u64>, level: usize, flow: u64, count: usize) -> Stri
 #[test]
 fn a_level_borrows_what_others_lend_and_nothing_else() {
     for (level, want) in [
-        // 20 seats less the 8 that b keeps and the 2 that c keeps; then two queues of three.
+        // Level a runs on all seats but the 8 and 2 that are reserved for b and c. The flow's two
+        // queues hold three requests each.
         (A, "10/6/4"),
-        // What b has, and the half that a lends: 20 - 5 - 2; then one queue of two.
+        // Level b runs on its own 8 seats and the 5 that a lends. Its one queue holds two requests.
         (B, "13/2/5"),
         (C, "7/0/13"),
     ] {
@@ -69,9 +75,13 @@ fn a_level_borrows_what_others_lend_and_nothing_else() {
 fn reserved_seats_are_available_under_any_load() {
     let mut pool = SeatPool::new(SMALL, 20);
     assert_eq!(send(&mut pool, B, 1, 20), "13/2/5");
-    assert_eq!(send(&mut pool, A, 1, 6), "5/1/0", "a keeps half of its ten");
+    assert_eq!(
+        send(&mut pool, A, 1, 6),
+        "5/1/0",
+        "5 seats are reserved for a"
+    );
     assert_eq!(send(&mut pool, C, 1, 3), "2/0/1");
-    assert_eq!(pool.running, 20, "never more than there are");
+    assert_eq!(pool.running, 20, "the total is never exceeded");
 }
 
 #[test]
@@ -79,22 +89,23 @@ fn the_level_that_uses_the_least_of_its_share_is_next() {
     let mut pool = SeatPool::new(SMALL, 20);
     assert_eq!(send(&mut pool, B, 1, 20), "13/2/5");
     assert_eq!(send(&mut pool, A, 2, 8), "5/3/0");
-    // b has 13 of 8, a has 5 of 10: the seat that b frees is a's.
+    // Level b uses 13 seats of a nominal 8, and a uses 5 of 10. So a gets the seat that b frees.
     pool.leave(Ticket { level: B, queue: 0 });
-    let (place, flow) = pool.next().unwrap();
-    assert_eq!((place.level, flow), (A, 2));
+    let (ticket, flow) = pool.next().unwrap();
+    assert_eq!((ticket.level, flow), (A, 2));
     assert_eq!(pool.next(), None);
 }
 
 #[test]
-fn a_flood_does_not_close_the_level_to_others() {
+fn a_flood_does_not_starve_other_flows_of_its_level() {
     let mut pool = SeatPool::new(SMALL, 20);
     assert_eq!(send(&mut pool, A, 7, 1000), "10/6/984");
+    // Finds a flow whose hand (the queues that it may use) shares no queue with that of flow 7.
     let quiet = (0..200)
         .find(|flow| hand(*flow, 8, 2).all(|queue| !hand(7, 8, 2).any(|other| other == queue)))
         .unwrap();
     assert_eq!(send(&mut pool, A, quiet, 1), "0/1/0");
-    // One seat comes free: the quiet flow runs before all that the flood has waiting.
+    // When a seat is freed, the quiet flow runs before all the queued requests of the flood.
     pool.leave(Ticket {
         level: A,
         queue: hand(7, 8, 2).next().unwrap(),
@@ -106,13 +117,13 @@ fn a_flood_does_not_close_the_level_to_others() {
 fn a_cancelled_request_is_not_dispatched() {
     let mut pool = SeatPool::new(SMALL, 20);
     send(&mut pool, B, 1, 13);
-    let Arrival::Waits(place) = pool.arrive(B, 1, false) else {
+    let Arrival::Waits(ticket) = pool.arrive(B, 1, false) else {
         panic!("no seat is free");
     };
-    pool.wait(place, 42);
-    assert!(!pool.give_up(place, |who| *who == 41));
-    assert!(pool.give_up(place, |who| *who == 42));
-    pool.leave(place);
+    pool.wait(ticket, 42);
+    assert!(!pool.give_up(ticket, |request| *request == 41));
+    assert!(pool.give_up(ticket, |request| *request == 42));
+    pool.leave(ticket);
     assert_eq!(pool.next(), None);
     assert_eq!(send(&mut pool, B, 1, 1), "1/0/0");
 }
@@ -122,10 +133,10 @@ fn further_pages_of_a_list_are_queued_when_new_requests_are_refused() {
     let mut pool = SeatPool::new(SMALL, 20);
     assert_eq!(send(&mut pool, B, 1, 20), "13/2/5");
     for _ in 0..2 {
-        let Arrival::Waits(place) = pool.arrive(B, 1, true) else {
+        let Arrival::Waits(ticket) = pool.arrive(B, 1, true) else {
             panic!("a further page was not queued");
         };
-        pool.wait(place, 1);
+        pool.wait(ticket, 1);
     }
     let refused = Arrival::Refused(Refused::QueueFull);
     assert_eq!(pool.arrive(B, 1, true), refused);
@@ -145,10 +156,10 @@ fn hands_are_distinct_queues() {
 }
 
 #[test]
-fn seats_are_never_exceeded_whatever_comes() {
+fn random_requests_never_exceed_the_seats() {
     let defaults = crate::filters::flow::config::Config::new(Vec::new(), Vec::new()).levels;
     let (mut pool, levels) = (SeatPool::new(&defaults, 600), defaults.len());
-    let mut inside: Vec<Ticket> = Vec::new();
+    let mut running_tickets: Vec<Ticket> = Vec::new();
     let mut random = 88_172_645_463_325_252_u64;
     for _ in 0..50_000 {
         random ^= random << 13;
@@ -157,19 +168,19 @@ fn seats_are_never_exceeded_whatever_comes() {
         let level = usize::try_from(random % levels as u64).unwrap();
         if random % 100 < 55 {
             match pool.arrive(level, random >> 32, random.is_multiple_of(7)) {
-                Arrival::Runs(place) => inside.push(place),
-                Arrival::Waits(place) => pool.wait(place, random),
+                Arrival::Runs(ticket) => running_tickets.push(ticket),
+                Arrival::Waits(ticket) => pool.wait(ticket, random),
                 Arrival::Refused(_) => {}
             }
-        } else if !inside.is_empty() {
-            let at = usize::try_from(random >> 20).unwrap() % inside.len();
-            pool.leave(inside.swap_remove(at));
-            while let Some((place, _)) = pool.next() {
-                inside.push(place);
+        } else if !running_tickets.is_empty() {
+            let at = usize::try_from(random >> 20).unwrap() % running_tickets.len();
+            pool.leave(running_tickets.swap_remove(at));
+            while let Some((ticket, _)) = pool.next() {
+                running_tickets.push(ticket);
             }
         }
-        assert!(inside.len() <= 600);
-        assert_eq!(pool.running, inside.len());
+        assert!(running_tickets.len() <= 600);
+        assert_eq!(pool.running, running_tickets.len());
     }
 }
 
@@ -181,10 +192,10 @@ fn a_level_borrows_no_more_than_its_limit() {
 }
 
 #[test]
-fn a_removed_level_drains_and_then_gives_up_its_position() {
+fn a_removed_level_drains_and_then_its_index_is_reused() {
     let mut pool = SeatPool::new(SMALL, 20);
     assert_eq!(send(&mut pool, B, 7, 15), "13/2/0");
-    let named = |name: &'static str| {
+    let with_b_replaced_by = |name: &'static str| {
         [
             SMALL[A].clone(),
             Level {
@@ -194,7 +205,7 @@ fn a_removed_level_drains_and_then_gives_up_its_position() {
             SMALL[C].clone(),
         ]
     };
-    pool.configure(&named("d"));
+    pool.configure(&with_b_replaced_by("d"));
     assert_eq!((pool.position("b"), pool.position("d")), (Some(B), Some(3)));
     let mut admitted = 0;
     for _ in 0..15 {
@@ -202,6 +213,6 @@ fn a_removed_level_drains_and_then_gives_up_its_position() {
         admitted += std::iter::from_fn(|| pool.next()).count();
     }
     assert_eq!((admitted, pool.running), (2, 0));
-    pool.configure(&named("e"));
+    pool.configure(&with_b_replaced_by("e"));
     assert_eq!((pool.position("e"), pool.levels.len()), (Some(B), 4));
 }
