@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The request counter of one connection. Counting uses only atomics, and wakes no task.
+/// The request counter of one connection. A request only updates atomics, so it does not wake the
+/// task that waits in [`Activity::idle`].
 pub(crate) struct Activity {
     since: Instant,
     open: AtomicUsize,
@@ -49,14 +50,14 @@ impl Activity {
     pub(crate) async fn idle(&self, first: Duration, idle: Duration) {
         sleep(first).await;
         while self.had_request() {
-            let unused = if self.open.load(Ordering::SeqCst) > 0 {
+            let idle_for = if self.open.load(Ordering::SeqCst) > 0 {
                 Duration::ZERO
             } else {
                 let last_finished =
                     Duration::from_millis(self.last_finished.load(Ordering::SeqCst));
                 self.since.elapsed().saturating_sub(last_finished)
             };
-            match idle.checked_sub(unused) {
+            match idle.checked_sub(idle_for) {
                 Some(rest) if !rest.is_zero() => sleep(rest).await,
                 _ => return,
             }
@@ -89,11 +90,11 @@ mod tests {
     const IDLE: Duration = Duration::from_secs(90);
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_is_idle_after_its_last_answer_was_sent() {
+    async fn a_connection_is_idle_after_its_last_response_was_sent() {
         let start = Instant::now();
         let activity = Arc::new(Activity::new());
         activity.idle(FIRST, IDLE).await;
-        assert_eq!(start.elapsed(), FIRST, "nothing was ever asked");
+        assert_eq!(start.elapsed(), FIRST, "no request has arrived");
         assert!(!activity.had_request());
 
         let body = Activity::open(&activity).until_sent(full("watch"));

@@ -1,7 +1,11 @@
 //! Reads request bodies within limits on size and time, and builds response bodies.
 //!
-//! At most [`MAX_BODY`] bytes of a request body are buffered. A list is copied out one piece at a time, so it needs only one
-//! buffer beside the snapshot that it shares. Nothing here parses a body.
+//! At most [`MAX_BODY`] bytes of a request body are buffered. The bytes can be added to a
+//! [`Charge`], which is the request's part of a memory pool that all clients share. If the pool is
+//! full, the charges of the client that uses the most are refused or revoked.
+//!
+//! A list response refers to the stored objects, and copies them into one small buffer at a time.
+//! Nothing here parses a body.
 
 use crate::connection::inbox::Charge;
 use crate::connection::retry_after::too_many_requests;
@@ -20,7 +24,7 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// The body of requests and responses throughout the stack.
 pub type Body = http_body_util::combinators::UnsyncBoxBody<Bytes, BoxError>;
 
-/// Upstream's limit of a request body, bytes.
+/// The maximum size of a request body in bytes, as upstream.
 pub const MAX_BODY: usize = 3 * 1024 * 1024;
 /// The most non-empty JSON objects in one body. Each takes about 600 bytes once parsed, however short its text is.
 pub(crate) const MAX_OBJECTS: usize = 100_000;
@@ -59,14 +63,18 @@ impl From<ReadError> for ApiError {
     }
 }
 
-/// A response extension: the memory that its body holds beside the frames that it has yielded.
+/// A response extension that describes the memory which the response's body holds, apart from the
+/// frames that it has already yielded. The limits on unread responses use it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Footprint {
     /// The bytes that only this response keeps in memory.
     pub retained: usize,
-    /// The bytes of the stored objects that it refers to. They cost memory once the store has newer revisions of them.
+    /// The bytes of the stored objects that the response refers to. They cost nothing while they
+    /// are current. Once the store has newer revisions, the response keeps the old ones in memory.
     pub pinned: usize,
-    /// Its frames are cut from a buffer of its own, so they look shared although no other response has them.
+    /// Whether the frames are slices of a buffer that belongs to this response. A frame whose
+    /// buffer has several references is normally taken to be shared with other responses, and is
+    /// not counted. With this flag, it is counted.
     pub owns_frames: bool,
 }
 
@@ -127,13 +135,15 @@ pub(crate) async fn read_charged(
 ) -> Result<Bytes, ReadError> {
     let read = read_within(&mut body, MAX_BODY, |_| None, charge).await;
     if matches!(read, Err(ReadError::TooLarge(_) | ReadError::OverShare)) {
-        // A client that is still sending does not read the response, so let it finish, within limits.
+        // A client that is still sending its body may not read the error response. So the rest of
+        // the body is read and discarded, within limits.
         let _ = tokio::time::timeout(DRAIN_DEADLINE, drain(&mut body)).await;
     }
     read
 }
 
-/// Reads at most `limit` bytes. `announced` gives the size that a body's first bytes announce, if they do.
+/// Reads a body of at most `limit` bytes. `announced` extracts the body's total size from its first
+/// bytes, for a format with a length prefix such as gRPC.
 pub(crate) async fn read_within(
     body: &mut Body,
     limit: usize,
@@ -203,7 +213,8 @@ async fn collect(
     Ok(all.freeze())
 }
 
-/// The parts of a list, which share the stored objects' bytes, copied out in pieces.
+/// The body of a list response. Its parts refer to the stored objects without copying them, and are
+/// joined into frames of up to [`PIECE`] bytes as the body is polled.
 pub struct Listing {
     parts: VecDeque<Bytes>,
     left: u64,

@@ -1,14 +1,17 @@
-//! Coalesces the writes of busy watches under sustained fan-out (ADR 86).
+//! Batches the events of busy watches into fewer socket writes (ADR 86).
 //!
-//! A write costs a wake, a TLS record and a system call, however few events it carries. While the server's watches write often, one
-//! that keeps writing waits for the end of the current *tick*, and then sends all its events at once. An event after silence never waits.
+//! Each write costs a task wake-up, a TLS record and a system call, however few events it carries.
+//! So time is divided into *ticks*, which all watches of a server share. If the last tick had many
+//! writes, a watch that has just written waits for the end of the current tick, and then sends all
+//! its new events at once. A watch that was quiet never waits.
 //!
-//! A *joint commit* commits several clients' writes together, which happens under load, and makes the next tick long. Events that
-//! are committed one at a time get a tick that is only as long as their fan-out takes.
+//! A tick normally lasts as long as the writes of the previous tick took. It lasts the full 10 ms
+//! if the previous tick had many writes and also a *joint commit*. That is a datastore commit with
+//! the changes of several clients, which is a sign of high load.
 //!
 //! ```text
 //! 10 watches, one event each millisecond: no event waits
-//! 100 watches, five events each millisecond: a watch writes every 10 ms
+//! 100 watches, five events each millisecond: each watch writes once every 10 ms
 //! ```
 
 use std::sync::Arc;
@@ -19,7 +22,7 @@ use tokio::time::Instant;
 
 /// The most that an event is delayed.
 const LONGEST_TICK: Duration = Duration::from_millis(10);
-/// The resolution of timers. Nothing waits for a shorter tick.
+/// The resolution of timers. If a tick would be shorter than this, it delays no write.
 const SHORTEST_TICK: Duration = Duration::from_millis(1);
 /// The approximate CPU time of a write. Without joint commits, a tick lasts this long for each write of the previous tick.
 const WRITE_TIME: Duration = Duration::from_micros(20);
@@ -46,17 +49,17 @@ struct Tick {
 
 impl Tick {
     fn next(&self, now: Instant) -> Tick {
-        let is_adjacent = self.end.is_some_and(|end| now - end < LONGEST_TICK);
-        let hold = if self.saw_joint_commit && self.writes > BUSY_WRITES {
+        let follows_closely = self.end.is_some_and(|end| now - end < LONGEST_TICK);
+        let length = if self.saw_joint_commit && self.writes > BUSY_WRITES {
             LONGEST_TICK
         } else {
             LONGEST_TICK.min(WRITE_TIME * self.writes)
         };
-        let delays_writes = is_adjacent && hold >= SHORTEST_TICK;
+        let delays_writes = follows_closely && length >= SHORTEST_TICK;
         Tick {
             end: Some(
                 now + if delays_writes {
-                    hold
+                    length
                 } else {
                     2 * SHORTEST_TICK
                 },
@@ -68,13 +71,14 @@ impl Tick {
 }
 
 impl Coalescer {
-    /// Notes an event for the next write. Events that were committed together have the same time.
+    /// Records an event that the next write will send. `committed` is the time of its commit, so
+    /// two events with the same time come from a joint commit.
     pub(crate) fn record_event(&mut self, committed: Instant) {
         self.saw_joint_commit |= self.last_commit.replace(committed) == Some(committed);
     }
 
-    /// Counts a write that sent all of the watch's pending events. Returns the time before which it should not poll for more, if
-    /// any.
+    /// Counts a write that sent all of the watch's pending events. If the watch should now pause,
+    /// returns the time at which it may poll for more events.
     pub(crate) fn wrote(&mut self, now: Instant) -> Option<Instant> {
         let last_write = self.last_write.replace(now);
         let is_sustained = last_write.is_some_and(|last| now - last < 2 * LONGEST_TICK);
@@ -94,8 +98,10 @@ mod tests {
 
     #[test]
     fn events_wait_only_as_long_as_the_load_requires() {
-        // Watches, milliseconds between commits, the events of a commit, and the longest wait of an event in the steady state.
-        for (watches, interval, together, expected) in [
+        // Each case has the number of watches, the milliseconds between commits, the number of
+        // events in a commit, and the longest wait of an event in the steady state, in
+        // milliseconds.
+        for (watches, interval, events_per_commit, expected) in [
             (1, 1, 1, 0),
             (10, 1, 1, 0),
             (3, 1, 5, 0),
@@ -111,22 +117,22 @@ mod tests {
             let mut longest = Duration::ZERO;
             for commit in 0..100 {
                 let now = start + Duration::from_millis(commit * interval);
-                for (watch, held) in &mut all {
-                    (0..together).for_each(|_| watch.record_event(now));
-                    match held.filter(|until| *until > now) {
+                for (watch, paused_until) in &mut all {
+                    (0..events_per_commit).for_each(|_| watch.record_event(now));
+                    match paused_until.filter(|until| *until > now) {
                         Some(until) if commit > 50 => longest = longest.max(until - now),
                         Some(_) => {}
-                        None => *held = watch.wrote(now),
+                        None => *paused_until = watch.wrote(now),
                     }
                 }
             }
-            let case = format!("{watches} watches, {together} events each {interval} ms");
+            let case = format!("{watches} watches, {events_per_commit} events each {interval} ms");
             assert_eq!(longest, Duration::from_millis(expected), "{case}");
         }
     }
 
     #[test]
-    fn a_quiet_watch_is_not_held_on_a_busy_server() {
+    fn a_quiet_watch_is_not_delayed_on_a_busy_server() {
         let mut quiet = Coalescer::default();
         let mut busy = quiet.clone();
         for second in 0..3 {

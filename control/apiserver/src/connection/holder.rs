@@ -1,4 +1,6 @@
-//! Identifies the user, namespace or address that is charged for a part of a shared pool (`docs/project/pools.md`).
+//! Identifies a request's *holder*: the user, namespace or address that is charged for what the
+//! request takes from the server's shared pools, such as memory and connections. When a pool is
+//! full, the holder that uses the most is refused (`docs/project/pools.md`).
 
 use caravel_auth::UserInfo;
 use std::net::IpAddr;
@@ -28,7 +30,8 @@ impl Holder {
         }
     }
 
-    /// One IPv6 host may use a whole /64.
+    /// The holder for a client address. IPv6 addresses are grouped by their /64, because one host
+    /// may use all of it.
     pub(crate) fn address(address: IpAddr) -> Self {
         Self::Address(match address.to_canonical() {
             IpAddr::V6(address) => IpAddr::V6((address.to_bits() >> 64 << 64).into()),

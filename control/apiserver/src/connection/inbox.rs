@@ -1,8 +1,12 @@
 //! Limits the memory of request bodies, over HTTP and gRPC.
 //!
-//! A body is charged to its [`Holder`] as its bytes arrive, so a client that only announces a large body takes nothing from
-//! others. A body that grows beyond [`SMALL`] also needs a *turn*: a reservation of its announced size in a semaphore of its
-//! holder.
+//! The memory is a pool that is shared among *holders*. A holder is a user, the namespace of a
+//! service account, or the address of an anonymous client. When the pool is full, the holder that
+//! uses the most is refused, or its charges are revoked.
+//!
+//! A body is charged as its bytes arrive, so a client that only announces a large body takes
+//! nothing from others. A body that grows beyond [`SMALL`] also needs a *turn*: it reserves its
+//! announced size in a semaphore that belongs to its holder, and waits if that is exhausted.
 
 use crate::connection::holder::Holder;
 use crate::connection::keyed::Keyed;
@@ -13,8 +17,9 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
+/// The maximum size of the pool in bytes. A server with little memory has a smaller pool.
 const TOTAL: usize = 192 << 20;
-/// Smaller bodies never wait.
+/// A body of up to this many bytes never waits for a turn.
 const SMALL: usize = 64 << 10;
 /// The memory of a request's task and context, without its headers.
 const REQUEST: usize = 8 << 10;
@@ -90,7 +95,8 @@ fn head_size(headers: &HeaderMap) -> usize {
 }
 
 impl Charge<'_> {
-    /// Charges `added` bytes, which bring the body to `received` of `announced`.
+    /// Charges `added` newly received bytes, and waits for a turn if the body needs one. `received`
+    /// is the body's size so far, and `announced` is its expected total size.
     pub(crate) async fn add(
         &mut self,
         added: usize,
@@ -134,7 +140,8 @@ mod tests {
         inbox.open(Holder::User(name.into()), &HeaderMap::new())
     }
 
-    /// A body of which `received` bytes have arrived, unless it waits or is refused.
+    /// Charges a body of which `received` bytes have arrived. Returns `None` if it has to wait or
+    /// is refused.
     fn receive<'a>(inbox: &'a Inbox, name: &str, received: usize) -> Option<Charge<'a>> {
         let mut charge = open(inbox, name).ok()?;
         charge.add(received, received, BODY).now_or_never()?.ok()?;

@@ -1,4 +1,5 @@
-//! A lock or a semaphore for each key, which exists while a request uses it.
+//! A map of shared values, such as a lock or a semaphore for each key. A value is created on first
+//! use, and exists only while some caller holds a reference to it.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;

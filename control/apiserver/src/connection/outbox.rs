@@ -1,9 +1,15 @@
-//! Limits the memory of responses that clients have not read yet, for each connection, for each holder and in total.
+//! Limits the memory of responses that clients have not read yet: for each connection, for each
+//! holder and in total. A *holder* is a user, the namespace of a service account, or the address of
+//! an anonymous client.
 //!
-//! A response's bytes are counted until their last copy is dropped, wherever hyper keeps them. Once a second, a *sweep* aborts
-//! the responses that have made no progress for [`STALL_TIMEOUT`]. The outbox is *full* while more than [`total`] bytes are in
-//! use. A holder is then *over its share* if it has at least half as much as the largest one: its stalled responses are aborted
-//! sooner, and its requests get 429.
+//! A response's bytes are counted until hyper has dropped its last reference to them. A list also
+//! *pins* the stored objects that it refers to. If the store replaces one of them, the old revision
+//! is *superseded*, and counts too.
+//!
+//! Once a second, a *sweep* aborts the responses that have made no progress for [`STALL_TIMEOUT`].
+//! The outbox is *full* while more than [`total`] bytes are in use. A holder is then *over its
+//! share* if it has at least half as many bytes as the largest holder. Its stalled responses are
+//! aborted sooner, and its requests get 429.
 //!
 //! ```text
 //! namespace a has 280 MiB unread: it gets 429, and its stalled responses are aborted after 5 s
@@ -38,16 +44,20 @@ const MAX_TOTAL_BYTES: u64 = 256 << 20;
 const MAX_CONNECTION_BYTES: u64 = 64 << 20;
 /// A response is aborted if its client reads nothing for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// The stall timeouts for a holder that is over its share: while the outbox is full, and while it exceeds its limit by half.
+/// The stall timeout for a holder that is over its share.
 const STALL_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(5);
+/// The stall timeout for such a holder while the outbox exceeds its limit by half.
 const STALL_TIMEOUT_WHEN_OVERFULL: Duration = Duration::from_secs(1);
-/// The time in which a holder that is over its share must read a whole response, unless that has a [`Pace`].
+/// The time in which a holder that is over its share must read a whole response. It does not apply
+/// to watches and proxied responses, which are marked with a [`Pace`].
 const RESPONSE_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(60);
 /// The most bytes that are handed to hyper at once. Small pieces buffer less for a stalled client, and show progress sooner.
 const PIECE: usize = 64 * 1024;
-/// After this long, a list that waits for its client gives up its seat, so that slow readers cannot occupy a priority level.
+/// After this long, a list that waits for its client gives up its seat of API Priority and
+/// Fairness, so that slow readers cannot occupy a priority level.
 const SEAT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Responses are listed under this many locks, so that neither other cores nor a sweep make a request wait.
+/// The list of responses is split into this many shards, each with its own lock. A request then
+/// rarely waits for another request or for a sweep.
 const SHARDS: usize = 32;
 
 fn total() -> u64 {
@@ -59,12 +69,14 @@ fn total() -> u64 {
 pub(crate) enum Pace {
     /// A watch or similar stream, which stays open as long as its client keeps reading.
     Lasting,
-    /// A proxied response, whose backend waits for the client too. It is aborted only if its holder is over its share.
+    /// A proxied response, such as a pod's log. A slow client only slows down the backend, so the
+    /// response is aborted only if its holder is over its share.
     PassedOn,
 }
 
-/// A list's seat in its priority level: an extension of the response. It is held while the body is sent, which is most of a list's
-/// cost. Otherwise any number of lists would be in progress, each with its buffers.
+/// A response extension with a list's seat in its priority level. The seat is held while the body
+/// is sent, because sending is most of a list's cost. Otherwise any number of lists could be in
+/// progress, each with its own buffers.
 #[derive(Clone)]
 pub(crate) struct Seat(pub Arc<dyn Send + Sync>);
 
@@ -91,7 +103,7 @@ pub(crate) struct Outbox {
     responses: [Mutex<Vec<Weak<ResponseState>>>; SHARDS],
     bytes: AtomicU64,
     full: AtomicBool,
-    /// The largest holders at the last sweep, if the outbox was full.
+    /// The holders that were over their share at the last sweep.
     over_share: Mutex<HashSet<Holder>>,
     retry_after: Mutex<RetryAfter>,
 }
@@ -145,7 +157,8 @@ impl Outbox {
     /// Refuses a holder that is over its share with 429.
     pub(crate) fn admit(&self, holder: &Holder) -> Result<(), ApiError> {
         if self.is_over(0) && !self.full.swap(true, Relaxed) {
-            // A burst must not go on until the next sweep.
+            // The outbox has just become full. Sweep now, so that a burst of requests is refused
+            // without waiting for the next periodic sweep.
             self.sweep(0);
         }
         if self.full.load(Relaxed) && self.over_share.lock().contains(holder) {
@@ -244,18 +257,18 @@ impl Outbox {
 
 /// The holders with at least half as much as the largest. `superseded` is the size of the old revisions that responses still pin.
 fn largest_holders(responses: &[Arc<ResponseState>], superseded: u64) -> HashSet<Holder> {
-    let mut holdings = HashMap::<&Holder, (u64, u64)>::new();
+    let mut usage = HashMap::<&Holder, (u64, u64)>::new();
     for state in responses {
-        let (bytes, pinned) = holdings.entry(&state.holder).or_default();
+        let (bytes, pinned) = usage.entry(&state.holder).or_default();
         *bytes += state.bytes.load(Relaxed);
         if state.pending.load(Relaxed) > 0 {
             *pinned += state.footprint.pinned as u64;
         }
     }
     let size = |(bytes, pinned): &(u64, u64)| bytes + superseded.min(*pinned);
-    let largest = holdings.values().map(size).max().unwrap_or(0);
-    holdings.retain(|_, holding| 2 * size(holding) >= largest.max(1));
-    holdings.into_keys().cloned().collect()
+    let largest = usage.values().map(size).max().unwrap_or(0);
+    usage.retain(|_, holder_usage| 2 * size(holder_usage) >= largest.max(1));
+    usage.into_keys().cloned().collect()
 }
 
 impl ResponseState {
@@ -266,7 +279,8 @@ impl ResponseState {
         }
     }
 
-    /// `short_timeout` is the stall timeout of a holder that is over its share.
+    /// Whether the response must be aborted. `short_timeout` is set if its holder is over its
+    /// share, and then replaces the normal stall timeout.
     fn is_stuck(&self, short_timeout: Option<Duration>) -> bool {
         if short_timeout.is_none() && self.pace == Some(Pace::PassedOn) {
             return false;
@@ -361,7 +375,9 @@ struct TrackedBody {
     /// The part of the last frame that was not handed to hyper yet.
     rest: Bytes,
     memory: Option<Arc<FrameMemory>>,
-    /// Held from handing over a piece until the next poll. If hyper copies a piece, it drops it before the client has read it.
+    /// Marks the response as waiting for its client, from handing a piece to hyper until the next
+    /// poll. The piece's own guard is not enough: hyper may copy a piece and drop it before the
+    /// client has read it.
     pending: Option<PendingData>,
     _retained: Arc<FrameMemory>,
     state: Arc<ResponseState>,
@@ -388,8 +404,8 @@ impl http_body::Body for TrackedBody {
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
             // A shared buffer, such as an event for all watchers, costs no extra memory.
-            let is_own = self.state.footprint.owns_frames || self.rest.is_unique();
-            let bytes = if is_own { self.rest.len() } else { 0 };
+            let is_unshared = self.state.footprint.owns_frames || self.rest.is_unique();
+            let bytes = if is_unshared { self.rest.len() } else { 0 };
             self.memory = Some(FrameMemory::new(&self.state, bytes));
         }
         let size = self.rest.len().min(PIECE);

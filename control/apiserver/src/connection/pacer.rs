@@ -1,12 +1,19 @@
 //! Limits how many lists and watches are runnable at once, so that short requests do not queue behind thousands of them.
 //!
-//! The runtime runs its tasks in order. When every node lists, or one event goes to every node, a Lease renewal would wait for
-//! all of them at each of its steps. So all *streams* (list and watch responses) share a budget of bytes for each *round*, in
-//! which the runtime runs its ready tasks once. When the budget is spent, streams wait here in order for a later round.
+//! The Tokio runtime runs its ready tasks in order. When every node lists at once, or one event is
+//! sent to every node, thousands of tasks are ready. A short request, such as a Lease renewal,
+//! would wait behind all of them each time that it is woken. So all *streams* (list and watch
+//! responses) share a budget of bytes for each *round*, which is one pass of the runtime over its
+//! ready tasks. When the budget is spent, streams wait here in order for a later round.
 //!
-//! No stream holds a permit, so a client that stops reading delays no other. A watch that waits sends its events in one batch.
-//! Each [`Class`] has its own queue, and the queues take turns: a list has many pieces, and would otherwise wait for every watch
-//! at each. Within a queue, holders take turns.
+//! A stream is charged after it has produced a frame, and reserves nothing in advance. A client
+//! that stops reading therefore delays no other. A watch that had to wait sends its pending events
+//! in one batch.
+//!
+//! Each [`Class`] of streams has its own queue, and the queues are served round-robin. A list has
+//! many frames, and with a single queue each of them would wait behind every watch. Within a queue,
+//! the *holders* are served round-robin too. A holder is the user, or the service account's
+//! namespace, that sent the request.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
@@ -24,17 +31,20 @@ use tokio::time::Instant;
 use crate::connection::body::{Body, BoxError};
 use crate::connection::holder::Holder;
 
-/// Bytes per core and round: a few milliseconds of work.
+/// The budget of one round in bytes, for each core. Sending it takes a few milliseconds.
 const BUDGET: usize = 512 << 10;
-/// A write of any size costs about as much as encrypting this many bytes.
+/// The fixed cost of a write, which is added to its size. A write of any size costs about as much
+/// as encrypting this many bytes.
 const WRITE: usize = 8 << 10;
 
-/// The next round is postponed while the runtime's global queue, which takes the workers' overflow, has this many tasks.
+/// The next round is postponed while the runtime's global queue has this many tasks. Tasks are
+/// moved to that queue when a worker's own queue overflows.
 const BACKLOG: usize = 64;
 /// The longest postponement, so that streams advance however many short requests there are.
 const MAX_PAUSE: Duration = Duration::from_millis(20);
 const PAUSE: Duration = Duration::from_millis(1);
-/// A small write after this long without data is free. Otherwise the bookmarks and heartbeats of idle streams fill the queue.
+/// A small write is not charged if its stream was idle for this long. Otherwise the bookmarks and
+/// heartbeats of idle streams would fill the queue.
 const IDLE: Duration = Duration::from_secs(3);
 
 pub(crate) struct Pacer {
@@ -57,6 +67,7 @@ type Waiter = (usize, oneshot::Sender<()>);
 struct Waiting {
     /// A holder is removed when its queue becomes empty.
     by_holder: HashMap<Holder, VecDeque<Waiter>>,
+    /// The holders that have waiting streams, in the order in which they are served.
     turns: VecDeque<Holder>,
 }
 
@@ -89,7 +100,8 @@ impl Waiting {
 #[derive(Clone, Copy)]
 pub(crate) enum Class {
     Watch,
-    /// A response to a node. Thousands of nodes may list at once, and a user's list must not get just one share among them.
+    /// Any other response to a node. Thousands of nodes may list at once, and in the same queue a
+    /// user's list would wait behind all of them.
     Node,
     Other,
 }
@@ -103,7 +115,8 @@ impl Pacer {
         }
     }
 
-    /// The first frame never waits, so neither does a response of one frame.
+    /// Wraps a response body, so that it is paced. A stream waits only between frames, so a
+    /// response with a single frame never waits.
     pub(crate) fn pace(self: Arc<Self>, body: Body, class: Class, holder: Holder) -> Body {
         let paced = Paced {
             body,
@@ -137,9 +150,9 @@ impl Pacer {
         loop {
             self.spent.notified().await;
             while self.next_round() {
-                // The resumed streams run first, and the sockets are polled.
+                // Lets the resumed streams run, and the runtime poll its sockets.
                 tokio::task::yield_now().await;
-                // A yield does not wait for the whole queue.
+                // A yield may return while the global queue still has tasks, so wait for those too.
                 pause_while(|| runtime.global_queue_depth() >= BACKLOG).await;
             }
         }
@@ -167,7 +180,8 @@ impl Pacer {
     }
 }
 
-/// The limit is a time and not a count, because a busy runtime ends each sleep late.
+/// Sleeps while `is_busy`, for at most [`MAX_PAUSE`]. The limit is a duration and not a number of
+/// sleeps, because each sleep lasts longer than requested on a busy runtime.
 async fn pause_while(is_busy: impl Fn() -> bool) {
     let start = Instant::now();
     while is_busy() && start.elapsed() < MAX_PAUSE {
@@ -180,6 +194,7 @@ struct Paced {
     pacer: Arc<Pacer>,
     class: Class,
     holder: Holder,
+    /// Set while the stream waits for a later round.
     turn: Option<oneshot::Receiver<()>>,
     idle_since: Option<Instant>,
 }
@@ -281,6 +296,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_bookmark_does_not_delay_the_next_event() {
+        // Each case has the idle time, the size of each frame, and how many frames are sent before
+        // the stream has to wait.
         for (silence, size, expected) in [(IDLE, 100, 2), (IDLE, PIECE, 1), (IDLE / 2, 100, 1)] {
             let pacer = Arc::new(Pacer::new(1));
             pacer.state.lock().used = BUDGET;
@@ -298,7 +315,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_late_sleep_uses_up_the_pause() {
+    async fn one_overlong_sleep_ends_the_pause() {
         let mut pause = Box::pin(pause_while(|| true));
         assert!(pause.as_mut().now_or_never().is_none());
         tokio::time::sleep(MAX_PAUSE).await;
@@ -339,16 +356,16 @@ mod tests {
     }
 
     #[test]
-    fn streams_resume_in_order_even_if_earlier_ones_are_stuck_or_gone() {
+    fn streams_resume_in_order_even_if_earlier_ones_are_stuck_or_disconnected() {
         let pacer = Pacer::new(1);
         assert!(
             pacer
                 .charge(BUDGET, Class::Watch, &Holder::Server)
                 .is_none()
         );
-        let [_stuck, gone, mut last] =
+        let [_stuck, disconnected, mut last] =
             [(); 3].map(|()| pacer.charge(BUDGET, Class::Watch, &Holder::Server).unwrap());
-        drop(gone);
+        drop(disconnected);
         for _ in 0..3 {
             assert!(last.try_recv().is_err());
             assert!(pacer.next_round());

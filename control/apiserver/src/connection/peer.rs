@@ -17,7 +17,8 @@ pub struct Peer {
     pub address: Option<SocketAddr>,
     /// The certificate chain that it presented, which is not verified yet.
     pub certificates: Arc<[CertificateDer<'static>]>,
-    /// The exchange in which it can prove a chosen join secret. Only TLS 1.3 has one.
+    /// The password-authenticated key exchange (PAKE) by which a joining machine proves that it
+    /// knows a join secret that an administrator chose. It is `None` below TLS 1.3.
     pub pake: Option<Arc<Session>>,
     /// When the chain was last verified, and its user. This is cached because verification costs more than most requests.
     known: Arc<Mutex<Option<(Instant, UserInfo)>>>,
@@ -40,6 +41,7 @@ impl Peer {
         }
     }
 
+    /// The cached user of the client certificate, unless it is time to verify the chain again.
     pub(crate) fn known(&self) -> Option<UserInfo> {
         self.known
             .lock()
@@ -60,15 +62,15 @@ impl Peer {
     pub(crate) fn is_node_service(&self) -> bool {
         use caravel_auth::user::{DNS_SERVER, INGRESS_PROXY};
         let known = self.known.lock();
-        let is = |service| {
+        let is_service = |service| {
             known
                 .as_ref()
                 .is_some_and(|(_, user)| user.as_node_service(service).is_some())
         };
-        is(DNS_SERVER) || is(INGRESS_PROXY)
+        is_service(DNS_SERVER) || is_service(INGRESS_PROXY)
     }
 
-    /// The time until its certificate expires.
+    /// The time until the client certificate expires.
     pub(crate) fn remaining_validity(&self) -> Option<Duration> {
         let parse = || Some(Validity::of_der(self.certificates.first()?)?.not_after);
         let not_after = (*self.not_after.get_or_init(parse))?;
@@ -79,6 +81,7 @@ impl Peer {
         )
     }
 
+    /// Caches the user of a certificate that has just been verified.
     pub(crate) fn remember(&self, user: &UserInfo) {
         *self.known.lock() = Some((Instant::now(), user.clone()));
     }

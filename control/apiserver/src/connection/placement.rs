@@ -1,8 +1,10 @@
-//! Moves a connection that only renews a node's Lease to a dedicated thread, and back to the workers if it does anything else.
+//! Moves a connection that only renews a node's Lease to a dedicated thread. If the connection is
+//! used for anything else, it moves back to the Tokio runtime's worker threads.
 //!
-//! A priority level reserves seats, but no CPU: on the workers, each step of a renewal waits behind every runnable list and watch,
-//! and healthy nodes become NotReady. A connection moves only after a renewal that a node's certificate authorized, so nobody else
-//! can occupy the thread. See ADR 40.
+//! API Priority and Fairness reserves seats for renewals, but no CPU time. On the workers, a
+//! renewal waits behind every runnable list and watch each time that it is woken, so under load
+//! healthy nodes become NotReady. A connection moves only after a successful renewal with a node's
+//! certificate, so no other client can occupy the thread. See ADR 40.
 
 mod socket;
 
@@ -37,8 +39,9 @@ pub(crate) struct Placement {
 pub(crate) struct Arrival(u64, Instant);
 
 impl Placement {
-    /// Records a request; `is_alone` means that its connection has no other open. If it is a renewal that may run on the
-    /// dedicated thread, returns the value to pass to [`Self::renewed`].
+    /// Records a new request. `is_alone` means that the connection has no other open request. If
+    /// the request is a renewal that may run on the dedicated thread, returns the value to pass to
+    /// [`Self::renewed`].
     pub(crate) fn arrive<B>(&self, request: &Request<B>, is_alone: bool) -> Option<Arrival> {
         let mut latest = self.latest.lock();
         let arrival = Arrival(latest.map_or(0, |latest| latest.0 + 1), Instant::now());
@@ -53,7 +56,8 @@ impl Placement {
         is_eligible.then_some(arrival)
     }
 
-    /// Notes that a renewal was a node's and succeeded.
+    /// Records that a node's renewal succeeded. The connection then moves to the dedicated thread,
+    /// unless another request has arrived in the meantime.
     pub(crate) fn renewed(&self, arrival: Arrival) {
         let latest = self.latest.lock();
         if *latest == Some(arrival) {
@@ -69,8 +73,9 @@ impl Placement {
         self.is_dedicated.load(SeqCst)
     }
 
-    /// Waits until the connection has moved to where it belongs. This is for a request that runs in the connection's own task, as
-    /// with HTTP/1. It needs no waker, because [`Self::run`] polls after a move.
+    /// Waits until the connection runs on the thread that it should. Call it from a request that
+    /// runs in the connection's own task, as with HTTP/1. It registers no waker, because
+    /// [`Self::run`] polls the connection again after moving it.
     pub(crate) async fn settled(&self) {
         poll_fn(|_| {
             if self.is_dedicated() == self.wants_dedicated() {
@@ -107,6 +112,8 @@ impl Placement {
         }
     }
 
+    /// Polls `work` until it finishes, or until the connection must move. In that case the
+    /// unfinished future is returned as the error.
     async fn until_moved<F: Future>(
         self: Arc<Self>,
         mut work: Pin<Box<F>>,
@@ -124,10 +131,12 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_lone_and_paced_renewals_get_the_dedicated_thread() {
+    async fn only_infrequent_renewals_on_an_otherwise_idle_connection_get_the_dedicated_thread() {
         let placement = Placement::default();
         let lease = &*format!("{LEASES}node-1");
-        // Milliseconds before the request, whether it is alone and succeeds, and whether the thread is wanted during and after it.
+        // Each case has the milliseconds since the previous request, the method and the path,
+        // whether the request is alone, whether it succeeds, and whether the dedicated thread is
+        // wanted during and after it.
         for (pause, method, path, is_alone, succeeds, expected) in [
             (0, "PATCH", lease, true, false, (false, false)),
             (1000, "PATCH", lease, false, true, (false, false)),

@@ -7,10 +7,11 @@ use caravel_api::ApiError;
 use tokio::time::Instant;
 
 const MAX_SECONDS: u32 = 32;
-/// Rejections per second from which the delay doubles. Below one per second it falls.
+/// The delay doubles at this many rejections per second. It halves at fewer than one per second.
 const OVERLOADED: u64 = 3;
 
 pub(crate) struct RetryAfter {
+    /// The current delay.
     seconds: u32,
     /// Rejections are counted over windows of at least `seconds`.
     window_start: Instant,
@@ -32,6 +33,7 @@ impl RetryAfter {
         too_many_requests(self.count())
     }
 
+    /// Counts a rejection, and returns the delay in seconds.
     fn count(&mut self) -> u32 {
         let elapsed = self.window_start.elapsed().as_secs();
         if elapsed >= u64::from(self.seconds) {
@@ -64,7 +66,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_delay_follows_the_rate_of_rejections() {
         let mut retry = RetryAfter::default();
-        // Rejections, the milliseconds before each, and the last delay.
+        // Each step has a number of rejections, the milliseconds between them, and the delay in
+        // seconds after the last one.
         for (count, interval, expected) in [
             (1000, 0, 1),
             (30, 1000, 2),

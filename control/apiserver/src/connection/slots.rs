@@ -1,7 +1,12 @@
 //! Limits the number of connections, and the memory of their unfinished *heads*: TLS handshakes and request headers.
 //!
-//! A connection is charged to its address until a request has authenticated, and then to that user, because all pods of a node
-//! share an address. A connection with a large read buffer is charged as several; that number is its *weight*.
+//! Both are pools that are shared among *holders*. When a pool is full, a connection of the holder
+//! that uses the most is closed. A connection's holder is its address until a request has
+//! authenticated. From then on it is that request's user, because all pods of a node share one
+//! address and must not close each other's connections.
+//!
+//! A connection with a large read buffer counts as several connections. That number is its
+//! *weight*.
 
 use crate::connection::holder::Holder;
 use caravel_host::memory;
@@ -10,11 +15,11 @@ use parking_lot::Mutex;
 use std::net::IpAddr;
 use tokio_util::sync::CancellationToken;
 
-/// The memory of an idle connection.
+/// The memory of an idle connection, in bytes.
 const CONNECTION: usize = 40 << 10;
-/// A machine with one core gets as many as one with two.
+/// The most open connections for each core. A machine with one core counts as having two.
 const CONNECTIONS_PER_CORE: usize = 8_192;
-/// Bytes of unfinished handshakes and headers, on all connections.
+/// The most bytes of unfinished handshakes and headers, on all connections together.
 const HEADS: usize = 32 << 20;
 /// The limit of HTTP/1's read buffer.
 pub(crate) const READ_BUFFER: usize = 256 << 10;
@@ -93,8 +98,10 @@ impl Slot {
         Ok(())
     }
 
-    /// Releases the head, and raises the weight if needed, because a connection keeps the buffer that its largest request
-    /// required. `body` is how many bytes will pass through that buffer after the headers.
+    /// Releases the charge for the request's head, and raises the connection's weight if needed.
+    /// The weight never falls, because a connection keeps the read buffer that its largest request
+    /// required. `body` is the number of bytes that will pass through that buffer after the
+    /// headers.
     pub(crate) fn request_arrived(&self, body: usize) {
         let mut state = self.state.lock();
         let buffer = std::mem::take(&mut state.head_bytes).max(body);
@@ -125,6 +132,8 @@ impl Slot {
     fn charge(&self, state: &mut State) {
         state.permit = None;
         let (open, holder, end) = (&self.pools.open, state.holder.clone(), self.end.clone());
+        // An address may stand for many clients, so its oldest connection is closed to make room
+        // for a new one. For a user, the new connection is closed instead.
         let permit = if matches!(holder, Holder::Address(_)) {
             open.take_replacing(holder, state.weight, end)
         } else {

@@ -12,11 +12,14 @@ use std::time::Duration;
 pub(crate) const HANDSHAKE: Duration = Duration::from_secs(10);
 
 tokio::task_local! {
-    /// The client of the HTTP/1 connection whose task this is, for a tunnel that outlives the task.
+    /// The cluster's CAs and the client of the HTTP/1 connection that the current task serves. A
+    /// tunnel outlives that task, and uses them to close itself if a CA rotation stops trusting the
+    /// client's certificate.
     pub(crate) static CLIENT: (Arc<Authority>, Peer);
 }
 
-/// Copies bytes both ways between a client's upgraded connection and a node's, until either ends.
+/// Copies bytes both ways between a client's upgraded connection and a node's, until either is
+/// closed. `slot` counts the tunnel against the server's limit on streams, which may abort it.
 pub(crate) fn tunnel(
     client: hyper::upgrade::OnUpgrade,
     node: hyper::upgrade::OnUpgrade,

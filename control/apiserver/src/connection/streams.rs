@@ -1,4 +1,9 @@
-//! The pools of long-running requests, which take no seat in priority and fairness.
+//! Limits the number of long-running requests, such as watches and exec sessions. API Priority and
+//! Fairness does not limit them.
+//!
+//! Each such request takes a *slot* in a pool that is shared among *holders*. A holder is a user,
+//! the namespace of a service account, or the address of an anonymous client. When a pool is full,
+//! the holder with the most slots is refused, or loses one to a smaller holder.
 
 use crate::connection::holder::Holder;
 use crate::connection::retry_after::too_many_requests;
@@ -8,14 +13,16 @@ use caravel_host::shares::{Permit, Pool};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
-/// Aborts a request if its machine is revoked. The server tracks the request until the last clone is dropped.
+/// The token that aborts a node's request if the node's credentials are revoked. The server tracks
+/// the request until the last clone is dropped.
 pub(crate) type Revocable = Arc<CancellationToken>;
 
-/// A machine with one core gets as many as one with two.
+/// The most watches for each core. A machine with one core counts as having two.
 const WATCHES_PER_CORE: usize = 32_768;
 const SESSIONS_PER_CORE: usize = 2_048;
-/// The memory of an idle watch, and below of an idle session, without the client's connection.
+/// The memory of an idle watch in bytes, without the client's connection.
 const WATCH: usize = 12 << 10;
+/// The memory of an idle session in bytes, without the client's connection.
 const SESSION: usize = 64 << 10;
 /// The memory of a parsed selector, for each byte of its text.
 const SELECTOR: usize = 32;
@@ -26,9 +33,11 @@ pub(crate) struct Abort(pub CancellationToken);
 
 #[derive(Clone, Copy)]
 pub(crate) enum Kind {
-    /// A watch, with the length of its query string, since it keeps the parsed selectors in memory.
+    /// A watch, with the length of its query string. A long query counts as several watches,
+    /// because its parsed selectors stay in memory.
     Watch(usize),
-    /// Logs, exec, attach, port-forward and proxy, which hold a second connection; and gRPC calls other than those on objects.
+    /// A log, exec, attach, port-forward or proxy request, which holds a second connection to a
+    /// node. gRPC calls also count as sessions, except for those that read or write objects.
     Session,
 }
 
@@ -37,7 +46,8 @@ pub(crate) struct Streams {
     sessions: Pool<Holder>,
 }
 
-/// A place in a pool, until its last clone is dropped. Also a request extension, for a tunnel that outlives the response.
+/// A slot in a pool, which is held until the last clone is dropped. It is also stored as a request
+/// extension, so that an upgraded connection can keep it after the response.
 #[derive(Clone)]
 pub(crate) struct StreamSlot {
     pub holder: Holder,

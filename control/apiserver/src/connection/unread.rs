@@ -1,9 +1,12 @@
 //! Drains the part of a request body that its handler did not read.
 //!
-//! Over HTTP/2, a stream is reset if its response is complete before its request. A client that is still sending may then discard
-//! the response (curl before 8: "stream was not closed cleanly"), so the rest of the body is read first. Over HTTP/1.1 the next
-//! request follows the body, so the rest is read too, or the response says `Connection: close`. A client that waits for
-//! `100 Continue` never receives it.
+//! Over HTTP/2, a stream is reset if its response is complete before its request. A client that is
+//! still sending may then discard the response, as curl before version 8 does with "stream was not
+//! closed cleanly". So the rest of the body is read first.
+//!
+//! Over HTTP/1.1, the connection can be reused only after the whole body has been read. So the rest
+//! is read too, or else the response says `Connection: close`. If the client sent
+//! `Expect: 100-continue`, nothing is read, because that would ask it to send an unwanted body.
 
 use crate::connection::body::{self, BoxError};
 use bytes::Bytes;
@@ -22,7 +25,8 @@ const DEADLINE: Duration = Duration::from_secs(1);
 struct Rest {
     /// `None` once the body has been read to its end, or has failed.
     body: Option<body::Body>,
-    /// Whether the handler began to read. If so, it has already read as much as is reasonable.
+    /// Whether the handler began to read the body. If it then stopped, the body was too large or
+    /// too slow, and an HTTP/1.1 connection is closed instead of being drained.
     begun: bool,
 }
 
@@ -123,6 +127,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_http1_connection_is_reusable_or_announced_as_closing() {
+        // Each case says whether the client sends `Expect: 100-continue`, whether it sends its
+        // whole body, and whether the response closes the connection.
         for (expect, complete, closes) in [
             (false, true, false),
             (false, false, true),

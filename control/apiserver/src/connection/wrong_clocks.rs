@@ -1,7 +1,8 @@
-//! Warns of clients that reject this server's certificate as expired. A node whose clock is far ahead has no other way to report
-//! that.
+//! Warns of clients that reject this server's certificate as expired. A node whose clock is far
+//! ahead cannot connect, so its TLS alert is the only sign of the problem.
 //!
-//! Anybody can send that TLS alert, so the warning is only a notice, and lists only a few addresses.
+//! Any client can send that alert. So the warning has the lowest severity, a notice, and is raised
+//! for only a few addresses.
 
 use caravel_exporter::warnings::Warning;
 use parking_lot::Mutex;

@@ -29,7 +29,7 @@ pub(crate) struct Annotations {
 }
 
 impl Annotations {
-    /// A key that is not a qualified name is dropped.
+    /// Adds an audit annotation. It is dropped if its key is not a qualified name.
     pub(crate) fn audit(&self, key: String, value: &str) {
         let mut audit = self.audit.lock();
         if audit.len() < MAX_ANNOTATIONS && caravel_api::names::qualified_name(&key).is_empty() {
@@ -48,11 +48,13 @@ impl Annotations {
     }
 }
 
-/// A request extension: the request stands for a gRPC call. Its body is already charged.
+/// A request extension that marks a request which was built from a gRPC call. The memory of its
+/// body has already been accounted for.
 #[derive(Clone, Copy)]
 pub(crate) struct FromGrpc;
 
-/// A request extension: the caller prefers a list as a `ListObjectsResponse`.
+/// A request extension by which a gRPC call asks for a list to be encoded directly as its
+/// `ListObjectsResponse` message.
 #[derive(Clone, Copy)]
 pub(crate) struct AsListMessage;
 
@@ -66,23 +68,27 @@ pub(crate) struct RequestContext {
     pub query: Query,
     pub headers: HeaderMap,
     pub user: UserInfo,
-    /// Set for a machine's credential. Whatever outlives the handler must keep it.
+    /// Set if the request has a node's credentials. While this handle exists, revoking those
+    /// credentials aborts the request, so a response body or a tunnel must keep a clone of it.
     pub revocable: Option<Revocable>,
     pub address: Option<IpAddr>,
     pub is_from_grpc: bool,
     pub wants_list_message: bool,
     /// Whether the audit log keeps the response's body.
     pub is_response_audited: bool,
-    /// The resources whose watches this request replaces, if it is for an extra route that does so.
+    /// Set if the endpoint combines the watches of several resources into one stream. It lists
+    /// those resources, which the user must be allowed to list and watch.
     pub replaced_watches: Option<Resources>,
-    /// Set for a request of the leader's own components. Its writes are refused once another leader has begun.
+    /// The leader's term, if the request comes from one of its controllers or its scheduler. The
+    /// request's writes are refused once another server has become the leader.
     pub epoch: Option<Epoch>,
     pub accepted: Accepted,
     /// The value of the `Audit-Id` header.
     pub audit: HeaderValue,
     /// The name of the object that this request created, which may have been generated.
     pub created: OnceLock<String>,
-    /// Set if this create is a dry run, and a real one would replace a built-in APIService.
+    /// Set if this request is the dry run of creating an APIService, and a real create would
+    /// replace the built-in APIService of that name.
     pub would_replace: OnceLock<()>,
     pub annotations: Annotations,
 }
@@ -119,7 +125,8 @@ impl RequestContext {
         }
     }
 
-    /// Keeps the request revocable until its response has been sent.
+    /// Moves the `revocable` handle into the response's body, so that the request can still be
+    /// aborted while the body is sent.
     pub(crate) fn keep_revocable(&mut self, response: Response<Body>) -> Response<Body> {
         match self.revocable.take() {
             Some(revocable) => response.map(|sent| body::keeping(sent, revocable)),
@@ -127,6 +134,7 @@ impl RequestContext {
         }
     }
 
+    /// The user, namespace or address that the request's use of shared resources is charged to.
     pub(crate) fn holder(&self) -> Holder {
         Holder::of(&self.user, self.address)
     }

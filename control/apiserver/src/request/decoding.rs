@@ -1,8 +1,12 @@
 //! Bounds the memory of the objects that requests and controllers have decoded, for each user and each namespace.
 //!
-//! A write keeps several copies of its object while it waits for webhooks and for Raft, and a patch of a few bytes decodes an
-//! object of any size. So a write first reserves the *price* of its JSON, which is the most memory that it can take when decoded.
-//! It waits while earlier writes of the same [`Account`] use up the budget.
+//! A write keeps several decoded copies of its object while it waits for webhooks and for Raft.
+//! Even a patch of a few bytes makes the server decode the stored object, which may be of any size.
+//! So a write first reserves the *price* of its JSON, which is the most memory that the JSON can
+//! take when decoded. The price is taken from the budget of an [`Account`], and the write waits
+//! while earlier writes use up that budget.
+//!
+//! A *holder* is a user, or all service accounts of one namespace.
 
 use crate::connection::holder::Holder;
 use crate::connection::keyed::Keyed;
@@ -11,7 +15,8 @@ use caravel_host::memory;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The most memory for each byte of JSON. A pod's volume takes 15 bytes of JSON, and 4 KiB once it is decoded.
+/// The most bytes of memory that one byte of JSON takes once decoded. The worst case is a pod's
+/// volume, which takes 15 bytes as JSON and 4 KiB decoded.
 pub(crate) const EXPANSION: usize = 256;
 const MAX_PRICE: usize = memory::LARGEST_WRITE;
 /// The size of JSON at which the price reaches its maximum.
@@ -24,7 +29,8 @@ const LARGE: usize = 32 << 10;
 /// The owner of a budget. An account has separate budgets in each namespace, since a node or an operator works for many tenants.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Account {
-    /// Reads are separate from writes, since the webhook that a write waits for may read as the same user.
+    /// A holder's reads. They have their own budget, because a write may wait for a webhook that
+    /// reads as the same user, and the two would otherwise deadlock.
     Reads(Holder),
     Writes(Holder),
     /// The writes of all built-in controllers.
@@ -40,7 +46,7 @@ struct Budget {
     free: Arc<Semaphore>,
 }
 
-/// A part of a budget, until dropped.
+/// A part of a budget, which is returned when this is dropped.
 pub(crate) struct Reservation {
     _budget: Arc<Budget>,
     _permit: OwnedSemaphorePermit,
@@ -58,15 +64,20 @@ impl DecodingBudgets {
             .await
     }
 
-    /// A controller queues in its own account first, so that its backlog delays another controller by one turn at most. Its writes
-    /// of ordinary objects are bounded by its workers and batches.
+    /// Reserves memory for a controller's write of a large object. Smaller objects need no
+    /// reservation, because the controller's workers and batch sizes already bound them.
+    ///
+    /// The controller waits in its own account first, and only then in the account that all
+    /// controllers share. Its backlog therefore stays in its own queue, and does not delay the
+    /// other controllers for long.
     pub(crate) async fn reserve_for_controller(
         &self,
         user: &UserInfo,
         namespace: &str,
         bytes: usize,
     ) -> Option<[Reservation; 2]> {
-        // The node controller updates a failed node's pods one by one, so its wait in one namespace would delay all others.
+        // The node controller is exempt. It updates a failed node's pods one by one, so a wait in
+        // one namespace would delay the pods of all others.
         if bytes < LARGE
             || namespace.is_empty()
             || user.as_service_account() == Some(("kube-system", "node-controller"))
@@ -116,6 +127,7 @@ mod tests {
     fn writes_of_large_objects_wait_only_for_their_own_user() {
         let (greedy, other) = (Holder::User("a".into()), Holder::User("b".into()));
         let own = Account::Writes(greedy.clone());
+        // Each case has the budget, the JSON size of a write, and how many such writes run at once.
         for (total, bytes, at_once) in [
             (50 << 20, 1 << 20, 1),
             (100 << 20, LARGE, 12),
@@ -130,6 +142,8 @@ mod tests {
             assert_eq!(running.len(), at_once);
             let mut next = write();
             assert!(next.as_mut().now_or_never().is_none());
+            // A smaller object, another namespace, a read and another user each have another
+            // budget.
             for (account, namespace, bytes) in [
                 (own.clone(), "a", LARGE - 1),
                 (own.clone(), "b", bytes),

@@ -18,7 +18,8 @@ use std::borrow::Cow;
 pub struct RequestInfo {
     /// The path, unescaped, without slashes at its end.
     pub path: String,
-    /// Whether `/api/v1/...` or `/apis/g/v/...` names a resource.
+    /// Whether this is a resource request, whose path is below `/api/VERSION` or
+    /// `/apis/GROUP/VERSION`.
     pub is_resource: bool,
     /// `get`, `list`, `watch`, `create`, `update`, `patch`, `delete`, `deletecollection`, or for other paths the method in lower case.
     pub verb: String,
@@ -63,13 +64,13 @@ struct PathForm {
 /// The kind of handler that serves a path.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Route {
-    /// A non-resource URL, such as `/version`. It may not exist.
+    /// A non-resource URL, such as `/version`. Whether it exists is checked later.
     #[default]
     Page,
     /// A collection, an object or a subresource of a kind in the catalog.
     Kind(ResourceTypeRef, Option<&'static Subresource>),
-    /// A resource that is not in the catalog. It may belong to an aggregated or computed group, or to a CRD that was just
-    /// created.
+    /// A resource that is not in the catalog. It may belong to an aggregated API, to a built-in
+    /// metrics API, or to a CRD that was just created.
     Elsewhere,
     /// The path is served, but not for this method (405).
     OtherMethod,
@@ -84,8 +85,8 @@ impl RequestInfo {
     /// Parses the attributes of a request, and routes it among the kinds of `catalog`.
     #[must_use]
     pub fn parse(method: &Method, path: &str, query: &Query, catalog: &Catalog) -> Self {
-        let whole = path.trim_start_matches('/');
-        let path = whole.trim_end_matches('/');
+        let untrimmed = path.trim_start_matches('/');
+        let path = untrimmed.trim_end_matches('/');
         let raw: Vec<&str> = path.splitn(SEGMENTS, '/').collect();
         let parts: Vec<_> = raw.iter().map(|part| percent::decode(part)).collect();
         let mut info = Self {
@@ -120,10 +121,10 @@ impl RequestInfo {
         }
         let text = |at: usize| rest.get(at).cloned().unwrap_or_default().into_owned();
         (info.resource, info.name, info.subresource) = (text(0), text(1), text(2));
-        let before = parts.len() - rest.len();
-        let used = parts.len().min(before + 3);
-        info.rest = raw[used..].join("/");
-        if !info.rest.is_empty() && whole.len() > path.len() {
+        let resource_index = parts.len() - rest.len();
+        let parsed_count = parts.len().min(resource_index + 3);
+        info.rest = raw[parsed_count..].join("/");
+        if !info.rest.is_empty() && untrimmed.len() > path.len() {
             info.rest.push('/');
         }
         let named = rest.len() > 1;
@@ -131,8 +132,8 @@ impl RequestInfo {
         if !named {
             info.select(query);
         }
-        let is_clear = |(at, part): (usize, &Cow<'_, str>)| {
-            if at == before + 1 {
+        let is_unambiguous = |(at, part): (usize, &Cow<'_, str>)| {
+            if at == resource_index + 1 {
                 is_name(part)
             } else {
                 is_segment(part)
@@ -144,7 +145,7 @@ impl RequestInfo {
             has_watch_prefix,
             has_subresource: rest.len() > 2,
             is_read: matches!(*method, Method::GET | Method::HEAD),
-            is_ambiguous: !parts[..used].iter().enumerate().all(is_clear),
+            is_ambiguous: !parts[..parsed_count].iter().enumerate().all(is_unambiguous),
         };
         info.place = info.placed(catalog);
         info
@@ -157,7 +158,7 @@ impl RequestInfo {
         if form.is_ambiguous {
             return Route::Nowhere;
         }
-        match self.place(catalog) {
+        match self.route_by_scope(catalog) {
             Route::Kind(..) if form.has_watch_prefix && form.has_subresource => Route::Nowhere,
             Route::Kind(..) if form.has_watch_prefix && !form.is_read => Route::OtherMethod,
             place => place,
@@ -180,9 +181,10 @@ impl RequestInfo {
         }
     }
 
-    /// A namespaced kind is served inside a namespace, and can be listed and watched across all. A cluster-scoped kind is served
-    /// only outside namespaces.
-    fn place(&self, catalog: &Catalog) -> Route {
+    /// Looks up the resource and the subresource in `catalog`, and checks their scope. A namespaced
+    /// kind is served inside a namespace, and can be listed and watched across all namespaces. A
+    /// cluster-scoped kind is served only outside namespaces.
+    fn route_by_scope(&self, catalog: &Catalog) -> Route {
         let PathForm {
             in_namespace,
             named,
@@ -217,8 +219,8 @@ impl RequestInfo {
         }
     }
 
-    /// The group and version by which to find an extension server. It is `None` for a path that such a server might read
-    /// differently from how it was authorized here.
+    /// The group and version by which to find an aggregated API server. Returns `None` if such a
+    /// server might interpret the path differently from how it was authorized here.
     pub(crate) fn extension(&self) -> Option<(&str, &str)> {
         let mut segments = self.path.strip_prefix("/apis/")?.split('/');
         let is_plain = !self.form.is_ambiguous
@@ -265,7 +267,8 @@ fn is_segment(text: &str) -> bool {
     is_name(text) && !text.chars().any(char::is_control)
 }
 
-/// An object's name may also contain control characters, as a Role's can.
+/// Whether `text` is safe as an object's name in a path. Unlike other segments, a name may contain
+/// control characters, as a Role's name can.
 fn is_name(text: &str) -> bool {
     !matches!(text, "" | "." | "..") && !text.contains(['/', '%'])
 }
@@ -276,6 +279,7 @@ mod tests {
 
     #[test]
     fn requests() {
+        // The expected text is `VERB|API VERSION|RESOURCE|SUBRESOURCE|NAMESPACE|NAME`.
         for (method, target, want) in [
             ("GET", "/api/v1/namespaces", "list|v1|namespaces|||"),
             ("GET", "/api/v1/namespaces/a", "get|v1|namespaces||a|a"),
@@ -410,7 +414,7 @@ mod tests {
             ("metadata.name=x", "x"),
             ("metadata.name==x,spec.nodeName=n", "x"),
             ("metadata.name!=x", ""),
-            // One term, whose value only looks like another.
+            // The comma is escaped, so this is one term whose value only looks like a second term.
             (r"metadata.namespace!=a\,metadata.name=x", ""),
             ("metadata.name=a/b", ""),
             ("metadata.name", ""),

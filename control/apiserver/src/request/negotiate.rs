@@ -30,11 +30,11 @@ pub enum Shape {
     MetadataList,
     /// `apidiscovery.k8s.io/v2 APIGroupDiscoveryList`.
     Discovery,
-    /// The same in `v2beta1`, for older clients.
+    /// `apidiscovery.k8s.io/v2beta1 APIGroupDiscoveryList`, for older clients.
     DiscoveryBeta,
 }
 
-/// The chosen response form.
+/// The format that was chosen for the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Accepted {
     pub encoding: Encoding,
@@ -87,14 +87,16 @@ fn clauses(header: &str) -> Vec<Clause<'_>> {
     found
 }
 
-/// Chooses the response form; `None` is 406. `has_protobuf` says whether the objects themselves have a protobuf encoding.
+/// Chooses the response's format. Returns `None` if none is acceptable, which the caller reports as
+/// 406. `has_protobuf` says whether the objects themselves have a protobuf encoding.
 #[must_use]
 pub fn accept(
     headers: &HeaderMap,
     pretty: bool,
     has_protobuf: impl Fn() -> bool,
 ) -> Option<Accepted> {
-    // A browser cannot set `Accept` on a WebSocket.
+    // A browser cannot set `Accept` on a WebSocket, so the web UI requests a Table by a
+    // subprotocol.
     let protocols = headers.get(http::header::SEC_WEBSOCKET_PROTOCOL);
     if protocols.is_some_and(|list| list.as_bytes().starts_with(b"table.v1.caravel.dev")) {
         return Some(Accepted {
@@ -107,7 +109,7 @@ pub fn accept(
     })
 }
 
-/// Chooses the response form among those for which `is_offered` is true; `None` is 406.
+/// Like [`accept`], but chooses among the formats for which `is_offered` is true.
 #[must_use]
 pub fn accept_if(
     headers: &HeaderMap,
@@ -155,10 +157,10 @@ pub fn accept_if(
         })
 }
 
-/// The form of a request body; `Err` is the media type that is not understood (415). No header means JSON.
+/// The encoding of a request body, from its `Content-Type`. A missing header means JSON.
 ///
 /// # Errors
-/// The media type, when it is none of these.
+/// Returns the media type if it is not supported, which the caller reports as 415.
 pub fn body_encoding(headers: &HeaderMap) -> Result<Encoding, String> {
     let Some(value) = headers.get(CONTENT_TYPE) else {
         return Ok(Encoding::Json);

@@ -1,9 +1,13 @@
 //! Moves work whose size a client chooses off the async workers: large bodies, objects and lists.
 //!
-//! A request runs in a [`scope`], and calls [`reserve`] once it knows the *cost* of its work, measured in bytes of JSON to
-//! decode. A small request continues in place at no expense. A larger one is *offloaded*: from then on it is polled as blocking
-//! work, while another thread takes over the worker. Permits bound how many such requests decode and encode at once, and so their
-//! threads and memory. Holders get the permits in turns.
+//! A request runs in a [`scope`], and calls [`reserve`] once it knows the *cost* of its work,
+//! measured in bytes of JSON to decode. A small request simply continues on its Tokio worker. A
+//! larger one is *offloaded*: from then on it is polled as blocking work, while another thread
+//! takes over the worker's other tasks.
+//!
+//! Permits bound how many offloaded requests decode and encode at once, and so their threads and
+//! memory. The permits are given out round-robin among *holders*. A holder is the user, or the
+//! service account's namespace, that sent the request.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -15,7 +19,8 @@ use caravel_host::{Backoff, PerHost, blocking};
 
 use crate::connection::holder::Holder;
 
-/// The cost from which work is offloaded. It takes a few milliseconds. A debug build is several times slower.
+/// The cost from which work is offloaded. Work of this size takes a few milliseconds. A debug build
+/// is several times slower, and so has a lower threshold.
 pub(crate) const MEDIUM: usize = if cfg!(debug_assertions) {
     8 << 10
 } else {
@@ -43,10 +48,13 @@ impl Size {
 }
 
 struct Permits {
-    /// More than there are cores, so that a few slow requests do not hold up the others.
+    /// The permits for medium work. There are more of them than cores, so that a few slow requests
+    /// do not hold up the others.
     medium: FairSemaphore<Holder>,
     large: FairSemaphore<Holder>,
-    /// A revoked permit's piece of work still finishes, so a holder with fewer pieces running never waits for one with more.
+    /// The permits for encoding lists and watches. If all are in use, a holder with few permits
+    /// takes one from the holder with the most, so it does not wait. The work that has lost its
+    /// permit still runs to its end.
     streams: Pool<Holder>,
 }
 
@@ -59,8 +67,9 @@ static PERMITS: PerHost<Permits> = PerHost::new(|| {
     }
 });
 
-/// Retries instead of queueing. A stream is not polled while its client does not read, so in a semaphore's queue it would be
-/// given a permit and keep it.
+/// Takes a permit for a list or a watch, by retrying with a back-off. A semaphore's queue would not
+/// work here. A stream is not polled while its client does not read, so the semaphore could hand it
+/// a permit that it would then keep without using it.
 async fn stream_permit(pool: &Pool<Holder>, holder: Holder) -> Permit<Holder> {
     let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(64));
     loop {
@@ -98,13 +107,14 @@ pub(crate) fn scope<F: Future>(request: F) -> impl Future<Output = F::Output> + 
     STATE.scope(State::default(), polls)
 }
 
-/// Names the holder of the current request, once it is authenticated.
+/// Sets the holder of the current request, once it is authenticated.
 pub(crate) fn charge_to(holder: Holder) {
     // Outside a scope nothing is offloaded.
     let _ = STATE.try_with(|state| state.holder.replace(holder));
 }
 
-/// Announces work of `cost`. It may wait for a permit, so the caller must hold no blocking lock.
+/// Offloads the current request and takes a permit, if `cost` is large enough. It may wait for the
+/// permit, so the caller must hold no blocking lock.
 pub async fn reserve(cost: usize) {
     let size = Size::of(cost);
     if size == Size::Small {
@@ -115,6 +125,7 @@ pub async fn reserve(cost: usize) {
     };
     STATE.with(|state| state.largest_cost.update(|largest| largest.max(cost)));
     if !was_offloaded {
+        // Yields, so that `scope` polls the rest of the request as blocking work.
         tokio::task::yield_now().await;
     }
     let held = STATE.with(|state| state.permit.take());
@@ -133,7 +144,8 @@ pub async fn reserve(cost: usize) {
     STATE.with(|state| state.permit.replace(permit));
 }
 
-/// Announces that the request repeats its work. It has given up its permit if it has waited since.
+/// Takes a permit again before the request retries its work, for the largest cost that it has
+/// reserved. This is needed because a request releases its permit whenever it waits.
 pub(crate) async fn reserve_again() {
     let cost = STATE.try_with(|state| state.largest_cost.get());
     reserve(cost.unwrap_or(0)).await;
@@ -153,7 +165,8 @@ pub async fn run_for<T>(holder: Holder, cost: usize, work: impl FnOnce() -> T) -
     blocking(work)
 }
 
-/// As [`run`], where the caller cannot wait and bounds its own concurrency.
+/// Like [`run`], but takes no permit. It is for callers that cannot wait, and that bound their own
+/// concurrency.
 pub fn run_now<T>(cost: usize, work: impl FnOnce() -> T) -> T {
     if Size::of(cost) == Size::Small {
         work()

@@ -22,14 +22,16 @@ pub(crate) struct WriteOptions {
     pub manager: String,
     /// Whether the client named the manager itself.
     pub manager_given: bool,
-    /// Take fields from other managers (server-side apply).
+    /// Whether a server-side apply takes conflicting fields from other managers.
     pub force: Option<bool>,
-    /// This is the dry run of a create, and the real one would first remove the existing object.
+    /// Set for the dry run of a create that would replace a built-in APIService. A real create
+    /// deletes that object first, so the dry run must not fail with AlreadyExists.
     pub ignores_existing: bool,
 }
 
 impl WriteOptions {
-    /// `kind` is `CreateOptions`, `UpdateOptions` or `PatchOptions`; it names the object of a 422.
+    /// Parses and validates the options. `kind` is `CreateOptions`, `UpdateOptions` or
+    /// `PatchOptions`, and is named in the 422 error for invalid options.
     pub(crate) fn parse(
         query: &Query,
         user_agent: Option<&str>,

@@ -1,7 +1,8 @@
 //! The query string of a request, decoded once.
 //!
-//! Repeated keys are kept in order (`command=` of exec). A key that is absent and a key that is empty
-//! differ only where upstream makes a difference. It must never fail: a broken escape is kept as it is.
+//! Repeated keys, such as exec's `command`, are kept in order. [`Query::text`] treats an empty
+//! value as absent, and [`Query::get`] does not. Parsing never fails: an invalid percent-escape is
+//! kept as it is.
 
 use caravel_api::percent;
 
@@ -50,7 +51,8 @@ impl Query {
             .map(|(_, value)| value.as_str())
     }
 
-    /// Upstream's query booleans: present and neither `0` nor `false` (an empty value is true).
+    /// Reads a boolean as upstream does. It is true if the key is present and its value is neither
+    /// `0` nor `false`, so an empty value is true.
     #[must_use]
     pub fn flag(&self, key: &str) -> bool {
         self.get(key)

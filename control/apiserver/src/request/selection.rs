@@ -1,6 +1,8 @@
 //! The label and field selectors of a list or a watch: how they match, which index finds their objects, and which events concern them.
 //!
-//! Labels, name, namespace and `spec.nodeName` are known without decoding. Any other field is computed once for each stored object.
+//! The store knows an object's labels, name, namespace and `spec.nodeName` without decoding it. Any
+//! other field needs the decoded object. A hash of its value, the *digest*, is cached with the
+//! stored object, so the object is decoded only once for that field.
 
 use crate::request::context::RequestContext;
 use crate::request::offload::{self, Meter};
@@ -10,9 +12,11 @@ use caravel_registry::extension::custom;
 use caravel_store::{Entry, Field, Snapshot, WatchFilter, digest};
 use std::sync::Arc;
 
-/// A range of up to this many objects is scanned, so that it does not cause an index of the whole kind to be kept.
+/// A key range with up to this many objects is scanned without an index. Using an index would make
+/// the store build and maintain it for all objects of the kind.
 const SCAN_LIMIT: usize = 64;
-/// The cost of visiting an entry, and of testing it for one requirement.
+/// The cost of visiting an entry, or of testing it against one requirement. [`offload`] measures
+/// costs in bytes of JSON to decode.
 const VISIT_COST: usize = 8;
 
 const NAME: &str = "metadata.name";
@@ -40,7 +44,8 @@ enum Source {
     Node,
     /// A field of the decoded object, and the digest of the value that the requirement names.
     Decoded(Field, u64),
-    /// A webhook has to convert the object first: see [`Selection::matches_converted`].
+    /// A field of a custom resource that a conversion webhook must convert first. It is tested by
+    /// [`Selection::matches_converted`].
     Converted,
 }
 
@@ -87,6 +92,8 @@ fn decoded_field(resource_type: &ResourceTypeRef, path: &str) -> Field {
         .custom
         .as_ref()
         .map(|custom| custom.source.revision);
+    // This is the key under which the digests are cached. It includes the CRD's revision, because a
+    // change of the CRD can change the field's value.
     let identity = (
         &*resource_type.group,
         &*resource_type.version,
@@ -109,12 +116,13 @@ fn decoded_field(resource_type: &ResourceTypeRef, path: &str) -> Field {
     })
 }
 
-fn names_values(requirement: &Requirement) -> bool {
+fn requires_listed_value(requirement: &Requirement) -> bool {
     matches!(requirement.operator, Operator::Equals | Operator::In)
 }
 
-/// Ranks a field for the choice of an index. The rank is lower for fields whose value few objects share.
-fn breadth(path: &str) -> usize {
+/// Ranks a field for the choice of an index, where the lowest rank is preferred. UIDs, IPs and
+/// names rank lowest, because few objects share one value.
+fn index_rank(path: &str) -> usize {
     let narrow = ["uid", "IP", "name", "Name"]
         .iter()
         .position(|end| path.ends_with(end));
@@ -122,7 +130,8 @@ fn breadth(path: &str) -> usize {
 }
 
 impl Selection {
-    /// Parses the selectors of a request. An unsupported field gives 400. The field selector is the one that was authorized.
+    /// Parses the selectors of a request. An unsupported field gives 400. The field selector is not
+    /// parsed again: it is taken from the request's attributes, which authorization has checked.
     pub(crate) fn of(
         resource_type: &ResourceTypeRef,
         context: &RequestContext,
@@ -160,6 +169,7 @@ impl Selection {
             .into_iter()
             .map(|field| Condition::new(resource_type, converts, field));
         let mut fields: Vec<_> = conditions.collect();
+        // The conditions that need decoding are tested last.
         fields.sort_by_key(|field| matches!(field.source, Source::Decoded(..)));
         Ok(Self {
             resource_type: resource_type.clone(),
@@ -223,7 +233,7 @@ impl Selection {
             && self.fields.iter().all(|field| field.holds(entry))
     }
 
-    /// The most that [`matches`](Self::matches) may cost, as [`offload`] counts.
+    /// An upper bound for the cost of [`matches`](Self::matches), in the units of [`offload`].
     pub(crate) fn cost(&self, entry: &Entry) -> usize {
         let decodes = self.fields.iter().any(
             |field| matches!(&field.source, Source::Decoded(field, _) if !field.is_cached(entry)),
@@ -249,7 +259,7 @@ impl Selection {
             .labels
             .requirements
             .iter()
-            .filter(|label| names_values(label))
+            .filter(|label| requires_listed_value(label))
         {
             filter = filter.label(&label.key, label.values.iter().map(String::as_str));
         }
@@ -265,7 +275,7 @@ impl Selection {
     ) -> Vec<Arc<Entry>> {
         let range = self.narrowed(range);
         let mut indexed_labels = self.labels.clone();
-        indexed_labels.requirements.retain(names_values);
+        indexed_labels.requirements.retain(requires_listed_value);
         let mut meter = Meter::default();
         let mut found = Vec::new();
         for entry in self.candidates(snapshot, &range, &indexed_labels).await {
@@ -280,7 +290,7 @@ impl Selection {
         found
     }
 
-    /// The part of `range` in the namespace that a field selects.
+    /// Restricts `range` to one namespace, if the field selector requires a `metadata.namespace`.
     fn narrowed(&self, range: &KeyRange) -> KeyRange {
         let Some(namespace) = self.required(NAMESPACE) else {
             return range.clone();
@@ -327,11 +337,11 @@ impl Selection {
             .equalities()
             .filter_map(|condition| match &condition.source {
                 Source::Decoded(field, value) => {
-                    Some((breadth(&condition.requirement.path), field, value))
+                    Some((index_rank(&condition.requirement.path), field, value))
                 }
                 _ => None,
             });
-        let Some((_, field, value)) = decoded.min_by_key(|(breadth, ..)| *breadth) else {
+        let Some((_, field, value)) = decoded.min_by_key(|(rank, ..)| *rank) else {
             return Box::new(snapshot.list(range));
         };
         // Reading the index decodes every object that has changed since it was last read.

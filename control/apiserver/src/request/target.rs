@@ -5,7 +5,8 @@ use caravel_registry::Resource;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
-    /// The kind in the version that has a Rust type. Defaults, admission and validation use this one.
+    /// The kind in the API version that the server works with internally, which is the one that has
+    /// a Rust type. Defaulting, admission and validation use this version.
     pub resource_type: ResourceTypeRef,
     /// The kind in the version that the client sends and receives.
     pub version: ResourceTypeRef,

@@ -1,7 +1,10 @@
-//! Admits large writes to the store in turns by holder.
+//! Limits how many large writes are sent to the store at once. Waiting writes are admitted
+//! round-robin among *holders*. A holder is the user, or the service account's namespace, that sent
+//! the write.
 //!
-//! The store refuses every write while 64 MiB of them wait. Small writes are bounded by the seats of priority and fairness. This
-//! queue bounds the medium and large ones, so that all together stay below that limit.
+//! The store refuses every write while 64 MiB of writes are waiting to be committed. API Priority
+//! and Fairness already bounds the number of small writes. This queue bounds the medium and the
+//! large ones, so that all together stay below that limit.
 
 use crate::connection::holder::Holder;
 use caravel_host::fair::{FairPermit, FairSemaphore};

@@ -1,4 +1,7 @@
-//! The outbox's limits, on paused time.
+//! Tests of the outbox, which limits the memory of responses that clients have not read yet. Its
+//! periodic *sweep* aborts stalled responses, and returns their number. The argument of `sweep` is
+//! the size of the superseded object revisions that responses still keep in memory. A *holder* is
+//! the user or namespace that a response is charged to.
 
 use super::*;
 use crate::encoding::respond;
@@ -27,7 +30,7 @@ fn send(outbox: &Arc<Outbox>, client: &Client, size: usize, pace: Option<Pace>) 
     }
 }
 
-async fn piece(sent: &mut Sent) -> Bytes {
+async fn read_frame(sent: &mut Sent) -> Bytes {
     sent.body
         .frame()
         .await
@@ -43,23 +46,31 @@ async fn a_stalled_client_loses_its_stream_and_then_its_connection() {
     let client = Client::new(CancellationToken::new());
     let mut stuck = send(&outbox, &client, MB, None);
     let mut slow = send(&outbox, &client, MB, None);
-    let mut follows = send(&outbox, &client, MB, Some(Pace::PassedOn));
+    let mut proxied = send(&outbox, &client, MB, Some(Pace::PassedOn));
     let idle = send(&outbox, &client, MB, Some(Pace::Lasting));
-    let (held, mut taken) = (piece(&mut stuck).await, piece(&mut slow).await);
+    let (stuck_frame, mut slow_frame) = (read_frame(&mut stuck).await, read_frame(&mut slow).await);
     assert_eq!(
-        (held.len(), outbox.bytes.load(Relaxed)),
+        (stuck_frame.len(), outbox.bytes.load(Relaxed)),
         (PIECE, 2 * MB as u64)
     );
-    let passed = piece(&mut follows).await;
-    for ended in [0, 1, 1] {
+    let proxied_frame = read_frame(&mut proxied).await;
+    for aborted in [0, 1, 1] {
         tokio::time::advance(Duration::from_secs(31)).await;
-        taken = piece(&mut slow).await;
-        assert_eq!(outbox.sweep(0), ended);
-        assert_eq!(stuck.stream.is_cancelled(), ended > 0);
+        slow_frame = read_frame(&mut slow).await;
+        assert_eq!(outbox.sweep(0), aborted);
+        assert_eq!(stuck.stream.is_cancelled(), aborted > 0);
     }
     assert!(stuck.client.end.is_cancelled());
     assert!(!slow.stream.is_cancelled() && !idle.stream.is_cancelled());
-    drop((held, taken, passed, stuck, slow, idle, follows));
+    drop((
+        stuck_frame,
+        slow_frame,
+        proxied_frame,
+        stuck,
+        slow,
+        idle,
+        proxied,
+    ));
     assert_eq!(outbox.bytes.load(Relaxed), 0);
     assert_eq!(outbox.sweep(0), 0);
 }
@@ -71,8 +82,9 @@ async fn a_list_holds_its_seat_until_it_is_sent_or_its_client_is_slow() {
         Client::new(CancellationToken::new()),
         Arc::new(()),
     );
-    let taken = || Arc::strong_count(&seats) - 1;
-    let [mut slow, fast, mut paced] = [(); 3].map(|()| {
+    // Each clone of `seats` stands for a seat of API Priority and Fairness.
+    let seats_held = || Arc::strong_count(&seats) - 1;
+    let [mut slow, fast, mut unpolled] = [(); 3].map(|()| {
         let mut response = respond::plain(StatusCode::OK, "text/plain", vec![0; MB].into());
         response.extensions_mut().insert(Seat(seats.clone()));
         let response = outbox.send(response, &client, CancellationToken::new());
@@ -80,19 +92,19 @@ async fn a_list_holds_its_seat_until_it_is_sent_or_its_client_is_slow() {
     });
     let _unread = slow.frame().await;
     outbox.sweep(0);
-    assert_eq!(taken(), 3);
+    assert_eq!(seats_held(), 3);
     drop(fast.collect().await);
-    assert_eq!(taken(), 2);
+    assert_eq!(seats_held(), 2);
     tokio::time::advance(SEAT_TIMEOUT).await;
     outbox.sweep(0);
     assert_eq!(
-        taken(),
+        seats_held(),
         1,
-        "it is not the client that the last one waits for"
+        "the unpolled list is not waiting for its client, so it keeps its seat"
     );
-    while paced.frame().await.is_some() {}
-    drop(paced);
-    assert_eq!(taken(), 0);
+    while unpolled.frame().await.is_some() {}
+    drop(unpolled);
+    assert_eq!(seats_held(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -100,21 +112,22 @@ async fn each_connection_and_the_total_are_limited() {
     let outbox = Outbox::new();
     let greedy = Client::new(CancellationToken::new());
     let mut sent = Vec::new();
-    // One client gets no more than its share, whatever it requests.
+    // One connection is refused once it has more than 64 MiB unread.
     let refused = loop {
-        let mut answer = send(&outbox, &greedy, 20 * MB, None);
-        if answer.body.size_hint().exact() != Some(20 * MB as u64) {
-            break piece(&mut answer).await;
+        let mut response = send(&outbox, &greedy, 20 * MB, None);
+        if response.body.size_hint().exact() != Some(20 * MB as u64) {
+            break read_frame(&mut response).await;
         }
-        let first = piece(&mut answer).await;
-        sent.push((answer, first));
+        let first = read_frame(&mut response).await;
+        sent.push((response, first));
     };
     assert!(String::from_utf8_lossy(&refused).contains("TooManyRequests"));
     assert_eq!(sent.len(), 4);
     assert!(outbox.sweep(0) == 0 && outbox.admit(&Holder::Server).is_ok());
-    // Superseded objects that lists pin count too. A response that makes progress is not aborted.
+    // Superseded objects count too, and here they fill the outbox. Only the first response has made
+    // progress, so the other three are aborted.
     tokio::time::advance(STALL_TIMEOUT_WHEN_FULL).await;
-    sent[0].1 = piece(&mut sent[0].0).await;
+    sent[0].1 = read_frame(&mut sent[0].0).await;
     assert_eq!(outbox.sweep(MAX_TOTAL_BYTES), 3);
     assert_eq!(outbox.admit(&Holder::Server).unwrap_err().code, 429);
     assert!(!sent[0].0.stream.is_cancelled());
@@ -133,6 +146,8 @@ async fn a_full_outbox_refuses_and_ends_only_its_largest_holder() {
         pinned: 20 * MB,
         ..Footprint::default()
     };
+    // The greedy holder fills the outbox in four ways: with the frames of watches, with those of
+    // proxied responses, with memory that its bodies retain, and with superseded objects.
     for (size, footprint, superseded, pace) in [
         (20 * MB, Footprint::default(), 0, Pace::Lasting),
         (20 * MB, Footprint::default(), 0, Pace::PassedOn),

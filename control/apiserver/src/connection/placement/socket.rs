@@ -1,5 +1,10 @@
-//! A TCP socket that follows its connection to another runtime, so that its readiness does not depend on the former one.
-//! It charges what it reads between requests to the connection's slot.
+//! A client's TCP socket, which can move between two Tokio runtimes. A connection that only renews
+//! a node's Lease runs on a dedicated thread, and all others run on the main runtime. When the
+//! connection moves, the socket registers itself with the new runtime, so that its I/O events do
+//! not wait for a busy former one.
+//!
+//! Bytes that are read while no request is open belong to a TLS handshake or to unfinished request
+//! headers. The socket charges them to the connection's [`Slot`], which limits their memory.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -14,7 +19,7 @@ use crate::connection::activity::Activity;
 use crate::connection::slots::Slot;
 
 pub(crate) struct Socket {
-    /// `None` if a move failed.
+    /// The socket, or `None` if registering it with the new runtime failed.
     stream: Option<TcpStream>,
     placement: Arc<Placement>,
     is_dedicated: bool,
