@@ -2,8 +2,8 @@
 //! k8s.io/kube-aggregator.
 //!
 //! A *backend* is the extension API server behind an APIService, and such an APIService is
-//! *remote*. A *computed* API is built in, but stores no objects: the metrics APIs (see
-//! `computed`).
+//! *remote*. A *computed* API is built in, but stores no objects and computes them for each
+//! request. The metrics APIs are computed.
 //!
 //! `proxy` forwards requests to a backend, and `backend` builds its address and TLS settings.
 //! `availability` checks each backend and caches its discovery, which `discovery` merges with ours.
@@ -44,8 +44,8 @@ pub(crate) struct BackendDiscovery {
     swagger: Option<Extension>,
 }
 
-/// Whether a backend serves this APIService. A group version that the catalog has is always served
-/// locally.
+/// Whether a backend serves this APIService. A group version that has a built-in kind or a CRD is
+/// always served locally.
 fn is_remote(snapshot: &Snapshot, api: &APIService) -> bool {
     service(api).is_some()
         && !snapshot.catalog().resource_types().any(|resource_type| {

@@ -1,5 +1,6 @@
-//! Checks each APIService's backend periodically, by fetching its discovery document. Every server
-//! does so, to fill its own discovery. The leader also writes the condition `Available`.
+//! Checks each APIService's *backend*, the extension API server behind it, by periodically fetching
+//! its discovery document. Every server does so, because each needs that document for its own
+//! discovery. The leader also writes the condition `Available`.
 
 use super::metrics::Outages;
 use super::{BackendDiscovery, name, proxy, remotes};
@@ -33,10 +34,11 @@ use tokio::time::{Instant, interval, sleep, timeout};
 
 /// How often the store is polled for new and changed APIServices.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The intervals between checks of an available backend, between checks of a failing one, and
-/// between fetches of its OpenAPI documents.
+/// The interval between checks of an available backend.
 const AVAILABLE_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval between checks of a failing backend.
 const FAILING_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval between fetches of a backend's OpenAPI documents.
 const OPENAPI_INTERVAL: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
@@ -49,34 +51,34 @@ pub(crate) struct Checker {
     pub outages: IntCounterVec,
 }
 
-/// Checks all remote APIServices concurrently, so that a slow backend delays no other. Never
-/// returns.
+/// Checks all APIServices that have a backend. The checks run concurrently, so that a slow backend
+/// delays no other. Never returns.
 pub(crate) async fn follow(checker: &Checker) {
-    // An APIService may have been deleted before this component was restarted.
+    // This loop is restarted after a failure. The cache may then have deleted APIServices.
     checker.aggregator.backends.lock().clear();
-    let (mut followed, mut checks, mut poll) = (
+    let (mut being_checked, mut checks, mut poll) = (
         BTreeSet::new(),
         FuturesUnordered::new(),
         interval(POLL_INTERVAL),
     );
     loop {
         tokio::select! {
-            Some(finished) = checks.next() => drop(followed.remove(&finished)),
+            Some(finished) = checks.next() => drop(being_checked.remove(&finished)),
             _ = poll.tick() => checker.outbound.connections.sweep(),
         }
         for api in remotes(&checker.aggregator.store.snapshot()) {
-            if followed.insert(name(&api).to_owned()) {
-                checks.push(follow_guarded(checker, api));
+            if being_checked.insert(name(&api).to_owned()) {
+                checks.push(check_catching_panics(checker, api));
             }
         }
     }
 }
 
-/// Runs `follow_one`, and returns the APIService's name. A panic only delays the next check of this
-/// backend.
-async fn follow_guarded(checker: &Checker, api: Arc<APIService>) -> String {
+/// Runs `check_until_changed`, and returns the APIService's name. A panic only delays the next
+/// check of this backend.
+async fn check_catching_panics(checker: &Checker, api: Arc<APIService>) -> String {
     let name = name(&api).to_owned();
-    let checks = AssertUnwindSafe(follow_one(checker, api).boxed());
+    let checks = AssertUnwindSafe(check_until_changed(checker, api).boxed());
     let has_panicked = checks.catch_unwind().await.is_err();
     checker.aggregator.backends.lock().remove(&name);
     if has_panicked {
@@ -87,7 +89,7 @@ async fn follow_guarded(checker: &Checker, api: Arc<APIService>) -> String {
 }
 
 /// Checks one backend repeatedly. Returns when the APIService's spec changes or it is deleted.
-async fn follow_one(checker: &Checker, first: Arc<APIService>) {
+async fn check_until_changed(checker: &Checker, first: Arc<APIService>) {
     let (group, version) = group_version(&first);
     let name = name(&first).to_owned();
     let (mut due, mut openapi_due) = (Instant::now(), Instant::now());
@@ -100,7 +102,7 @@ async fn follow_one(checker: &Checker, first: Arc<APIService>) {
             sleep(POLL_INTERVAL).await;
             continue;
         }
-        let round = caravel_supervisor::busy();
+        let busy_guard = caravel_supervisor::busy();
         let found = resources(&checker.outbound, &api).await;
         outages.checked(found.as_ref().err().map(|(reason, _)| *reason));
         if found.is_ok() && Instant::now() >= openapi_due {
@@ -122,7 +124,7 @@ async fn follow_one(checker: &Checker, first: Arc<APIService>) {
             });
             openapi_due = Instant::now() + OPENAPI_INTERVAL;
         }
-        drop(round);
+        drop(busy_guard);
         let mut checked = (*api).clone();
         due = Instant::now()
             + if found.is_ok() {
@@ -147,6 +149,7 @@ async fn follow_one(checker: &Checker, first: Arc<APIService>) {
                 set_available(&mut checked, false, reason, &message);
             }
         }
+        // The epoch is the leader's term. It is `None` on a follower.
         let epoch = *checker.aggregator.store.leadership().borrow();
         if epoch.is_some()
             && checked != *api
@@ -158,8 +161,9 @@ async fn follow_one(checker: &Checker, first: Arc<APIService>) {
     }
 }
 
-/// Checks a backend that has served a request before its first periodic check. The client then
-/// finds its resources in discovery, and the condition `Available`.
+/// Checks a backend at once, if it has served a request before its first periodic check. The client
+/// that sent the request will expect to find the backend's resources in discovery, and the
+/// APIService to be `Available`.
 pub(crate) async fn discover(checker: &Checker, api: &APIService) {
     if !checker.aggregator.backends.lock().contains_key(name(api)) {
         let Ok(resources) = resources(&checker.outbound, api).await else {
@@ -180,7 +184,8 @@ pub(crate) async fn discover(checker: &Checker, api: &APIService) {
     if available(api).is_none() {
         let mut checked = api.clone();
         set_available(&mut checked, true, "Passed", "all checks passed");
-        // Conditional on the revision that was read, so the leader's own result is never overwritten.
+        // The write is conditional on the revision that was read, so it never overwrites the
+        // leader's result.
         if let Err(error) = write_status(checker, None, &checked).await {
             tracing::debug!(name = name(api), %error, "availability not written");
         }

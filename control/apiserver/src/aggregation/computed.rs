@@ -1,7 +1,8 @@
 //! Built-in API groups whose objects are computed for each request, not stored: `metrics.k8s.io` and the other metrics APIs.
 //!
-//! A group implements [`ComputedApi`]. Discovery (`discovery`), response formats (`render`) and forwarding to the leader
-//! (`forward`), which alone scrapes metrics, are shared by all groups. Requests arrive already authorized.
+//! A group implements [`ComputedApi`]. Only the leader scrapes metrics, so other servers forward
+//! their requests to it. All groups share the code for that (`forward`), for discovery
+//! (`discovery`) and for response formats (`render`). Requests arrive already authorized.
 
 use crate::aggregation::leader::Leader;
 use crate::request::info::RequestInfo;
@@ -50,8 +51,8 @@ pub trait ComputedApi: Send + Sync + 'static {
         Map::new()
     }
 
-    /// Serves an authorized `get` or `list` on the leader. Data that is not known yet gives 503,
-    /// never a guess.
+    /// Serves an authorized `get` or `list` on the leader. If the data has not been collected yet,
+    /// it must fail with 503 instead of returning an estimate.
     ///
     /// The response must stay within what was authorized: a namespaced request must not return
     /// cluster-scoped data, and a list must apply [`ComputedRequest::fields`].
@@ -73,12 +74,12 @@ pub struct ApiResource {
 /// A request to a computed API, with the attributes that were authorized.
 pub struct ComputedRequest<'a> {
     pub version: &'a str,
-    /// Empty for a cluster-scoped request, or one across all namespaces.
+    /// The namespace. It is empty for a cluster-scoped request, or one across all namespaces.
     pub namespace: &'a str,
     pub resource: &'a str,
-    /// Empty for a list.
+    /// The object's name, which is empty for a list.
     pub name: &'a str,
-    /// For example `http_requests` in `pods/*/http_requests`.
+    /// The subresource, such as `http_requests` in `pods/*/http_requests`.
     pub subresource: &'a str,
     /// Whether the client requested a Table, so that each item needs its cells.
     pub table: bool,

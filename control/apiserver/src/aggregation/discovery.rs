@@ -1,4 +1,5 @@
-//! Merges the discovery and OpenAPI documents of APIService backends into ours.
+//! Merges the discovery and OpenAPI documents of aggregated API servers into this server's own. An
+//! APIService is *remote* if such a server, its *backend*, serves it.
 
 use super::{name, remotes};
 use crate::aggregation::Aggregator;
@@ -82,8 +83,8 @@ fn merge(
         let Some(versions) = groups[at]["versions"].as_array_mut() else {
             continue;
         };
-        // An adapter that takes over one version of a built-in metrics group is meant to replace
-        // the whole group, so its versions sort first.
+        // If an add-on serves one version of a built-in metrics group, it is meant to replace the
+        // whole group. Its versions therefore sort first, so that clients prefer them.
         versions.retain(|known| known["version"] != version["version"]);
         versions.push(version);
         let overrides = aggregator.computed.find(&name).is_some();
@@ -96,7 +97,8 @@ fn merge(
             ))
         });
     }
-    // The built-in groups stay in front, so that `kubectl get deployments` keeps its meaning.
+    // The built-in groups stay in front. kubectl resolves a name such as `deployments` to the first
+    // group that has it, and an aggregated API must not take that name over.
     groups.sort_by_cached_key(|group| {
         let name = name_of(group);
         KINDS

@@ -17,6 +17,7 @@ pub enum LeaderLocation {
 /// Locates the leader, and holds the TLS settings for connecting to it.
 #[derive(Clone)]
 pub struct Leader {
+    /// Returns the leader's current location.
     pub who: Arc<dyn Fn() -> LeaderLocation + Send + Sync>,
     /// Looks up a server's API address by its Raft member ID.
     pub address: Arc<dyn Fn(u64) -> Option<SocketAddr> + Send + Sync>,

@@ -1,4 +1,5 @@
-//! Proxies an authorized request to an APIService's backend, with the user in front-proxy headers.
+//! Proxies an authorized request to the extension API server behind an APIService, which is called
+//! its *backend*. The user is passed in front-proxy headers.
 
 use super::backend;
 use crate::aggregation::computed::forward::of_user;
@@ -45,6 +46,7 @@ pub(crate) async fn pass(
             "the backend attempted to redirect this request, which is not permitted",
         ));
     }
+    // A slow client only slows down the backend, and is not disconnected as stalled.
     response.extensions_mut().insert(Pace::PassedOn);
     Ok(response)
 }
@@ -58,12 +60,12 @@ pub(super) async fn send(
     let failed = |why: String| (NO_RESPONSE, why);
     let headers = request.headers_mut();
     // The backend trusts these headers, so any that the client sent must be removed.
-    let claimed: Vec<_> = headers
+    let client_identity_headers: Vec<_> = headers
         .keys()
         .filter(|name| name.as_str().starts_with("x-remote-"))
         .cloned()
         .collect();
-    for name in claimed {
+    for name in client_identity_headers {
         headers.remove(name);
     }
     headers.extend(of_user(user).map_err(|error| failed(error.to_string()))?);
@@ -86,6 +88,7 @@ pub(super) async fn send(
         let forwarded = Box::pin(kubelet::forward_over(stream, &to, &target, request)).await;
         return forwarded.map_err(|error| failed(error.to_string()));
     }
+    // A GET without a body is safe to send again if a pooled connection turns out to be closed.
     let replay =
         (request.method() == Method::GET && request.body().is_end_stream()).then(Bytes::new);
     let (head, body) = request.into_parts();

@@ -17,9 +17,9 @@ use k8s_openapi::api::core::v1::Service;
 use rustls::pki_types::ServerName;
 use std::time::Duration;
 
-/// How many endpoints one request tries, and the connect timeout for each. A host outside the
-/// cluster gets a longer timeout.
+/// How many endpoints one request tries.
 const MAX_ENDPOINTS_TRIED: usize = 3;
+/// The connect timeout for one endpoint of a Service. A host outside the cluster gets a longer one.
 const ENDPOINT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Why a backend is unavailable: a reason for an APIService's condition `Available`, and a message.
@@ -59,9 +59,9 @@ impl Backend {
 
     /// Sends a request, on a pooled connection if there is one.
     ///
-    /// The backend may close that connection just as it is used. The request is then retried on a
-    /// new one if nothing was written yet, or if `replay` holds a copy of its body, which marks it
-    /// as safe to repeat.
+    /// The backend may close a pooled connection just as it is used. The request is then retried on
+    /// a new connection if none of it was written yet. It is also retried if the caller passes a
+    /// copy of its body as `replay`, which declares that the request is safe to repeat.
     pub(crate) async fn send(
         &self,
         outbound: &Outbound,
@@ -74,8 +74,8 @@ impl Backend {
             .iter()
             .take(MAX_ENDPOINTS_TRIED)
         {
-            let cas = (self.tls.front_proxy).then(|| front_proxy_epoch(outbound));
-            let key = (address.host_port.clone(), self.tls.clone(), cas);
+            let epoch = (self.tls.front_proxy).then(|| front_proxy_epoch(outbound));
+            let key = (address.host_port.clone(), self.tls.clone(), epoch);
             if let Some(mut sender) = outbound.connections.take(&key) {
                 let copy = replay.clone().map(|body| copy(&request, body));
                 match sender.try_send_request(request).await {
@@ -153,10 +153,11 @@ impl Backend {
             Location::Host(host_port) => return direct(host_port.clone()),
             Location::Service(name, port) => (name, *port),
         };
-        let shown = format!("service/{} in {:?}", name.name, name.namespace);
+        let description = format!("service/{} in {:?}", name.name, name.namespace);
         let service = snapshot.get::<Service>(name).ok().flatten();
         let spec = service.as_ref().and_then(|service| service.spec.as_ref());
-        let spec = spec.ok_or_else(|| ("ServiceNotFound", format!("{shown} is not present")))?;
+        let spec =
+            spec.ok_or_else(|| ("ServiceNotFound", format!("{description} is not present")))?;
         if let (Some("ExternalName"), Some(host)) = (spec.type_.as_deref(), &spec.external_name) {
             return direct(format!("{host}:{port}"));
         }
@@ -168,7 +169,7 @@ impl Backend {
         let service_port = service_port.ok_or_else(|| {
             (
                 "ServicePortError",
-                format!("{shown} is not listening on port {port}"),
+                format!("{description} is not listening on port {port}"),
             )
         })?;
         let port = service_port.name.as_deref().unwrap_or_default();
@@ -176,14 +177,16 @@ impl Backend {
         if found.is_empty() {
             return Err((
                 "MissingEndpoints",
-                format!("endpoints for {shown} have no addresses with port name {port:?}"),
+                format!("endpoints for {description} have no addresses with port name {port:?}"),
             ));
         }
         Ok(found)
     }
 }
 
-/// Changes with the CA and every 30 days, so that no pooled connection outlives its client certificate.
+/// A part of the pool's key for connections that present the front-proxy client certificate. It
+/// changes when the front-proxy CA does, and every 30 days. That forces new connections, so that no
+/// pooled connection outlives its client certificate.
 fn front_proxy_epoch(outbound: &Outbound) -> String {
     let month = caravel_api::time::now().as_second() / (30 * 86_400);
     format!("{month} {}", outbound.authority.cas().front_proxy.bundle())

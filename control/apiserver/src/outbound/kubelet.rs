@@ -1,8 +1,9 @@
 //! Requests to a node's kubelet API: logs, exec, attach, port-forward and the node proxy.
 //!
-//! Each request opens its own TLS connection with the API server's client certificate, directly or
-//! through the node's tunnel. An upgraded connection is copied as bytes, so this code parses
-//! neither SPDY nor WebSocket. Upstream: pkg/registry/core/pod/rest, .../node/strategy.go.
+//! Each request opens its own TLS connection with the API server's client certificate. The server
+//! connects directly, or through a tunnel that the node has opened to it. An upgraded connection is
+//! copied as bytes, so this code parses neither SPDY nor WebSocket. Upstream:
+//! pkg/registry/core/pod/rest, .../node/strategy.go.
 
 use crate::connection::body::{Body, BoxError, empty};
 use crate::connection::spawn;
@@ -137,7 +138,8 @@ const HOP_BY_HOP: [header::HeaderName; 6] = [
     header::TRANSFER_ENCODING,
 ];
 
-/// The headers to forward: without hop-by-hop headers, credentials, impersonation and `Host`.
+/// Returns the headers to forward. Hop-by-hop headers, credentials, impersonation headers and
+/// `Host` are removed.
 pub(crate) fn passed_on(headers: &HeaderMap, upgrade: bool) -> HeaderMap {
     let mut out = headers.clone();
     for name in HOP_BY_HOP {
@@ -208,7 +210,8 @@ pub(crate) async fn forward(
 #[derive(Clone)]
 pub(crate) struct ClientHost(pub String);
 
-/// A request extension: this process is the client of the WebSocket that the request opens, and takes it from the response.
+/// A request extension which says that this process itself is the WebSocket's client. The upgraded
+/// connection is then not tunnelled to a remote client, and the caller takes it from the response.
 #[derive(Clone, Copy)]
 pub(crate) struct OwnWebSocket;
 
@@ -225,13 +228,14 @@ pub(crate) async fn forward_over(
     let slot = original.extensions_mut().remove();
     let mut headers = passed_on(original.headers(), upgrade);
     let host = host_port(&node.host, node.port);
-    let kept = original.extensions().get::<ClientHost>();
-    if let Ok(host) = HeaderValue::from_str(kept.map_or(&host, |kept| &kept.0)) {
+    let client_host = original.extensions().get::<ClientHost>();
+    if let Ok(host) = HeaderValue::from_str(client_host.map_or(&host, |client_host| &client_host.0))
+    {
         headers.insert(header::HOST, host);
     }
-    let is_own = original.extensions().get::<OwnWebSocket>().is_some();
-    // A WebSocket's handshake is a GET, whichever verb authorized it.
-    let method = if is_own {
+    let is_own_websocket = original.extensions().get::<OwnWebSocket>().is_some();
+    // A WebSocket handshake must be a GET, even if the request was authorized as a POST.
+    let method = if is_own_websocket {
         Method::GET
     } else {
         original.method().clone()
@@ -255,7 +259,7 @@ pub(crate) async fn forward_over(
                 "the node switched protocols without an upgrade request".into(),
             ));
         };
-        if !is_own {
+        if !is_own_websocket {
             spawn::tunnel(client, hyper::upgrade::on(&mut response), slot);
         }
         let (parts, _) = response.into_parts();

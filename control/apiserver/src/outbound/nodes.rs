@@ -27,8 +27,10 @@ impl Nodes {
         kubelet::target(&found).map_err(|error| self.unreachable(name, &error))
     }
 
-    /// The dialer for `insecureSkipTLSVerifyBackend`. A node writes its own address, so one that leads to the server
-    /// itself or to a metadata service is still verified.
+    /// The dialer for `insecureSkipTLSVerifyBackend`, which accepts any certificate. A node reports
+    /// its own address, and could point it at the server itself or at a cloud's metadata service.
+    /// So the certificate is still verified if the address is a host name, or is loopback,
+    /// unspecified or link-local.
     pub(crate) fn unverified_dialer(&self, node: &caravel_tunnel::Node) -> Dialer {
         if !node.host.parse::<IpAddr>().is_ok_and(is_routable) {
             return self.dialer.clone();
@@ -56,7 +58,7 @@ impl Nodes {
 /// Upstream's prefix for a failed connection to a node. `caravel doctor` searches errors for it.
 pub const DIAL_ERROR: &str = "error dialing backend: ";
 
-/// Whether a Node of this name exists, and is not Caravel's.
+/// Whether a Node of this name exists and runs Kubernetes' own kubelet instead of Caravel.
 #[must_use]
 pub fn is_stock_kubelet(snapshot: &Snapshot, name: &str) -> bool {
     let node = snapshot.get::<Node>(&ObjectName::cluster(name));

@@ -1,5 +1,6 @@
-//! Lists a Service's ready endpoints, and connects to pods. A Caravel node tunnels the connection, so
-//! the server needs no route to the pod network. A stock kubelet's pods are dialled directly.
+//! Lists a Service's ready endpoints, and connects to pods. A Caravel node tunnels the connection
+//! to its pod, so the server needs no route to the pod network. A node that runs Kubernetes' own
+//! kubelet (a *stock kubelet*) cannot do that, so the server dials its pods directly.
 
 use crate::connection::body::{BoxError, empty};
 use crate::outbound::kubelet;
@@ -16,7 +17,9 @@ use rand::seq::SliceRandom;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-/// Shorter than a webhook's timeout for one endpoint, so that the error with the remedy arrives.
+/// The timeout for dialling a pod directly. It is shorter than the 4 s that a webhook call allows
+/// for one endpoint. The user therefore sees this module's error, which explains the missing route,
+/// and not a generic timeout.
 const DIRECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 type Stream = Box<dyn caravel_http::Stream>;
@@ -27,6 +30,7 @@ static OF_SERVICE: Index<EndpointSlice> = Index::of_meta(|meta| {
 
 /// The pods that have not terminated, by their addresses.
 static PODS_BY_IP: Index<Pod> = Index::of_entry(|pod| {
+    // A `Tape` reads single fields of the JSON without decoding the whole pod.
     let tape = Tape::new(&pod.json);
     let Some(status) = tape.as_ref().and_then(|tape| tape.root().get("status")) else {
         return Vec::new();
@@ -82,14 +86,18 @@ pub(crate) async fn connect(
     host_port: &str,
 ) -> Result<Stream, BoxError> {
     if is_stock_kubelet(&nodes.store.snapshot(), node) {
-        Box::pin(directly(nodes, node, host_port.parse()?)).await
+        Box::pin(connect_directly(nodes, node, host_port.parse()?)).await
     } else {
-        through(nodes, node, host_port).await
+        connect_through_node(nodes, node, host_port).await
     }
 }
 
 /// Connects with HTTP CONNECT. The node connects only to the addresses of its own pods.
-async fn through(nodes: &Nodes, node: &str, host_port: &str) -> Result<Stream, BoxError> {
+async fn connect_through_node(
+    nodes: &Nodes,
+    node: &str,
+    host_port: &str,
+) -> Result<Stream, BoxError> {
     let request = Request::connect(host_port)
         .header("host", host_port)
         .body(empty())?;
@@ -102,13 +110,17 @@ async fn through(nodes: &Nodes, node: &str, host_port: &str) -> Result<Stream, B
     Ok(Box::new(TokioIo::new(hyper::upgrade::on(response).await?)))
 }
 
-/// A node writes its pods' addresses and its own, and must not direct the server to other hosts. So
-/// the address must be in the pod network and belong to no other node's pod, or the node must prove
-/// with its certificate that it is there.
-async fn directly(nodes: &Nodes, node: &str, to: SocketAddr) -> Result<Stream, BoxError> {
+/// Dials a pod of a stock kubelet. A node reports the addresses of its pods and its own, so a
+/// malicious node could make the server connect to any host. To prevent that, the address must meet
+/// one of two conditions:
+///
+/// - It is in the cluster's pod CIDR, and no pod of another node has it.
+/// - It is the node's own address, as for a `hostNetwork` pod. The server checks this by connecting
+///   to the kubelet port at that address, which must present the node's certificate.
+async fn connect_directly(nodes: &Nodes, node: &str, to: SocketAddr) -> Result<Stream, BoxError> {
     let ip = to.ip();
     if nodes.cluster_cidr.is_some_and(|range| range.contains(ip)) {
-        // The first lookup builds the index.
+        // The lookup runs as blocking work, because the first one builds the index of all pods.
         let is_taken = caravel_host::blocking(|| {
             let snapshot = nodes.store.snapshot();
             let mut pods = snapshot.lookup(&PODS_BY_IP, None, &ip.to_canonical().to_string());
@@ -120,13 +132,13 @@ async fn directly(nodes: &Nodes, node: &str, to: SocketAddr) -> Result<Stream, B
             );
         }
     } else {
-        let own = nodes.address(node)?;
-        let is_own = own.host.parse() == Ok(ip) && {
-            let connection = kubelet::connect(&nodes.dialer, &own).await;
+        let node_address = nodes.address(node)?;
+        let is_node_address = node_address.host.parse() == Ok(ip) && {
+            let connection = kubelet::connect(&nodes.dialer, &node_address).await;
             let connection = connection.map_err(|error| nodes.unreachable(node, &error))?;
             connection.names_node && !connection.is_tunnelled
         };
-        if !is_own {
+        if !is_node_address {
             return Err(format!(
                 "node {node} is a stock kubelet, and {ip} is neither its address nor in cluster-cidr: give its CNI plugin that range"
             )

@@ -14,8 +14,10 @@ use tokio::time::Instant;
 const MAX_PER_ADDRESS: usize = 128;
 const MAX_IDLE: Duration = Duration::from_secs(60);
 
-/// `host:port`, how the connection was verified, and the front proxy's CA bundle if it presents that certificate.
-/// An aggregated API server verifies the certificate for every request, so each step of a CA rotation needs new connections.
+/// The key of a connection: its `host:port`, its TLS settings, and, if it presents the front-proxy
+/// client certificate, a text that identifies that certificate's CA bundle. An aggregated API
+/// server verifies the certificate again for every request. After each step of a CA rotation, the
+/// old connections must therefore not be reused.
 pub(super) type Key = (String, Tls, Option<String>);
 /// The connections of one key with their last use, the least recently used first.
 type Connections = VecDeque<(SendRequest<Body>, Instant)>;

@@ -32,7 +32,8 @@ impl Tls {
         } else if self.front_proxy {
             config.client_auth_cert_resolver = front_proxy.client_auth_cert_resolver.clone();
         }
-        // A resumed session would skip the check against a new bundle.
+        // A resumed TLS session skips certificate verification, so it would ignore a changed CA
+        // bundle.
         config.resumption = Resumption::disabled();
         Ok(Arc::new(config))
     }

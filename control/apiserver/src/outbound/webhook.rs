@@ -103,8 +103,8 @@ impl Client {
             .map_err(|why| format!("Post \"https://{}{target}\": {why}", self.authority))
     }
 
-    /// Words a backend's error as upstream does for webhooks, which differs from its wording for
-    /// APIServices.
+    /// Formats a backend's error with upstream's message for webhooks, which differs from the one
+    /// for APIServices.
     pub(crate) fn explain(&self, (reason, why): Unavailable) -> String {
         match &self.backend.location {
             Location::Service(service, _) if reason == "MissingEndpoints" => {

@@ -19,9 +19,10 @@ use http_body_util::{BodyExt, StreamBody};
 use std::io::Write as _;
 use std::net::SocketAddr;
 
-/// How many bytes are rewritten at a time. The gzip piece is smaller, because it can expand a
-/// thousandfold.
+/// How many bytes are rewritten at a time.
 const PIECE: usize = 16 * 1024;
+/// How many compressed bytes are decoded at a time. It is small, because gzip can expand them a
+/// thousandfold.
 const GZIP_PIECE: usize = 512;
 
 pub(super) struct Links {
@@ -41,7 +42,7 @@ impl Links {
                 .get(name)
                 .map(|value: &HeaderValue| value.to_str().unwrap_or("?"))
         };
-        let moved = text(header::LOCATION).and_then(|url| self.behind_proxy(url));
+        let location = text(header::LOCATION).and_then(|url| self.behind_proxy(url));
         let is_page = text(header::CONTENT_TYPE)
             .and_then(|kind| kind.split(';').next())
             .is_some_and(|kind| kind.trim() == "text/html");
@@ -49,8 +50,8 @@ impl Links {
             Some("gzip") => (Some(GzDecoder::new(Vec::new())), true),
             other => (None, other.is_none()),
         };
-        if let Some(moved) = moved.and_then(|url| HeaderValue::from_str(&url).ok()) {
-            parts.headers.insert(header::LOCATION, moved);
+        if let Some(location) = location.and_then(|url| HeaderValue::from_str(&url).ok()) {
+            parts.headers.insert(header::LOCATION, location);
         }
         if !is_page
             || !readable
@@ -77,8 +78,8 @@ impl Links {
     /// Whether a URL's host means the pod: its address, or the client's `Host`. Some servers, such
     /// as nginx, replace the port of that `Host` with their own.
     fn is_pod(&self, host: &str) -> bool {
-        let own_port = format!(":{}", self.pod.port());
-        let name = host.strip_suffix(&own_port).unwrap_or(host);
+        let pod_port = format!(":{}", self.pod.port());
+        let name = host.strip_suffix(&pod_port).unwrap_or(host);
         let is_client_host = |sent: &str| {
             sent == host
                 || sent

@@ -38,8 +38,9 @@ fn node_name(pod: &Pod) -> &str {
         .unwrap_or_default()
 }
 
-/// Marks a response as relayed from a node, so that a client that reads slowly makes the node wait.
-fn passed_on(mut response: Response<Body>) -> Response<Body> {
+/// Marks a response as proxied from a node. A client that reads it slowly then only slows down the
+/// node, and is not disconnected as stalled.
+fn mark_proxied(mut response: Response<Body>) -> Response<Body> {
     response.extensions_mut().insert(Pace::PassedOn);
     response
 }
@@ -193,22 +194,22 @@ pub(crate) async fn log(
     let status = response.status();
     if status == StatusCode::OK {
         let body = response.into_body().map_err(Into::into).boxed_unsync();
-        return Ok(passed_on(respond::stream(
+        return Ok(mark_proxied(respond::stream(
             StatusCode::OK,
             "text/plain",
             body,
         )));
     }
-    let said =
+    let node_message =
         crate::connection::body::read(response.into_body().map_err(Into::into).boxed_unsync())
             .await
             .unwrap_or_default();
-    let said = String::from_utf8_lossy(&said).trim().to_owned();
+    let node_message = String::from_utf8_lossy(&node_message).trim().to_owned();
     Err(match status {
         // These errors are caused by the user's request. Upstream also returns the node's message
         // as a bad request.
-        StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND => ApiError::bad_request(said),
-        _ => ApiError::internal(format!("the node responded with {status}: {said}")),
+        StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND => ApiError::bad_request(node_message),
+        _ => ApiError::internal(format!("the node responded with {status}: {node_message}")),
     })
 }
 
@@ -299,7 +300,7 @@ pub(crate) async fn stream(
     }
     kubelet::forward(&nodes.dialer, &endpoint, &path, request)
         .await
-        .map(passed_on)
+        .map(mark_proxied)
         .map_err(|error| nodes.unreachable(name, &error))
 }
 
@@ -317,8 +318,9 @@ pub(crate) async fn proxy(
     let invalid = || ApiError::bad_request(format!("invalid node request {:?}", target.name));
     let wanted = wanted(&target.name).ok_or_else(invalid)?;
     let endpoint = nodes.address(wanted.name)?;
-    // A node writes its own address. Allowing other ports would let it send the server's requests
-    // to any host, without authentication.
+    // A node reports its own address, and could name any host. Only the kubelet's port is allowed,
+    // because the server verifies the node's certificate there. With other ports, a node could
+    // direct the server's requests to any service on any host.
     if !wanted.port.is_empty() && wanted.port.parse() != Ok(endpoint.port) {
         return Err(ApiError::bad_request(format!(
             "only port {} of node {:?} can be proxied to",
@@ -342,7 +344,9 @@ pub(crate) async fn proxy(
     let unreachable = |error| nodes.unreachable(&endpoint.name, &error);
     let connection = kubelet::connect(&nodes.dialer, &endpoint).await;
     let connection = connection.map_err(unreachable)?;
-    // A node can also write a server's address and port, where this request would be an administrator's.
+    // A node could also report the address and port of an API server. The request would arrive
+    // there with this server's client certificate, and have an administrator's permissions. So the
+    // certificate at that address must belong to the node.
     if !connection.names_node {
         return Err(ApiError::bad_request(format!(
             "the certificate at the address of node {:?} is not that node's",
@@ -360,7 +364,7 @@ pub(crate) async fn proxy(
     let headers = response.headers_mut();
     headers.insert(ROUTE, HeaderValue::from_static(route));
     headers.insert(VALIDITY, validity);
-    Ok(passed_on(response))
+    Ok(mark_proxied(response))
 }
 
 #[cfg(test)]

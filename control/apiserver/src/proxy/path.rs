@@ -14,7 +14,9 @@ pub(super) struct ProxyTarget<'a> {
     pub port: &'a str,
 }
 
-/// Relative links resolve only below a path that ends with a slash, so a GET of `.../proxy` is redirected there.
+/// Redirects a GET or HEAD of `.../proxy` to `.../proxy/`, and returns `None` for any other
+/// request. Without the slash, a browser would resolve the page's relative links outside the
+/// proxy's path.
 pub(super) fn add_slash(
     context: &RequestContext,
     request: &Request<Body>,

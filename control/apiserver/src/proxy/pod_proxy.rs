@@ -1,8 +1,8 @@
 //! Serves `pods/proxy` and `services/proxy`: forwards HTTP to a port of a pod, named as
 //! `[scheme:]name[:port]`.
 //!
-//! Only a pod's address is dialled, so an endpoint that a user wrote cannot direct the server
-//! to other hosts. The pod receives no credentials. Upstream: `ResourceLocation` in
+//! The server connects only to the addresses of pods, so a user cannot direct it to other hosts by
+//! writing an EndpointSlice. The pod receives no credentials. Upstream: `ResourceLocation` in
 //! pkg/registry/core/{pod,service}.
 
 use crate::connection::body::{Body, BoxError};
@@ -77,6 +77,7 @@ pub(crate) async fn proxy(
         root,
     }
     .rewrite(response);
+    // A slow client only slows down the pod, and is not disconnected as stalled.
     response.extensions_mut().insert(Pace::PassedOn);
     Ok(response)
 }

@@ -1,4 +1,8 @@
-//! Discovery of the computed API groups: in `/apis` beside the stored groups, in the legacy and the aggregated format.
+//! Discovery of the *computed* API groups, such as `metrics.k8s.io`, whose objects are computed for
+//! each request instead of being stored. They are listed in `/apis` with the other groups, in the
+//! legacy and the aggregated format. Some groups' resources depend on the metrics that the leader
+//! has scraped, so a follower fetches their list from the leader.
+//!
 //! Upstream: apiserver/pkg/endpoints/discovery/aggregated, kube-aggregator's discovery manager.
 
 use super::forward;
@@ -21,10 +25,10 @@ const CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// The entries of the computed groups in `/apis`, in the legacy format.
 pub(crate) fn groups(groups: &Groups) -> Vec<Value> {
-    groups.iter().map(members).collect()
+    groups.iter().map(group_entry).collect()
 }
 
-fn members(api: &dyn ComputedApi) -> Value {
+fn group_entry(api: &dyn ComputedApi) -> Value {
     let group = api.group();
     let versions: Vec<Value> = api
         .versions()
@@ -75,17 +79,17 @@ pub(crate) async fn aggregated(groups: &Groups) -> Vec<Value> {
 /// The resources of a version in the legacy format, and whether the list is current. It is stale if
 /// the leader could not be reached.
 async fn resources(groups: &Groups, group: &dyn ComputedApi, version: &str) -> (Vec<Value>, bool) {
-    let own = || {
+    let local_resources = || {
         let offered = group.resources(version);
         offered.iter().map(|resource| json!(resource)).collect()
     };
     if group.resources_are_fixed() {
-        return (own(), true);
+        return (local_resources(), true);
     }
     let path = format!("/apis/{}/{version}", group.group());
     let cached = groups.cache.lock().get(&path).cloned();
     let leader = match (groups.leader.who)() {
-        LeaderLocation::Here => return (own(), true),
+        LeaderLocation::Here => return (local_resources(), true),
         LeaderLocation::At(leader) => leader,
         LeaderLocation::Nobody => {
             return (
@@ -112,8 +116,8 @@ async fn resources(groups: &Groups, group: &dyn ComputedApi, version: &str) -> (
     };
     match tokio::time::timeout(LEADER_TIMEOUT, exchange).await {
         Ok(Ok(resources)) => {
-            let now = (Instant::now(), resources.clone());
-            groups.cache.lock().insert(path, now);
+            let cache_entry = (Instant::now(), resources.clone());
+            groups.cache.lock().insert(path, cache_entry);
             (resources, true)
         }
         failed => {

@@ -1,4 +1,5 @@
-//! Forwards a request to the leader, which alone has the metrics.
+//! Forwards a request for a built-in metrics API to the leader, because only the leader scrapes
+//! metrics.
 //!
 //! The request goes over HTTPS with its user in front-proxy headers. The leader trusts these
 //! headers only from the servers' own certificate, and authorizes the request again.
@@ -23,7 +24,7 @@ use std::time::Duration;
 const FORWARDED_HEADER: &str = "caravel-handed-over";
 /// The time limit from sending the request to the last byte of the leader's response.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// The maximum size of a response: about 100,000 pods.
+/// The maximum size of a response, which fits the metrics of about 100,000 pods.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
 pub(crate) fn is_forwarded(context: &RequestContext) -> bool {

@@ -1,9 +1,12 @@
-//! Lets an add-on install the APIService of a built-in metrics API, whose Local entry has the same
-//! name.
+//! Lets an add-on, such as metrics-server, take over a built-in metrics API.
 //!
-//! Creating the APIService replaces the entry. Helm does not get that far: it refuses a chart if a
-//! GET finds one of its objects without the release's labels. So Helm, and only Helm, gets
-//! NotFound for the entry. See ADR 39.
+//! The server creates a local APIService for each built-in metrics API, which is called its
+//! *built-in entry* here. The add-on's APIService has the same name, so creating it deletes and
+//! replaces that entry.
+//!
+//! Helm needs more help. Before it installs a chart, it GETs each of the chart's objects, and fails
+//! if one exists without the release's labels. So Helm, and only Helm, gets NotFound for a built-in
+//! entry. See ADR 39.
 
 use crate::aggregation::Aggregator;
 use crate::authorization;
@@ -16,7 +19,7 @@ use caravel_registry::aggregation::{group_version, is_managed};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use std::sync::Arc;
 
-/// The APIService of this name, if it is the server's own entry for a computed API.
+/// The APIService of this name, if it is a built-in entry.
 fn built_in(aggregator: &Aggregator, name: &str) -> Option<Arc<APIService>> {
     let found = aggregator
         .store
@@ -67,7 +70,10 @@ pub(crate) async fn make_way(
     }
 }
 
-/// The built-in API is served without its entry, so nothing is lost if the replacement then fails.
+/// Deletes a built-in entry, and returns whether the create should be retried. A dry run deletes
+/// nothing, and only notes that the entry would be replaced.
+///
+/// The built-in API is still served without its entry, so nothing is lost if the create then fails.
 async fn remove(
     pipeline: &Pipeline,
     context: &RequestContext,

@@ -1,4 +1,6 @@
-//! OpenAPI v3 documents of the computed API groups, for `kubectl explain`. Built on the first request and cached.
+//! Builds the OpenAPI v3 documents of the built-in metrics APIs, for `kubectl explain`. These
+//! groups are *computed*: their objects are not stored. The documents are built on the first
+//! request, and cached.
 
 use super::{ComputedApi, Groups};
 use caravel_api::Catalog;
@@ -15,11 +17,11 @@ pub(crate) fn documents(groups: &Groups) -> &BTreeMap<String, Document> {
         let parse = |document: Document| serde_json::from_slice::<Value>(&document.body());
         let core = openapi::v3_document(&Catalog::built_in(), "api/v1").map(parse);
         let mut core = core.and_then(Result::ok).unwrap_or_default();
-        let known = core["components"]["schemas"].take();
+        let core_schemas = core["components"]["schemas"].take();
         let mut documents = BTreeMap::new();
         for group in groups.iter() {
             for version in group.versions() {
-                let Some(document) = of_version(group, version, &known) else {
+                let Some(document) = of_version(group, version, &core_schemas) else {
                     continue;
                 };
                 let document = Document::new(document.to_string().into_bytes());
@@ -30,9 +32,9 @@ pub(crate) fn documents(groups: &Groups) -> &BTreeMap<String, Document> {
     })
 }
 
-/// Builds one document, or returns `None` if the group has no schemas. `known` holds the core
-/// schemas that they may refer to.
-fn of_version(group: &dyn ComputedApi, version: &str, known: &Value) -> Option<Value> {
+/// Builds one document, or returns `None` if the group has no schemas. The document includes those
+/// of `core_schemas` that the group's schemas refer to.
+fn of_version(group: &dyn ComputedApi, version: &str, core_schemas: &Value) -> Option<Value> {
     let mut schemas = group.schemas(version);
     if schemas.is_empty() {
         return None;
@@ -42,7 +44,10 @@ fn of_version(group: &dyn ComputedApi, version: &str, known: &Value) -> Option<V
         .values()
         .for_each(|schema| references(schema, &mut wanted));
     while let Some(name) = wanted.pop() {
-        if let Some(schema) = known.get(&name).filter(|_| !schemas.contains_key(&name)) {
+        if let Some(schema) = core_schemas
+            .get(&name)
+            .filter(|_| !schemas.contains_key(&name))
+        {
             references(schema, &mut wanted);
             schemas.insert(name, schema.clone());
         }
@@ -50,14 +55,14 @@ fn of_version(group: &dyn ComputedApi, version: &str, known: &Value) -> Option<V
     let mut paths = Map::new();
     for resource in group.resources(version) {
         let root = format!("/apis/{}/{version}", group.group());
-        let place = if resource.namespaced {
+        let scope_path = if resource.namespaced {
             "/namespaces/{namespace}"
         } else {
             ""
         };
         let kind = json!({"group": group.group(), "version": version, "kind": resource.kind});
         let read = |action| json!({"get": {"x-kubernetes-action": action, "x-kubernetes-group-version-kind": kind, "responses": {"200": {"description": "OK"}}}});
-        let collection = format!("{root}{place}/{}", resource.name);
+        let collection = format!("{root}{scope_path}/{}", resource.name);
         paths.insert(format!("{collection}/{{name}}"), read("get"));
         paths.insert(collection, read("list"));
     }

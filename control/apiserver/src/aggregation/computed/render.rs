@@ -1,4 +1,5 @@
-//! Renders the response of a computed API in the form that the client accepts: objects, a Table, or metadata only.
+//! Renders the response of a built-in metrics API in the form that the client accepts: objects, a
+//! Table, or metadata only.
 
 use super::ComputedResponse;
 use crate::connection::body::Body;

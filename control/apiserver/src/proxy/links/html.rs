@@ -53,7 +53,8 @@ impl Scanner {
         self.pending
     }
 
-    /// Writes the start of `rest` to `out` and returns its length; 0 if more input is needed.
+    /// Processes the next part of `rest`, and writes the result to `out`. Returns the number of
+    /// input bytes that it consumed, which is 0 if more input is needed.
     fn step(&mut self, rest: &[u8], replace: Replace<'_>, out: &mut Vec<u8>) -> usize {
         let unchanged = match (self.until, rest) {
             (Some(end), _) => match rest
@@ -68,6 +69,7 @@ impl Scanner {
             },
             (_, [b'<', b'!', b'-', b'-', ..]) => {
                 self.until = Some("-->");
+                // Only `<!` is consumed, because the dashes of `<!-->` also end the comment.
                 2
             }
             (_, [b'<', first, ..]) if first.is_ascii_alphabetic() => {
@@ -101,7 +103,7 @@ struct Tag {
 }
 
 impl Tag {
-    /// `None` if the tag does not end within `text`.
+    /// Parses the start tag at the beginning of `text`. Returns `None` if it does not end there.
     fn parse(text: &[u8]) -> Option<Self> {
         let find = |from: usize, stop: &dyn Fn(u8) -> bool| {
             Some(from + text.get(from..)?.iter().position(|byte| stop(*byte))?)
