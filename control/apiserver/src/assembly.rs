@@ -1,4 +1,5 @@
-//! Builds the inputs of each layer from a [`Config`], from the bottom up.
+//! Builds an API server from a [`Config`]: first the state that its layers share, and then the
+//! router and the request filters in front of it.
 
 use crate::admission::dynamic::{self, Dynamic};
 use crate::admission::service_range::ServiceRange;
@@ -53,6 +54,7 @@ struct Shared {
     inbox: Arc<Inbox>,
     outbox: Arc<Outbox>,
     streams: Arc<Streams>,
+    /// Cancelled when the server shuts down.
     ending: CancellationToken,
 }
 
@@ -64,10 +66,11 @@ impl ApiServer {
     pub fn new(mut config: Config) -> Result<Arc<Self>, ConfigError> {
         let shared = shared(&mut config)?;
         let stack = Arc::new(stack(&config, &shared)?);
-        let with_own = |routes| grpc::with_own(routes, stack.router.health.clone());
+        let add_standard_services =
+            |routes| grpc::with_standard_services(routes, stack.router.health.clone());
         Ok(Arc::new(Self {
             grpc: Grpc {
-                routes: config.grpc.map(with_own).transpose()?,
+                routes: config.grpc.map(add_standard_services).transpose()?,
                 stack: stack.clone(),
                 inbox: shared.inbox,
                 streams: shared.streams,
@@ -95,7 +98,7 @@ impl ApiServer {
     }
 }
 
-/// Takes the authentication settings out of `config`.
+/// Builds the shared state. It moves the authentication settings out of `config`.
 fn shared(config: &mut Config) -> Result<Shared, ConfigError> {
     let oidc = Authentication::new(
         std::mem::take(&mut config.authentication),
@@ -268,11 +271,12 @@ fn stack(config: &Config, shared: &Shared) -> Result<Stack, ConfigError> {
     let store = &config.store;
     let audit = match &config.audit {
         None => None,
-        Some(wanted) => {
-            let (log, writer) = audit::open(wanted, &config.metrics, |cause| ConfigError::Audit {
-                path: wanted.path.clone(),
-                cause,
-            })?;
+        Some(settings) => {
+            let (log, writer) =
+                audit::open(settings, &config.metrics, |cause| ConfigError::Audit {
+                    path: settings.path.clone(),
+                    cause,
+                })?;
             audit::spawn::writer(writer).map_err(ConfigError::Thread)?;
             Some(log)
         }

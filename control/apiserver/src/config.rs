@@ -24,9 +24,9 @@ pub struct Config {
     pub node_ports: RangeInclusive<u16>,
     /// The endpoints that other crates add.
     pub extra_routes: Vec<Arc<dyn crate::endpoints::extra::Handler>>,
-    /// Connects to nodes, as the API server.
+    /// Opens connections to nodes, with the API server's client certificate.
     pub dialer: caravel_tunnel::Dialer,
-    /// The components that `/healthz` checks.
+    /// The status of the daemon's supervised loops, such as the scheduler, which `/healthz` checks.
     pub components: caravel_supervisor::Statuses,
     /// The services for requests of content type `application/grpc`.
     pub grpc: Option<tonic::service::Routes>,

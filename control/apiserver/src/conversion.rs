@@ -59,6 +59,7 @@ pub(crate) fn rules(resource_type: &ResourceType) -> Option<&Rules> {
     custom::rules(resource_type).filter(|rules| rules.conversion_webhook().is_some())
 }
 
+/// Whether the kind has a conversion webhook.
 pub(crate) fn applies(resource_type: &ResourceType) -> bool {
     rules(resource_type).is_some()
 }
@@ -109,7 +110,7 @@ pub(crate) async fn read_all(
     let Some(rules) = rules(resource_type) else {
         return Ok(stored);
     };
-    let (mut done, mut rest) = (
+    let (mut converted, mut rest) = (
         Vec::with_capacity(stored.len()),
         stored.into_iter().peekable(),
     );
@@ -133,7 +134,7 @@ pub(crate) async fn read_all(
         ))
         .await?
         {
-            done.push(
+            converted.push(
                 rules
                     .shown(object.to_string().as_bytes())
                     .map_err(ApiError::internal)?
@@ -141,7 +142,7 @@ pub(crate) async fn read_all(
             );
         }
     }
-    Ok(done)
+    Ok(converted)
 }
 
 /// Converts an object from the version of `resource_type` to the storage version, and prunes it by

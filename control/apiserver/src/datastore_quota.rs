@@ -1,10 +1,12 @@
 //! Refuses writes that would make the stored objects outgrow the servers' memory (ADR 73).
 //!
 //! The server that receives a write decides before it proposes the write to Raft. The decision is
-//! thus not part of applying the log, which every release must do identically.
+//! thus not part of applying the Raft log, so it may change between releases without making
+//! replicas diverge.
 //!
 //! A write's *growth* is the number of bytes that it adds. An admitted write holds a *reservation*
-//! for its growth, in this server's *ledger*, until the server's own snapshot includes the write:
+//! for its growth. This server's *ledger* counts the reservation until the server's own snapshot
+//! includes the write:
 //!
 //! ```text
 //! reserve      ledger += growth     507 if the stored objects leave no room
@@ -37,10 +39,12 @@ pub struct DatastoreQuota(Mutex<Ledger>);
 #[derive(Default)]
 struct Ledger {
     limit: Option<Limit>,
+    /// The reserved bytes of all namespaces together.
     total: u64,
+    /// The reserved bytes of each namespace.
     namespaces: HashMap<String, u64>,
-    /// Committed writes that are not applied here yet. The leader acknowledges a write before a
-    /// follower has applied it.
+    /// The writes that are committed, but not applied on this server yet. They exist because the
+    /// leader acknowledges a write before a follower has applied it.
     committed: VecDeque<(Revision, Growth)>,
 }
 
@@ -94,7 +98,8 @@ impl DatastoreQuota {
     }
 
     /// Reserves space for a transaction. Fails with 507 if it does not fit, and with 429 if it
-    /// would not fit once the writes in flight have committed.
+    /// would not fit once the writes in flight have committed. `current` returns this server's
+    /// latest snapshot.
     pub(crate) fn reserve(
         &self,
         txn: &Txn,
@@ -146,7 +151,8 @@ fn check(ledger: &Ledger, growth: &Growth, snapshot: &Snapshot) -> Result<(), Ap
             limit.percent(total),
         )));
     }
-    // Every other server may have as much in flight as this one.
+    // This server cannot see the reservations of other servers, so it assumes that each of them has
+    // reserved as much as it has itself.
     let pending_in_namespace = ledger.namespaces.get(&growth.namespace).unwrap_or(&0);
     if !fits(
         in_namespace + pending_in_namespace * limit.servers,

@@ -45,7 +45,7 @@ const JOIN: &str = "/caravel.cluster.v1.Join/";
 const HEALTH: &str = "/grpc.health.v1.Health/";
 /// The service whose calls are authorized as the HTTP requests that they become.
 const OBJECTS: &str = "/caravel.cluster.v1.Objects/";
-/// The calls whose requests are a stream.
+/// The paths of the calls in which the client sends a stream of messages.
 const EXEC: &str = "/caravel.cluster.v1.Objects/Exec";
 const REFLECTION: &str = "/grpc.reflection.";
 /// The services that health checks and reflection report.
@@ -65,7 +65,7 @@ pub(crate) struct Grpc {
 }
 
 /// Adds the services that every server has to `routes`: Objects, Health and reflection.
-pub(crate) fn with_own(
+pub(crate) fn with_standard_services(
     routes: Routes,
     health: Arc<HealthChecks>,
 ) -> Result<Routes, tonic_reflection::server::Error> {
@@ -142,39 +142,41 @@ async fn admit(
     if path.starts_with(OBJECTS) {
         // An authentication failure is reported and audited by the HTTP request that the call
         // becomes.
-        let known =
+        let authenticated =
             authentication::authenticate(&grpc.stack.authenticators, context, request.extensions())
                 .await;
-        let is_known = known.is_ok() && !context.user.is_anonymous();
-        let user = is_known.then(|| context.user.clone());
+        let is_identified = authenticated.is_ok() && !context.user.is_anonymous();
+        let user = is_identified.then(|| context.user.clone());
         let call = Call::new(grpc.stack.clone(), user, request);
         request.extensions_mut().insert(call);
-        return Ok(if is_known {
+        return Ok(if is_identified {
             message::LARGE
         } else {
             message::SMALL
         });
     }
-    let mut trail = AuditContext::begin(grpc.stack.audit.as_ref(), context, request);
+    let mut audit_context = AuditContext::begin(grpc.stack.audit.as_ref(), context, request);
     if path.starts_with(JOIN) {
         // Authentication is optional here. A node that renews its certificates presents the old
         // one.
-        let known =
+        let authenticated =
             authentication::authenticate(&grpc.stack.authenticators, context, request.extensions())
                 .await;
-        trail.authenticated(context).await;
-        trail.began().await;
-        if known.is_ok() {
+        audit_context.authenticated(context).await;
+        audit_context.began().await;
+        if authenticated.is_ok() {
             request.extensions_mut().insert(context.user.clone());
         }
         return Ok(message::JOIN);
     }
-    if let Err(error) = stack::admit(&grpc.stack, context, &mut trail, request).await {
+    if let Err(error) = stack::admit(&grpc.stack, context, &mut audit_context, request).await {
         let response = refused(status::of(&error));
         let outcome = Outcome::Failed(Box::new(error));
-        return Err(Box::new(trail.answered(response, outcome, false).await));
+        return Err(Box::new(
+            audit_context.answered(response, outcome, false).await,
+        ));
     }
-    trail.began().await;
+    audit_context.began().await;
     request.extensions_mut().insert(context.user.clone());
     Ok(message::LARGE)
 }
@@ -187,8 +189,11 @@ async fn serve(
     mut request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
     let call = request.extensions().get::<Arc<Call>>().cloned();
+    // The holder is the user, namespace or client address that the call's resources are charged to.
     let holder = context.holder();
     offload::charge_to(holder.clone());
+    // A slot counts against the limit on long-running requests. An Objects call needs none here,
+    // because the HTTP request that it becomes has its own limits.
     let slot = if call.is_some() {
         None
     } else {
@@ -206,6 +211,7 @@ async fn serve(
         let read = message::read(&grpc.inbox, holder, limit, &mut request);
         read.await.map(Some)
     };
+    // The message's memory stays charged to the caller until this is dropped.
     let _charge = read.map_err(|error| match error {
         ReadError::TooLarge(_) if call.is_some() && context.user.is_anonymous() => {
             status::of(&ApiError::unauthorized())
@@ -224,14 +230,15 @@ async fn serve(
         });
         response
     });
-    // A failure uses up the space for metadata with its details.
+    // Clients limit the size of metadata, and the details of a failure can fill that limit. So only
+    // a successful call gets further metadata.
     if !response.headers().contains_key(Status::GRPC_STATUS) {
         response.headers_mut().extend(reply.metadata);
     }
     Ok(response)
 }
 
-/// Limits the message of the status that ends a stream.
+/// Shortens the error message in the trailers that end a stream.
 fn limited(messages: tonic::body::Body) -> Body {
     let frames = messages.map_frame(|mut frame| {
         if let Some(trailers) = frame.trailers_mut() {

@@ -1,4 +1,6 @@
-//! Aborts the responses that clients stopped reading and the requests of revoked machines, and expires cached state.
+//! The API server's cleanup, which runs every second. It aborts the responses that clients have
+//! stopped reading, and the open requests of machines whose credentials were revoked. It also
+//! expires cached state.
 
 use crate::authentication::revocation::OpenRequests;
 use crate::connection::outbox::Outbox;
@@ -14,10 +16,13 @@ const PERIOD: Duration = Duration::from_secs(1);
 
 pub(crate) struct Housekeeping {
     pub store: Store,
+    /// The snapshots of paginated lists.
     pub pages: Arc<Pages>,
     pub dialer: Dialer,
     pub machine_requests: Arc<OpenRequests>,
+    /// Accounts for the memory of responses that clients have not read yet.
     pub outbox: Arc<Outbox>,
+    /// The clients that recently rejected this server's certificate as expired.
     pub wrong_clocks: Arc<WrongClocks>,
 }
 
@@ -39,7 +44,9 @@ impl Housekeeping {
         }
     }
 
-    /// Returns the number of aborted responses. If memory is short, the snapshots of paginated lists are dropped first.
+    /// Returns the number of aborted responses. If unread responses and the old objects that
+    /// readers still hold (`superseded`) take too much memory, the snapshots of paginated lists are
+    /// dropped first.
     fn sweep(&self) -> usize {
         self.pages.expire();
         self.dialer.sweep();

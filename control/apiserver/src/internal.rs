@@ -38,7 +38,7 @@ use std::sync::Arc;
 /// The largest response that is read, since it may come from an extension server.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
-/// The inputs that every [`Internal`] of a server shares.
+/// The parts of the server that every [`Internal`] client uses.
 pub(crate) struct Loopback {
     pub pipeline: Arc<Pipeline>,
     pub stack: Arc<Stack>,
@@ -51,6 +51,8 @@ pub(crate) struct Loopback {
 pub struct Internal {
     loopback: Arc<Loopback>,
     user: UserInfo,
+    /// The leader's term, for a client that runs only on the leader. Its writes are refused once
+    /// another server has become the leader.
     epoch: Option<Epoch>,
     manager: String,
 }
@@ -206,7 +208,8 @@ impl Internal {
         )
     }
 
-    /// As [`update`](Self::update), but the volume's path and node affinity may change, which no client can do (ADR 92).
+    /// As [`update`](Self::update), but the volume's path and node affinity may change. No external
+    /// client can change them (ADR 92).
     pub fn replace_volume<'a>(&'a self, volume: &'a PersistentVolume) -> Writing<'a> {
         let resource_type = <PersistentVolume as caravel_api::Kind>::resource_type();
         let target = target(resource_type.into(), "", volume.metadata.name(), "");

@@ -6,23 +6,26 @@
 //!
 //! # Layers
 //!
-//! A module imports only from the layers below its own. Each layer takes a struct of the inputs that it reads, and only the first
-//! three know [`ApiServer`]. `tests/tidy` checks this list.
+//! A module imports only from the layers below its own. Each layer takes a struct of its own
+//! dependencies, and only the first three refer to [`ApiServer`]. `tests/tidy` checks this list.
 //!
 //! - `offline`: an API server without a cluster, for `caravel upgrade check`.
 //! - `assembly`: builds each layer's inputs.
 //! - `server`, `config`: `ApiServer` with its entry points, and its configuration.
-//! - `listener`, `grpc`, `internal`, `housekeeping`: the accept loop, gRPC calls, the client for callers in this process, and periodic cleanup.
+//! - `listener`, `grpc`, `internal`, `housekeeping`: the accept loop, gRPC calls, the client for
+//!   callers in this process, and periodic cleanup.
 //! - `filters`: authentication, audit, authorization and limits, in the order of `filters::stack`.
 //! - `endpoints`: the router and the handlers.
 //! - `aggregation`, `proxy`: requests that another server, a node or a pod serves.
 //! - `write`: the stages of every write.
 //! - `admission`: the built-in plugins, webhooks and policies.
-//! - `authentication`, `conversion`, `datastore_quota`, `resource_quota`: OIDC and revocation, CRD conversion, and the accounts of quotas.
-//! - `authorization`, `metrics`, `outbound`, `replacement`: access decisions, request metrics, outgoing requests, and changes to other objects in a transaction.
+//! - `authentication`, `conversion`, `datastore_quota`, `resource_quota`: OIDC and revocation, CRD
+//!   conversion, and the accounting of quotas.
+//! - `authorization`, `metrics`, `outbound`, `replacement`: access decisions, request metrics,
+//!   outgoing requests, and changes to other objects in a transaction.
 //! - `encoding`: the formats of requests and responses.
 //! - `request`: a parsed request.
-//! - `connection`: bodies, peers, and the pools that limit them.
+//! - `connection`: bodies, peers, and the limits on connections and memory.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod admission;

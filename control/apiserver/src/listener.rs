@@ -2,8 +2,13 @@
 //!
 //! A connection has timeouts for the handshake, its first request, request headers and idleness, a
 //! limit on streams, and bounded buffers in both directions. On shutdown it is closed after a short
-//! grace period. The number of connections is shared fairly among addresses and users ([`crate::connection::slots`]). A client
-//! that stops reading is disconnected ([`crate::connection::outbox`]).
+//! grace period. The number of connections is shared fairly among addresses and users
+//! ([`crate::connection::slots`]). A client that stops reading is disconnected
+//! ([`crate::connection::outbox`]).
+//!
+//! Two mechanisms keep nodes' heartbeats fast under load. A connection's *placement* moves it to a
+//! dedicated thread while it only renews a node's Lease. The *pacer* limits how many list and watch
+//! responses are runnable at once.
 
 use crate::connection::activity::Activity;
 use crate::connection::body::{Body, BoxError};
@@ -41,9 +46,10 @@ const IDLE: Duration = Duration::from_secs(90);
 const MAX_HEADERS: usize = 1_000;
 /// How long open requests may finish after shutdown began.
 const GRACE: Duration = Duration::from_secs(5);
-/// The HTTP/2 flow control windows. That of a stream is upstream's, which 99 of 100 objects fit in. A connection gets a few of
-/// those.
+/// The HTTP/2 flow control window of a stream. It is the same as in Kubernetes, and 99 % of objects
+/// fit into it.
 const STREAM_WINDOW: u32 = 256 * 1024;
+/// The HTTP/2 flow control window of a connection.
 const WINDOW: u32 = 4 * STREAM_WINDOW;
 /// The most bytes that are buffered for one HTTP/2 stream whose client is not reading.
 const SEND_BUFFER: usize = 128 * 1024;
@@ -75,7 +81,9 @@ where
                 () = ended.cancelled() => {}
             }
         });
-        // hyper has already passed the request to the service, so the placement is up to date.
+        // hyper has already passed the request to the service, so `placement` already knows whether
+        // this is a Lease renewal. A renewal stays on this thread, and anything else goes to the
+        // workers.
         if self.placement.wants_dedicated() {
             caravel_host::spawn(task);
         } else {
@@ -113,7 +121,8 @@ pub(crate) async fn serve(
     let connections = Connections::new(cores);
     let tracker = TaskTracker::new();
     let pacer = Arc::new(Pacer::new(cores));
-    // Not in the tracker: responses need it until the end of the grace period.
+    // The pacer is not in `tracker`, whose tasks the shutdown waits for: it never ends by itself,
+    // and responses need it until the end of the grace period.
     let mut tasks = caravel_supervisor::Tasks::default();
     let running = pacer.clone();
     tasks.spawn("pacer", async move { running.run().await });
@@ -183,6 +192,7 @@ struct Accepted {
     stream: TcpStream,
     address: SocketAddr,
     client: Client,
+    /// Counts this connection against the limit on connections.
     slot: Arc<Slot>,
 }
 
@@ -237,6 +247,7 @@ async fn connection(
                 let stream = stream.unwrap_or_else(|_| client.end.clone());
                 request.extensions_mut().insert(Abort(stream.clone()));
                 let response = server.handler.handle(request).await;
+                // From now on, the connection counts against this request's user (its *holder*).
                 if let Some(holder) = response.extensions().get() {
                     slot.used_by(holder);
                 }
@@ -303,7 +314,8 @@ fn http_builder(streams: Streams) -> auto::Builder<Streams> {
     builder
         .http1()
         .timer(TokioTimer::new())
-        // hyper counts from the previous response, so this is the idle timeout. `Activity` gives the first request `FIRST_REQUEST_TIMEOUT`.
+        // hyper counts from the previous response, so this is the idle timeout. `Activity` enforces
+        // the shorter `FIRST_REQUEST_TIMEOUT`.
         .header_read_timeout(IDLE)
         .max_buf_size(READ_BUFFER)
         .max_headers(MAX_HEADERS)
@@ -324,7 +336,8 @@ fn http_builder(streams: Streams) -> auto::Builder<Streams> {
     builder
 }
 
-/// The bytes of a body that pass through the connection's read buffer. HTTP/2 reads a frame at a time.
+/// The bytes of a body that pass through the connection's read buffer. It is 0 for HTTP/2, which
+/// reads only one frame at a time.
 fn buffered_body(request: &http::Request<hyper::body::Incoming>) -> usize {
     if request.version() >= http::Version::HTTP_2 {
         return 0;

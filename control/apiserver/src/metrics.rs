@@ -77,14 +77,14 @@ pub(crate) fn record(
     response: Response<Body>,
     took: Duration,
 ) -> Response<Body> {
-    let seen = observation(metrics, context, response.status().as_u16(), took);
-    metrics.requests.observe(&seen);
-    if !matches!(seen.verb, "GET" | "LIST") || context.is_long_running() {
+    let observed = observation(metrics, context, response.status().as_u16(), took);
+    metrics.requests.observe(&observed);
+    if !matches!(observed.verb, "GET" | "LIST") || context.is_long_running() {
         return response;
     }
     let sizes = metrics
         .response_sizes
-        .with_label_values(&labels(&seen, "apiserver"));
+        .with_label_values(&labels(&observed, "apiserver"));
     if let Some(bytes) = response.body().size_hint().exact() {
         sizes.observe(bytes as f64);
         return response;
@@ -99,7 +99,8 @@ pub(crate) fn record(
     })
 }
 
-/// Counts a request that a filter or the aggregator ended, unless the request itself was at fault.
+/// Counts a request that a filter or the aggregator ended with 429, 503 or 504. Other errors are
+/// the request's own fault, and are not counted.
 pub(crate) fn terminated(
     metrics: &Metrics,
     context: &RequestContext,
@@ -107,21 +108,21 @@ pub(crate) fn terminated(
     error: &ApiError,
 ) {
     if matches!(error.code, 429 | 503 | 504) {
-        let seen = observation(metrics, context, error.code, Duration::ZERO);
+        let observed = observation(metrics, context, error.code, Duration::ZERO);
         let code = error.code.to_string();
-        let labels = [&labels(&seen, component)[..], &[code.as_str()]].concat();
+        let labels = [&labels(&observed, component)[..], &[code.as_str()]].concat();
         metrics.terminations.with_label_values(&labels).inc();
     }
 }
 
-fn labels<'a>(seen: &Observation<'a>, component: &'a str) -> [&'a str; 7] {
+fn labels<'a>(observed: &Observation<'a>, component: &'a str) -> [&'a str; 7] {
     [
-        seen.group,
-        seen.resource,
-        seen.scope,
-        seen.subresource,
-        seen.verb,
-        seen.version,
+        observed.group,
+        observed.resource,
+        observed.scope,
+        observed.subresource,
+        observed.verb,
+        observed.version,
         component,
     ]
 }

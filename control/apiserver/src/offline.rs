@@ -1,4 +1,5 @@
-//! This release's create path without a cluster, for `caravel upgrade check`: an API server over a store in memory. It opens no socket.
+//! An API server without a cluster, with which `caravel upgrade check` tests whether this release
+//! would accept an object. Its store is in memory, and it opens no socket.
 
 use crate::aggregation::leader::{Leader, LeaderLocation};
 use crate::config::Config;
@@ -13,7 +14,8 @@ use caravel_store::{Change, Expect, Store, Txn};
 use serde_json::Value;
 use std::sync::Arc;
 
-/// Runs admission and validation on objects, against the objects that were loaded into it.
+/// Runs admission and validation on new objects. Admission sees the objects that were loaded
+/// before, such as namespaces and policies.
 pub struct OfflineServer(Arc<ApiServer>);
 
 impl OfflineServer {

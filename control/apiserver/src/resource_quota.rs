@@ -1,16 +1,18 @@
 //! Commits the writes that charge a namespace's ResourceQuotas in batches. Each of them updates the
 //! quota's `status.used`, so separate transactions would conflict with each other.
 //!
-//! A *batch* is one transaction, with one update of each quota. Only one batch of a namespace is in
-//! Raft at a time, which is its *turn*, and the writes that arrive meanwhile form the next. A write
-//! that no longer fits is *deferred*: it gets a conflict, and passes through admission again.
+//! A *batch* is one transaction, with one update of each quota. A namespace has only one batch in
+//! Raft at a time, and the writes that arrive meanwhile form the next one. The time in which a
+//! batch is committed is its *turn*. A write that no longer fits is *deferred*: it gets a conflict,
+//! and passes through admission again.
 //!
 //! ```text
 //! batch 1   pod a,        used.pods = 1     b, c and d arrive meanwhile
 //! batch 2   pods b and c, used.pods = 3     hard.pods is 3, so d is deferred
 //! ```
 //!
-//! Every writer of a batch polls its future, so none depends on another's client staying connected.
+//! All writers of a batch poll the shared future that commits it, so the batch completes even if
+//! some of their clients disconnect.
 
 pub(crate) mod ledger;
 
@@ -41,10 +43,12 @@ type Outcome = Result<Committed, CommitError>;
 /// The batches of all namespaces on this server.
 #[derive(Default)]
 pub(crate) struct QuotaBatches {
-    /// For each namespace, the lock that its batch in flight holds. It guards the latest revision
-    /// that a batch has committed or conflicted with.
+    /// For each namespace, the lock that its batch in flight holds. Its value is the latest
+    /// revision that a batch has committed or conflicted with. The next batch starts from at least
+    /// that revision.
     turns: Keyed<String, tokio::sync::Mutex<Revision>>,
-    /// The newest batch of each namespace and epoch. Controllers and clients use separate batches,
+    /// The newest batch of each namespace and *epoch*, which is the leader's term that a
+    /// controller's write is tied to. A client's write has none. The two use separate batches,
     /// because a transaction has only one epoch.
     newest: Keyed<(String, Option<Epoch>), Mutex<Weak<Batch>>>,
     /// For each namespace, limits the bytes of large writes that are in batches.
@@ -74,8 +78,9 @@ struct Write {
 }
 
 impl QuotaBatches {
-    /// Lets in two batches' worth of a namespace's large writes. Further ones wait here, so that
-    /// they hold no permit of the write queue.
+    /// Waits until a large write may join a batch. A namespace may have two batches' worth of large
+    /// writes in progress. Further ones wait here, so that they do not occupy the write queue that
+    /// all namespaces share. `quota` is the key of a quota that the write charges, if there is one.
     pub(crate) async fn enter(
         &self,
         size: usize,

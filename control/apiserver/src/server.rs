@@ -1,6 +1,7 @@
 //! The API server as other crates see it: its entry points and its background loops. `assembly` builds it.
 //!
-//! No lower layer knows this type. Each has a struct of its own inputs.
+//! The modules that handle requests do not refer to [`ApiServer`]. Each has a struct of its own
+//! dependencies.
 
 use crate::aggregation::availability::{self, Checker};
 use crate::authentication::refresh;
@@ -37,8 +38,8 @@ pub struct ApiServer {
 impl ApiServer {
     /// Serves until `shutdown`. Watches then end at once, and other requests get a short grace period.
     ///
-    /// # Errors
-    /// The thread for Leases cannot be started, or the pacer or the audit log writer has ended.
+    /// # Errors The thread for Leases cannot be started, or the task that paces responses or the
+    /// audit log's writer has ended.
     pub async fn serve(
         self: &Arc<Self>,
         listener: TcpListener,
@@ -84,12 +85,14 @@ impl ApiServer {
         if !grpc::is_grpc(&request) {
             return self.stack.handle(request);
         }
-        // The services of `Config::grpc` are built before the server, so they find it in the request.
+        // The services of `Config::grpc` are built before the server, so they get the server from
+        // the request's extensions.
         request.extensions_mut().insert(self.clone());
         Box::pin(offload::scope(grpc::call(&self.grpc, request)))
     }
 
-    /// An in-process client that acts as `user`. With an `epoch`, its writes are refused once another leader has begun.
+    /// An in-process client that acts as `user`. `epoch` is a leader's term: if it is given, the
+    /// client's writes are refused once another server has become the leader.
     #[must_use]
     pub fn internal(self: &Arc<Self>, user: UserInfo, epoch: Option<Epoch>) -> Internal {
         Internal::new(self.loopback.clone(), user, epoch)

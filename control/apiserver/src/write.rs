@@ -1,7 +1,8 @@
 //! Writes objects of every kind, for the HTTP verbs and for callers in this process. Start reading at [`stages`].
 //!
-//! A write decides on one snapshot, and commits with a `Check` for everything that it relied on. After a conflict, it runs again on a newer
-//! snapshot, a bounded number of times. A write that may have been committed gets status 504, and is never retried.
+//! A write decides on one snapshot, and commits with a precondition on every object that it relied
+//! on. After a conflict, it runs again on a newer snapshot, a bounded number of times. A write that
+//! may have been committed gets status 504, and is never retried.
 
 pub(crate) mod autoscaled;
 mod delete;
@@ -51,48 +52,53 @@ pub(crate) struct Pipeline {
     pub datastore_quota: Arc<DatastoreQuota>,
     pub quota_batches: QuotaBatches,
     pub write_queue: WriteQueue,
-    /// Writers that had a conflict, such as on a disruption budget, take turns here, by namespace.
+    /// A lock for each namespace. Writers take it after a conflict, such as on a
+    /// PodDisruptionBudget, so that they retry one at a time.
     pub turns: Keyed<String, tokio::sync::Mutex<()>>,
 }
 
-/// Who writes and how.
+/// Performs writes as one user, with one set of options.
 #[derive(Clone)]
 pub(crate) struct Writer<'a> {
     pub pipeline: &'a Pipeline,
     pub user: &'a UserInfo,
-    /// A leader's write, refused once its reign is over.
+    /// The leader's term, for a write by a controller or the scheduler. Such a write is refused
+    /// once another server has become the leader.
     pub epoch: Option<Epoch>,
     pub options: WriteOptions,
-    /// Of the request, if there is one.
+    /// Collects the warnings and audit annotations of the API request. It is `None` for a write by
+    /// a caller in this process.
     pub annotations: Option<&'a Annotations>,
 }
 
-/// What a write left behind.
+/// The result of a successful write.
 #[derive(Clone, Debug)]
 pub struct Written {
-    /// The object in its storage version, with its resourceVersion; for a deletion the last object.
+    /// The object in its storage version, with its resourceVersion; after a deletion, its last
+    /// state.
     pub json: Bytes,
-    /// Its name, which the server may have made up.
+    /// The object's name, which may have been generated.
     pub name: String,
-    /// Its revision.
+    /// The object's revision.
     pub revision: Revision,
-    /// Whether it is new.
+    /// Whether the write created the object.
     pub created: bool,
-    /// Whether it is gone.
+    /// Whether the write removed the object from the store.
     pub deleted: bool,
-    /// What the client should know.
+    /// The warnings for the client.
     pub warnings: Vec<String>,
 }
 
-/// What became of a proposal.
+/// The result of proposing a transaction to the store.
 pub(crate) enum Proposed {
     Done(Committed),
-    /// An expectation did not hold: this key is at this revision (0: absent).
+    /// A precondition failed: this key is at this revision, which is 0 if the key does not exist.
     Conflict(Key, Revision),
 }
 
 impl Writer<'_> {
-    /// Proposes a transaction, or asks whether it would do for a dry run.
+    /// Proposes a transaction, with its `charges` to ResourceQuotas. A dry run only checks whether
+    /// the transaction would succeed.
     pub(crate) async fn propose(
         &self,
         txn: Txn,
@@ -118,8 +124,10 @@ impl Writer<'_> {
         let holder = || Holder::of(self.user, None);
         let size = write_queue::size(&txn);
         let charged = charges.first().map(|charge| &charge.key);
-        let _window = self.pipeline.quota_batches.enter(size, charged).await;
-        let turn = self.pipeline.write_queue.enter(size, holder).await;
+        let _batch_permit = self.pipeline.quota_batches.enter(size, charged).await;
+        // Only larger writes need a permit. They queue fairly by user or namespace (their
+        // *holder*).
+        let queue_permit = self.pipeline.write_queue.enter(size, holder).await;
         let reservation = match quota.reserve(&txn, author, || store.snapshot()) {
             Ok(reservation) => reservation,
             // A client that creates an existing object must still get AlreadyExists.
@@ -136,9 +144,10 @@ impl Writer<'_> {
         if let Ok(committed) = &outcome {
             reservation.keep_until(committed.revision);
         }
-        // The leader answers before a follower has applied the write. A flood would leave this one ever further behind, and every
-        // consistent read here waits for that.
-        if let (Some(_), Ok(committed)) = (&turn, &outcome) {
+        // The leader acknowledges a write before a follower has applied it. Under a flood of large
+        // writes, this follower would fall ever further behind, and every consistent read here
+        // would wait for it. So a write keeps its permit until it is applied here.
+        if let (Some(_), Ok(committed)) = (&queue_permit, &outcome) {
             _ = freshness::at_least(store, committed.revision).await;
         }
         match outcome {
@@ -156,7 +165,8 @@ impl Writer<'_> {
         }
     }
 
-    /// A snapshot on which the next attempt can do better.
+    /// A snapshot that includes the conflicting write at the revision `found`. If that is 0, as
+    /// after a deletion, it returns a current snapshot.
     pub(crate) async fn newer(&self, found: Revision) -> Result<Snapshot, ApiError> {
         let store = &self.pipeline.store;
         if found == Revision(0) {

@@ -1,4 +1,5 @@
-//! Checks the ConversionReview that a webhook returns. Of an object's metadata, it may change only labels and annotations. Pure.
+//! Checks the ConversionReview that a CRD's conversion webhook returns. In an object's metadata,
+//! the webhook may change only labels and annotations. This module does no I/O.
 
 use caravel_api::field::abbreviated;
 use caravel_api::names;

@@ -1,5 +1,9 @@
-//! Computes how many bytes a transaction adds to the datastore, and its priority when space is
-//! short.
+//! Computes how many bytes a transaction adds to the datastore, and which priority it has when the
+//! datastore's quota is nearly used up.
+//!
+//! From lowest to highest, the priorities are `Ordinary`, `Small` (a client's small update),
+//! `Healing` (a controller keeps a workload running), `Status` (existing pods or deletions need the
+//! write) and `System`. A write of a higher priority may use more of the quota.
 
 use super::limit::Priority;
 use caravel_api::{Key, Meta};
@@ -7,7 +11,8 @@ use caravel_auth::UserInfo;
 use caravel_store::usage::{LEASES, footprint};
 use caravel_store::{Change, Snapshot, Txn};
 
-/// A new Lease, a join token, a certificate request, or an edit such as scaling adds less than this.
+/// The most bytes that a client's write may add and still get a priority above `Ordinary`. A new
+/// Lease, a join token, a certificate request, or an edit such as scaling adds less than this.
 const SMALL: u64 = 8 << 10;
 const EVENTS: &str = "/registry/core/events/";
 const RESOURCE_QUOTAS: &str = "/registry/core/resourcequotas/";
@@ -24,6 +29,8 @@ pub(crate) enum Author {
 }
 
 impl Author {
+    /// `has_epoch` is true for a write that is tied to the leader's term, as those of controllers
+    /// and the scheduler are. `is_request` is true for a write that arrived as an API request.
     pub(crate) fn of(user: &UserInfo, has_epoch: bool, is_request: bool) -> Self {
         if has_epoch {
             Self::Controller
@@ -45,7 +52,8 @@ pub(super) struct Growth {
 
 impl Growth {
     /// Returns `None` for a write that is always admitted. The transaction's first change is the
-    /// object itself; allocations and quota statuses follow it.
+    /// object itself; any further changes record its allocated addresses and the usage of
+    /// ResourceQuotas.
     pub(super) fn of(txn: &Txn, author: Author, snapshot: &Snapshot) -> Option<Self> {
         let Change::Put { key, object, .. } = txn.changes.first()? else {
             return None;

@@ -1,30 +1,33 @@
-//! Decides whether a namespace may grow. Pure.
+//! Decides whether the datastore's quota allows a namespace's objects to grow. It does no I/O.
 //!
 //! A namespace may hold at most a *multiple* of the space that stays free. The largest namespace is
 //! therefore refused first, and always leaves room for smaller ones. The multiple rises with the
-//! write's `Priority`, so important writes have a *reserve* beyond ordinary ones:
+//! write's `Priority`. The space that important writes can still use when ordinary ones are refused
+//! is their *reserve*:
 //!
 //! ```text
 //! quota 100, one namespace   Ordinary (4 x free)    stops at 80, with 20 free
 //!                            Status  (19 x free)    stops at 95, with  5 free
 //! ```
 //!
-//! The reserves of the largest namespace use up most of the free space. The other namespaces may
-//! therefore hold a larger multiple, for as long as they stay smaller.
+//! Once the largest namespace has used its reserves, little space is free, and a multiple of 4
+//! would block the other namespaces too. They therefore get a larger multiple, for as long as they
+//! are smaller than the largest one.
 
 /// How much the cluster needs a write, from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Priority {
     /// Any other write. A lone namespace can fill 80 % of the quota with these.
     Ordinary,
-    /// A client's small update, or a Lease: 83 %.
+    /// A client's small update, or a Lease. A lone namespace can fill 83 % of the quota.
     Small,
-    /// A controller's write. It keeps workloads running, but a tenant can cause any number of them:
-    /// 90 %.
+    /// A controller's write. It keeps workloads running, but a tenant can cause any number of such
+    /// writes. A lone namespace can fill 90 % of the quota.
     Healing,
-    /// A write that existing pods or deletions need to make progress: 95 %.
+    /// A write that existing pods or deletions need to make progress. A lone namespace can fill 95
+    /// % of the quota.
     Status,
-    /// A write outside tenants' namespaces. It may use 5 % more space than the others.
+    /// A write outside tenants' namespaces. For these, the quota is 5 % larger.
     System,
 }
 
@@ -32,8 +35,9 @@ pub(super) enum Priority {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limit {
     pub bytes: u64,
-    /// The usage when this quota took effect. The reserves grow with it, so that controllers still
-    /// work in a cluster that was already above the quota.
+    /// The bytes that were in use when this quota took effect. For priorities above `Ordinary`, the
+    /// quota is at least 5/4 of this value, so that controllers still work in a cluster that was
+    /// already above the quota.
     pub baseline: u64,
     /// How many servers admit writes.
     pub servers: u64,
@@ -52,13 +56,14 @@ impl Limit {
         used * 100 / self.bytes.max(1)
     }
 
-    /// Whether `used` is clearly more than this limit admits, for example because the cluster ran
-    /// an earlier release for a while.
+    /// Whether `used` is over 10 % more than this limit admits. That happens if the cluster ran a
+    /// release without the quota for a while.
     #[must_use]
     pub fn was_bypassed(&self, used: u64) -> bool {
         used > self.with_reserve() / 10 * 11
     }
 
+    /// The quota in bytes for writes with a priority above `Ordinary`.
     fn with_reserve(&self) -> u64 {
         self.bytes.max(self.baseline / 4 * 5)
     }
@@ -74,10 +79,12 @@ impl Limit {
         largest: impl FnOnce() -> u64,
     ) -> bool {
         let with_reserve = self.with_reserve();
-        // Every multiple for a smaller namespace exceeds all those of the largest one. They are
-        // close together, so that the smaller namespace's reserves take little space from a third
-        // one.
-        let (space, multiple, if_smaller) = match priority {
+        // The columns are the quota in bytes, the multiple for the largest namespace, and the
+        // multiple for any smaller namespace. Every value in the last column exceeds those in the
+        // second, so the largest namespace is refused first whatever the priorities. The values in
+        // the last column are close together, so that the important writes of one smaller namespace
+        // leave room for the ordinary writes of another.
+        let (space, multiple, multiple_if_smaller) = match priority {
             Priority::Ordinary => (self.bytes, 4, 20),
             Priority::Small => (with_reserve, 5, 22),
             Priority::Healing => (with_reserve, 9, 25),
@@ -86,6 +93,6 @@ impl Limit {
         };
         let free = space.saturating_sub(total);
         own <= free.saturating_mul(multiple)
-            || (own <= free.saturating_mul(if_smaller) && own < largest())
+            || (own <= free.saturating_mul(multiple_if_smaller) && own < largest())
     }
 }

@@ -1,4 +1,10 @@
-//! Tests of the quota's decisions, and of reservations for writes in flight.
+//! Tests of the datastore's quota: which writes it admits, and how it counts writes in flight.
+//!
+//! Each write has a *priority*. From lowest to highest, these are `Ordinary`, `Small` (a client's
+//! small update), `Healing` (a controller keeps a workload running), `Status` (existing pods or
+//! deletions need the write) and `System`. As the datastore fills, the largest namespace is refused
+//! first, beginning with its writes of the lowest priority. The space that higher priorities can
+//! still use when `Ordinary` writes are refused is called their *reserve*.
 
 use super::limit::Priority::{self, Healing, Ordinary, Small, Status, System};
 use super::*;
@@ -14,9 +20,10 @@ const LIMIT: Limit = Limit {
     servers: 1,
 };
 
-/// `place` is GROUP/RESOURCE, and the namespace if there is one.
-fn object(place: &str, bytes: usize, is_terminating: bool) -> (Key, Encoded) {
-    let key = Key::from(format!("/registry/{place}/name"));
+/// An object with `bytes` of data, and its key. `collection` is `GROUP/RESOURCE`, or
+/// `GROUP/RESOURCE/NAMESPACE`.
+fn object(collection: &str, bytes: usize, is_terminating: bool) -> (Key, Encoded) {
+    let key = Key::from(format!("/registry/{collection}/name"));
     let mut json =
         json!({"metadata": {"namespace": key.object().namespace}, "data": "x".repeat(bytes)});
     if is_terminating {
@@ -25,8 +32,8 @@ fn object(place: &str, bytes: usize, is_terminating: bool) -> (Key, Encoded) {
     (key, Encoded::new(json.to_string()).unwrap())
 }
 
-fn write(place: &str, bytes: usize) -> Txn {
-    let (key, object) = object(place, bytes, false);
+fn write(collection: &str, bytes: usize) -> Txn {
+    let (key, object) = object(collection, bytes, false);
     Txn::create(key, object)
 }
 
@@ -34,7 +41,9 @@ fn write(place: &str, bytes: usize) -> Txn {
 fn only_growth_is_limited_and_large_objects_of_clients_get_no_priority() {
     use Author::{Client, Controller, Node, Server};
     let lease = "coordination.k8s.io/leases/a";
-    // The old and the new object: their bytes, and whether they are terminating.
+    // The columns are the author, the collection, the old object, the new object, and the expected
+    // priority, which is `None` if the write is always admitted. Each object is given as its bytes
+    // of data and whether it is terminating.
     #[rustfmt::skip]
     let cases = [
         (Client, "core/secrets/a", None, (0, false), Some(Ordinary)),
@@ -61,22 +70,24 @@ fn only_growth_is_limited_and_large_objects_of_clients_get_no_priority() {
         (Node, "core/nodes", None, (20_000, false), Some(System)),
         (Server, "core/services/default", None, (500, false), None),
     ];
-    for (author, place, old, new, expected) in cases {
-        let object = |(bytes, is_terminating)| object(place, bytes, is_terminating);
+    for (author, collection, old, new, expected) in cases {
+        let object = |(bytes, is_terminating)| object(collection, bytes, is_terminating);
         let (key, encoded) = object(new);
         let snapshot = Snapshot::detached(old.map(object));
         let growth = Growth::of(&Txn::create(key, encoded), author, &snapshot);
         assert_eq!(
             growth.map(|growth| growth.priority),
             expected,
-            "{author:?} {place} {old:?} {new:?}"
+            "{author:?} {collection} {old:?} {new:?}"
         );
     }
 }
 
 #[test]
 fn the_largest_namespace_is_refused_first() {
-    // Percentages of the quota: the largest namespace, all objects, the baseline.
+    // The columns are the size of the largest namespace, the size of all objects, the size of all
+    // objects when the quota took effect (`baseline`), and the priorities with which that namespace
+    // may still write. Sizes are percentages of the quota.
     #[rustfmt::skip]
     let cases: [(u64, u64, u64, &[Priority]); 9] = [
         (80, 80, 0, &[Ordinary, Small, Healing, Status, System]),
@@ -116,15 +127,17 @@ fn grow(sizes: &mut [u64], namespace: usize, priority: Priority, wanted: u64) ->
     added
 }
 
+/// However much one namespace writes with high priorities, smaller namespaces can still make
+/// `Ordinary` writes.
 #[test]
 fn the_reserves_of_a_namespace_leave_smaller_ones_their_ordinary_space() {
-    const TENANTS: [Priority; 4] = [Ordinary, Small, Healing, Status];
+    const TENANT_PRIORITIES: [Priority; 4] = [Ordinary, Small, Healing, Status];
     for seed in 0..500 {
         let random = &mut StdRng::seed_from_u64(seed);
         let mut sizes = vec![0; random.random_range(2..6)];
         for _ in 0..random.random_range(1..20) {
             let writer = random.random_range(0..sizes.len());
-            let priority = TENANTS[random.random_range(0..TENANTS.len())];
+            let priority = TENANT_PRIORITIES[random.random_range(0..TENANT_PRIORITIES.len())];
             let added = grow(
                 &mut sizes,
                 writer,
@@ -132,16 +145,21 @@ fn the_reserves_of_a_namespace_leave_smaller_ones_their_ordinary_space() {
                 random.random_range(0..LIMIT.bytes / 2),
             );
             assert!(sizes.iter().sum::<u64>() < LIMIT.bytes, "{seed}");
-            // If the writer is not the largest namespace, its reserves may take space from those
-            // that have more than two thirds of its size.
+            // After the write, every namespace below `protected_size` must still have room for
+            // ordinary writes. That size is the writer's own if the writer is the largest
+            // namespace, and two thirds of it otherwise.
             let is_largest = sizes.iter().all(|size| *size <= sizes[writer]);
-            let protected = if is_largest {
+            let protected_size = if is_largest {
                 sizes[writer]
             } else {
                 sizes[writer] / 3 * 2
             };
-            for other in (0..sizes.len()).filter(|other| added > 0 && sizes[*other] < protected) {
-                let wanted = (protected - sizes[other]) / 21;
+            for other in
+                (0..sizes.len()).filter(|other| added > 0 && sizes[*other] < protected_size)
+            {
+                // A smaller namespace may hold 20 times the free space, so it can grow by 1/21 of
+                // the difference.
+                let wanted = (protected_size - sizes[other]) / 21;
                 let room = grow(&mut sizes.clone(), other, Ordinary, wanted);
                 assert_eq!(room, wanted, "{seed}: {other} after {writer} in {sizes:?}");
             }
@@ -150,7 +168,7 @@ fn the_reserves_of_a_namespace_leave_smaller_ones_their_ordinary_space() {
 }
 
 #[test]
-fn a_smaller_namespace_keeps_its_own_reserves() {
+fn each_higher_priority_gives_a_smaller_namespace_more_room() {
     let mut sizes = [0, 0];
     grow(&mut sizes, 0, Status, u64::MAX);
     for priority in [Ordinary, Small, Healing, Status, System] {
@@ -161,12 +179,14 @@ fn a_smaller_namespace_keeps_its_own_reserves() {
 #[test]
 fn concurrent_writers_cannot_pass_the_datastore_quota() {
     let txn = write("core/secrets/a", MB);
+    // `expected` is the number of 1 MB writes that one server admits at the same time.
     for (servers, expected) in [(1, 7), (3, 3)] {
         let quota = DatastoreQuota::default();
         quota.set(Limit { servers, ..LIMIT });
         let reserve = |txn| quota.reserve(txn, Author::Client, || Snapshot::detached([]));
         let flood = || Vec::from_iter((0..20).filter_map(|_| reserve(&txn).ok()));
-        // These writes fail, and release their space.
+        // These reservations are dropped at once, as if their writes had failed. That must release
+        // their space.
         assert_eq!(flood().len(), expected);
         for reservation in flood() {
             reservation.keep_until(Revision(1));

@@ -1,4 +1,5 @@
-//! Serializes a stored object once for all gets, lists and watches, by the store's cache (ADR 86).
+//! Serializes a stored object only once for all gets, lists and watches, by caching the result in
+//! the object's entry in the store (ADR 86).
 
 use std::sync::Arc;
 
@@ -18,7 +19,8 @@ impl Cacheable {
         applies.then(|| Self(entry.clone()))
     }
 
-    /// The serialization, if it is cached or equals the stored bytes.
+    /// Returns the serialization if that takes no work: it is cached, or it equals the stored
+    /// bytes.
     pub(crate) fn ready(&self, serialization: Serialization) -> Option<Bytes> {
         if serialization == Serialization::Json && caravel_protobuf::is_complete(&self.0.json) {
             return Some(self.0.json.clone());
@@ -26,7 +28,8 @@ impl Cacheable {
         self.0.serialized(serialization)
     }
 
-    /// The JSON, with the keys that Go always writes.
+    /// The object's JSON, including the keys that Kubernetes' Go types write even when they are
+    /// unset, such as `"creationTimestamp":null`.
     pub(crate) fn json(&self) -> Bytes {
         self.ready(Serialization::Json).unwrap_or_else(|| {
             let json = shape::completed(self.0.json.clone());
@@ -35,7 +38,7 @@ impl Cacheable {
         })
     }
 
-    /// The whole document, if the object has a protobuf form.
+    /// The object in protobuf, with Kubernetes' envelope, or `None` if it has no protobuf form.
     pub(crate) fn protobuf(&self) -> Option<Bytes> {
         self.ready(Serialization::Protobuf).or_else(|| {
             let json = self.ready(Serialization::Json);

@@ -5,7 +5,9 @@ use crate::request::negotiate::{Accepted, Encoding, Shape};
 use caravel_api::ResourceType;
 use caravel_store::Entry;
 
-/// The cost of encoding a stored object in the form that a client accepts, in the units of [`offload`](crate::request::offload).
+/// The cost of encoding a stored object in the form that a client accepts. One unit is the time to
+/// decode one byte of JSON. [`offload`](crate::request::offload) moves costly work off the async
+/// workers.
 pub(crate) fn encoding_cost(
     resource_type: &ResourceType,
     accepted: Accepted,
@@ -21,8 +23,10 @@ pub(crate) fn encoding_cost(
         && accepted.encoding == Encoding::Json
         && !accepted.pretty
     {
+        // The stored bytes are only copied.
         bytes / 256
     } else {
+        // The stored bytes are rewritten in one pass, without being decoded.
         bytes / 8
     }
 }

@@ -1,4 +1,4 @@
-//! The frames of a watch: a line of JSON, or length-prefixed protobuf.
+//! Encodes watch events as frames: a line of JSON, or length-prefixed protobuf.
 
 use bytes::Bytes;
 use caravel_api::ApiError;
@@ -6,7 +6,7 @@ use caravel_store::Event;
 
 use crate::request::negotiate::Encoding;
 
-/// Watches that accept YAML get JSON.
+/// The content type of a watch response. Watches that accept YAML get JSON.
 pub(crate) fn media_type(encoding: Encoding) -> &'static str {
     match encoding {
         Encoding::Protobuf => caravel_protobuf::WATCH_MEDIA_TYPE,
@@ -23,7 +23,8 @@ pub(crate) fn of(encoding: Encoding, event: &str, object: &[u8]) -> Result<Bytes
     frame.map(Bytes::from).map_err(ApiError::internal)
 }
 
-/// A stored change, encoded once for all watchers. `object` gives its JSON as it is served.
+/// The frame of a store event. It is cached in the event, so that all watchers share it. `object`
+/// returns the object's JSON as clients see it.
 pub(crate) fn shared(
     encoding: Encoding,
     event: &Event,

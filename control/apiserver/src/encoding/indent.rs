@@ -3,7 +3,7 @@
 /// Deeper levels are not indented further, so that nesting cannot multiply the size.
 const MAX_INDENT: usize = 32;
 
-/// `json` must be a document as serde writes it; anything else is only badly indented.
+/// Indents a JSON document. Malformed input gives badly indented output, but never a panic.
 pub(crate) fn indent(json: &[u8]) -> Vec<u8> {
     indent_at(json, 0)
 }
@@ -12,7 +12,7 @@ pub(crate) fn indent(json: &[u8]) -> Vec<u8> {
 pub(crate) fn indent_at(json: &[u8], mut depth: usize) -> Vec<u8> {
     let mut out = Vec::with_capacity(json.len() * 2);
     let mut rest = json;
-    let line = |out: &mut Vec<u8>, depth: usize| {
+    let new_line = |out: &mut Vec<u8>, depth: usize| {
         out.push(b'\n');
         out.resize(out.len() + 2 * depth.min(MAX_INDENT), b' ');
     };
@@ -28,19 +28,19 @@ pub(crate) fn indent_at(json: &[u8], mut depth: usize) -> Vec<u8> {
                 out.push(byte);
                 if !matches!(after.first(), Some(b'}' | b']')) {
                     depth += 1;
-                    line(&mut out, depth);
+                    new_line(&mut out, depth);
                 }
             }
             b'}' | b']' => {
                 if !matches!(out.last(), Some(b'{' | b'[')) {
                     depth = depth.saturating_sub(1);
-                    line(&mut out, depth);
+                    new_line(&mut out, depth);
                 }
                 out.push(byte);
             }
             b',' => {
                 out.push(byte);
-                line(&mut out, depth);
+                new_line(&mut out, depth);
             }
             b':' => out.extend_from_slice(b": "),
             byte if byte.is_ascii_whitespace() => {}
@@ -67,12 +67,12 @@ mod tests {
     use super::indent;
 
     #[test]
-    fn as_serde_does_but_in_order() {
-        let one =
+    fn indents_like_serde_but_keeps_the_key_order() {
+        let compact =
             r#"{"kind":"A","a":{},"b":[],"c":["x","{\"y\\",1.5e3,null],"d":{"e":[{"f":true}]}}"#;
         let want = "{\n  \"kind\": \"A\",\n  \"a\": {},\n  \"b\": [],\n  \"c\": [\n    \"x\",\n    \"{\\\"y\\\\\",\n    1.5e3,\n    null\n  ],\n  \"d\": {\n    \"e\": [\n      {\n        \"f\": true\n      }\n    ]\n  }\n}";
-        assert_eq!(String::from_utf8(indent(one.as_bytes())).unwrap(), want);
-        let sorted: serde_json::Value = serde_json::from_str(one).unwrap();
+        assert_eq!(String::from_utf8(indent(compact.as_bytes())).unwrap(), want);
+        let sorted: serde_json::Value = serde_json::from_str(compact).unwrap();
         let plain = serde_json::to_vec(&sorted).unwrap();
         assert_eq!(indent(&plain), serde_json::to_vec_pretty(&sorted).unwrap());
         for broken in ["", "{", "]]", "\"", "\"\\", "{\"a"] {

@@ -1,5 +1,8 @@
-//! List responses, in every shape and encoding. A large list is encoded while it is sent (KEP-5116), so it needs memory for only
-//! one piece beside the stored objects. In JSON the stored bytes are joined without being parsed.
+//! Builds list responses. A list has a *shape* (whole objects, only their metadata, or the rows of
+//! a Table) and an encoding (JSON, YAML, protobuf or a gRPC message).
+//!
+//! A large list is encoded piece by piece while it is sent (KEP-5116), so it needs memory for only
+//! one piece beside the stored objects. For JSON, the stored bytes are joined without being parsed.
 
 mod format;
 mod item;
@@ -24,7 +27,8 @@ pub(crate) use format::{GRPC, with_type};
 pub(crate) use item::Item;
 use item::{ItemShape, push_without_type_meta};
 
-/// Lists with fewer bytes of objects are encoded at once.
+/// A list whose objects have at least this many bytes is streamed. A smaller one is encoded into a
+/// single buffer.
 const STREAM_FROM: usize = 256 * 1024;
 
 pub(crate) struct List {
@@ -56,7 +60,7 @@ impl List {
         }
     }
 
-    /// A PartialObjectMetadataList. Its items keep their kind, as upstream's.
+    /// A PartialObjectMetadataList. Its items have `apiVersion` and `kind`, as in Kubernetes.
     pub(crate) fn metadata(metadata: Value, items: Vec<Item>) -> Self {
         Self {
             shape: ItemShape::Metadata,
@@ -71,19 +75,21 @@ impl List {
     }
 
     pub(crate) fn table(
-        of: &ResourceTypeRef,
+        resource_type: &ResourceTypeRef,
         metadata: Value,
         items: Vec<Item>,
         include: Include,
     ) -> Self {
         Self {
-            shape: ItemShape::Row(of.clone(), include, caravel_api::time::now()),
+            shape: ItemShape::Row(resource_type.clone(), include, caravel_api::time::now()),
             ..Self::objects("meta.k8s.io/v1", "Table", metadata, items, None)
         }
     }
 
     pub(crate) fn respond(self, context: &RequestContext) -> Result<Response<Body>, ApiError> {
-        // The audit log cannot read a gRPC message, but a large list must be streamed as one.
+        // The audit log cannot read a gRPC message. So if it records this response, a small list is
+        // built as JSON, which the gRPC layer converts later. A large list is always encoded for
+        // gRPC here, because only then can it be streamed.
         let is_grpc = context.wants_list_message
             && (!context.is_response_audited || self.size() >= STREAM_FROM);
         self.encode(context.accepted, is_grpc, context.holder())
@@ -93,6 +99,7 @@ impl List {
         self.items.iter().map(|item| item.json.len()).sum()
     }
 
+    /// `holder` is the user, namespace or address that the encoding work is charged to.
     fn encode(
         self,
         accepted: Accepted,
@@ -105,6 +112,8 @@ impl List {
             return Ok(respond::document(StatusCode::OK, json.into(), accepted));
         }
         let size = self.size();
+        // The footprint is the memory that an unread response holds: its own copies of objects
+        // (`retained`), and the store's objects that it refers to (`pinned`).
         let copies = self.items.iter().filter(|item| item.json.is_unique());
         let footprint = Footprint {
             retained: copies.map(|item| item.json.len()).sum::<usize>()
@@ -169,17 +178,18 @@ impl List {
         let mut parts = Vec::with_capacity(self.items.len() * 2 + 2);
         parts.push(Bytes::from(format!(r#"{head},"items":["#)));
         for (index, Item { mut json, .. }) in self.items.into_iter().enumerate() {
-            let comma = usize::from(index == 0);
+            // The first item has no comma before it.
+            let skipped = usize::from(index == 0);
             match &self.shape {
                 ItemShape::WithoutType(prefix) if json.starts_with(prefix.as_bytes()) => {
                     json.advance(prefix.len());
-                    parts.extend([Bytes::from_static(&b",{"[comma..]), json]);
+                    parts.extend([Bytes::from_static(&b",{"[skipped..]), json]);
                 }
                 ItemShape::WithoutType(_) => {
-                    parts.push(Bytes::from_static(&b","[comma..]));
+                    parts.push(Bytes::from_static(&b","[skipped..]));
                     push_without_type_meta(&mut parts, &json);
                 }
-                _ => parts.extend([Bytes::from_static(&b","[comma..]), json]),
+                _ => parts.extend([Bytes::from_static(&b","[skipped..]), json]),
             }
         }
         parts.push(Bytes::from_static(b"]}\n"));

@@ -18,12 +18,12 @@ use std::task::{Context, Poll, ready};
 
 /// Responses larger than this are compressed if the client accepts gzip. The threshold is upstream's.
 const GZIP_FROM: u64 = 128 * 1024;
-/// Bytes that are compressed before other tasks get their turn.
+/// The bytes that are compressed before the task yields to other tasks.
 const GZIP_SLICE: usize = 64 * 1024;
 /// The memory of one compressor.
 const GZIP_STATE: usize = 320 * 1024;
 
-/// Media types offered, for 406 and 415.
+/// The supported media types, which the errors 406 and 415 list.
 pub(crate) const OFFERED: &[&str] = &[
     "application/json",
     "application/yaml",
@@ -79,8 +79,9 @@ pub(crate) fn stream(status: StatusCode, content_type: &'static str, body: Body)
     response
 }
 
-/// A response with the error's Status object. An unknown path gets plain text instead, as upstream: client-go turns that into a
-/// Status with details, which some kubectl commands, such as `debug`, inspect.
+/// A response with the error's Status object. An unknown path gets plain text instead, as in
+/// Kubernetes. client-go turns that text into a Status with details, and some kubectl commands,
+/// such as `debug`, rely on those details.
 pub(crate) fn error(error: &ApiError, accepted: Accepted) -> Response<Body> {
     if error.is_no_such_resource() {
         let mut response = plain(
@@ -147,6 +148,7 @@ pub(crate) fn warnings(headers: &HeaderMap) -> Vec<String> {
 pub(crate) fn gzip(response: Response<Body>) -> Response<Body> {
     let mut footprint: Footprint = response.extensions().get().copied().unwrap_or_default();
     let size = response.body().size_hint().exact();
+    // A streamed list has no known length, so the size of the stored objects in it is used.
     let large = size.unwrap_or(footprint.pinned as u64) > GZIP_FROM;
     if !large || response.headers().contains_key(header::CONTENT_ENCODING) {
         return response;
@@ -179,6 +181,7 @@ struct Gzip {
     encoder: Option<GzEncoder<Vec<u8>>>,
     /// The rest of the last frame of `inner`.
     input: Bytes,
+    /// The bytes compressed since the task last yielded.
     since_yield: usize,
 }
 
@@ -259,16 +262,16 @@ mod tests {
     use std::io::Read;
 
     #[tokio::test]
-    async fn large_answers_are_compressed() {
+    async fn large_responses_are_compressed() {
         let text = "abc".repeat(100_000);
         let response = gzip(plain(StatusCode::OK, "text/plain", text.clone().into()));
         assert_eq!(response.headers()["content-encoding"], "gzip");
         let bytes = response.into_body().collect().await.unwrap().to_bytes();
-        let mut back = String::new();
+        let mut decompressed = String::new();
         flate2::read::GzDecoder::new(&bytes[..])
-            .read_to_string(&mut back)
+            .read_to_string(&mut decompressed)
             .unwrap();
-        assert_eq!(back, text);
+        assert_eq!(decompressed, text);
         assert!(
             !gzip(plain(StatusCode::OK, "text/plain", "abc".into()))
                 .headers()
@@ -287,7 +290,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn yaml_out() {
+    async fn json_is_converted_to_yaml() {
         let accepted = Accepted {
             encoding: Encoding::Yaml,
             ..Accepted::default()

@@ -7,12 +7,13 @@ use serde_json::{Value, json};
 /// Builds the `Scale` of an object. Its `spec.replicas` is null for a custom resource that does not set its desired replicas.
 pub(crate) fn of(resource_type: &ResourceType, value: &Value) -> Result<Value, String> {
     let number = |pointer: &str| value.pointer(pointer).and_then(Value::as_i64).unwrap_or(0);
-    let (wanted, found, selector) = match caravel_registry::replicas(resource_type) {
+    // A CRD names the paths of these fields. Built-in workloads all have the same paths.
+    let (desired, observed, selector) = match caravel_registry::replicas(resource_type) {
         Some(replicas) => {
-            let (found, selector) = replicas.found(value).map_err(|error| error.to_string())?;
+            let (observed, selector) = replicas.found(value).map_err(|error| error.to_string())?;
             (
                 replicas.wanted(value).map_err(|error| error.to_string())?,
-                found,
+                observed,
                 selector,
             )
         }
@@ -21,9 +22,9 @@ pub(crate) fn of(resource_type: &ResourceType, value: &Value) -> Result<Value, S
                 .pointer("/spec/selector")
                 .and_then(|selector| Selector::from_written(selector).ok())
                 .map(|selector| selector.to_string());
-            let found = number("/status/replicas");
+            let observed = number("/status/replicas");
             let selector = selector.unwrap_or_default();
-            (Some(number("/spec/replicas")), found, selector)
+            (Some(number("/spec/replicas")), observed, selector)
         }
     };
     let mut metadata = serde_json::Map::new();
@@ -38,7 +39,7 @@ pub(crate) fn of(resource_type: &ResourceType, value: &Value) -> Result<Value, S
             metadata.insert(name.to_owned(), member.clone());
         }
     }
-    let mut status = json!({ "replicas": found });
+    let mut status = json!({ "replicas": observed });
     if !selector.is_empty() {
         status["selector"] = selector.into();
     }
@@ -46,14 +47,14 @@ pub(crate) fn of(resource_type: &ResourceType, value: &Value) -> Result<Value, S
         "kind": "Scale",
         "apiVersion": "autoscaling/v1",
         "metadata": metadata,
-        "spec": { "replicas": wanted },
+        "spec": { "replicas": desired },
         "status": status,
     }))
 }
 
 pub(crate) fn set_replicas(resource_type: &ResourceType, object: &mut Value, replicas: i32) {
     match caravel_registry::replicas(resource_type) {
-        Some(place) => place.set(object, replicas.into()),
+        Some(paths) => paths.set(object, replicas.into()),
         None => object["spec"]["replicas"] = replicas.into(),
     }
 }

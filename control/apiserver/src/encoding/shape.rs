@@ -54,7 +54,8 @@ pub(crate) fn row_of(
     now: jiff::Timestamp,
 ) -> Result<Value, ApiError> {
     let value: Value = serde_json::from_slice(object).map_err(ApiError::internal)?;
-    // Columns are those of the version that has a Rust type.
+    // A kind's columns are defined only for its main API version, which has a Rust type. An object
+    // in another version is converted first.
     let typed = match resource_type.conversion {
         Some(_) => crate::encoding::version::typed(resource_type, value.clone()).ok(),
         None => None,
@@ -64,7 +65,7 @@ pub(crate) fn row_of(
         typed.as_ref().unwrap_or(&value),
         now,
     );
-    let shown = match include {
+    let included = match include {
         Include::None => None,
         Include::Metadata => Some(json!({
             "kind": "PartialObjectMetadata",
@@ -74,8 +75,8 @@ pub(crate) fn row_of(
         Include::Object => Some(value),
     };
     let mut out = json!({ "cells": cells });
-    if let (Some(map), Some(shown)) = (out.as_object_mut(), shown) {
-        map.insert("object".to_owned(), shown);
+    if let (Some(map), Some(included)) = (out.as_object_mut(), included) {
+        map.insert("object".to_owned(), included);
     }
     Ok(out)
 }
@@ -90,7 +91,8 @@ struct Table {
     rows: Vec<Box<RawValue>>,
 }
 
-/// A Table of objects. `list` is the list's metadata; `columns` is false for watch events after the first.
+/// A Table of objects. `list` is the list's metadata. `columns` says whether to include the column
+/// definitions, which a watch sends only in its first event.
 pub(crate) fn table(
     resource_type: &ResourceType,
     objects: &[Bytes],
@@ -100,7 +102,7 @@ pub(crate) fn table(
 ) -> Result<Bytes, ApiError> {
     let columns = columns.then(|| table::columns(resource_type.typed_version()));
     let now = caravel_api::time::now();
-    // Each row becomes text at once: as a value it takes ten times the memory.
+    // Each row is serialized immediately, because a `Value` takes ten times the memory.
     let text_of = |object| {
         to_raw_value(&row_of(resource_type, object, include, now)?).map_err(ApiError::internal)
     };
@@ -139,7 +141,11 @@ pub(crate) fn one(
     }
 }
 
-/// Whether a stored object can be served byte for byte in the version of `resource_type`.
+/// Whether an object that was stored at the revision `written` can be served byte for byte in the
+/// version of `resource_type`.
+///
+/// `shows_as_it_lies` checks that this is the storage version, and that the kind's CRD, if any, has
+/// not changed since. A built-in object must also have all keys that [`completed`] would add.
 pub(crate) fn is_served_as_stored(
     resource_type: &ResourceType,
     json: &[u8],
@@ -149,7 +155,8 @@ pub(crate) fn is_served_as_stored(
         && (resource_type.custom.is_some() || caravel_protobuf::is_complete(json))
 }
 
-/// Adds the keys that Go always writes to a built-in object. Any other document is returned unchanged.
+/// Adds to a built-in object the keys that Kubernetes' Go types write even when they are unset,
+/// such as `"creationTimestamp":null`. Any other document is returned unchanged.
 pub(crate) fn completed(json: Bytes) -> Bytes {
     caravel_protobuf::complete(&json).map_or(json, Bytes::from)
 }

@@ -1,7 +1,8 @@
-//! Converts between the API version that a client uses and the *typed* version, which has a Rust type.
+//! Converts between the API version that a client uses and the kind's *typed* version, which is the
+//! one version that has a Rust type.
 //!
-//! Validation, field management and the store use only typed versions. The JSON of any other version is converted here, in
-//! requests and in responses.
+//! Validation, field management and the store use only typed versions. The JSON of any other
+//! version is converted here, in requests and in responses.
 
 use caravel_api::{ResourceType, versions};
 use caravel_registry::{DecodeError, Object};
@@ -79,12 +80,14 @@ pub(crate) fn shown(version: &ResourceType, object: &dyn Object) -> Value {
     value
 }
 
-/// A built-in object as clients see it, with the keys that Go always writes.
+/// A built-in object as clients see it: with the keys that Kubernetes' Go types write even when
+/// they are unset, such as `"creationTimestamp":null`.
 pub(crate) fn completed(object: &Value) -> Option<Value> {
     serde_json::from_slice(&caravel_protobuf::complete(object.to_string().as_bytes())?).ok()
 }
 
-/// Applies a JSON Patch that was written against the completed object. The added keys stay out of the result unless it needs them.
+/// Applies a JSON Patch. The client may refer to keys that only [`completed`] adds, so a patch that
+/// fails on the stored object is tried again on the completed one.
 pub(crate) fn json_patched(object: &Value, patch: &[u8]) -> Result<Value, PatchError> {
     json::apply(object, patch).or_else(|error| match completed(object) {
         Some(completed) => json::apply(&completed, patch),

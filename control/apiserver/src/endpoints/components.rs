@@ -13,7 +13,8 @@ use caravel_store::Store;
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
-pub(crate) fn answer(
+/// Serves a get or a list of ComponentStatuses.
+pub(crate) fn serve(
     store: &Store,
     leader: &Leader,
     context: &RequestContext,
@@ -81,15 +82,17 @@ pub(crate) fn answer(
     ))
 }
 
-/// The scheduler and the controllers run on the leader.
+/// Builds the ComponentStatuses. The scheduler and the controllers run on the leader, so they count
+/// as healthy if there is one.
 fn components(store: &Store, leader: &Leader) -> Vec<Value> {
-    let leader =
+    let leader_error =
         matches!((leader.who)(), LeaderLocation::Nobody).then_some("no server is the leader");
-    let store = (!store.status().healthy).then_some("the store has stopped after a disk error");
+    let store_error =
+        (!store.status().healthy).then_some("the store has stopped after a disk error");
     let all = [
-        ("controller-manager", leader),
-        ("etcd-0", store),
-        ("scheduler", leader),
+        ("controller-manager", leader_error),
+        ("etcd-0", store_error),
+        ("scheduler", leader_error),
     ];
     let statuses = all.map(|(name, error)| {
         let condition = match error {

@@ -1,7 +1,8 @@
 //! Serves discovery (`/api`, `/apis`), OpenAPI, and the OIDC discovery of the keys that verify service account tokens.
 //!
-//! `caravel_api::discovery` and `caravel_schema::openapi` derive the documents from the catalog of kinds. This module adds the
-//! computed and aggregated groups.
+//! `caravel_api::discovery` and `caravel_schema::openapi` derive the documents from the catalog of
+//! kinds. This module adds the aggregated API groups, and the *computed* ones: built-in groups such
+//! as `metrics.k8s.io`, whose objects are computed for each request instead of being stored.
 
 use crate::aggregation;
 use crate::aggregation::Aggregator;
@@ -21,7 +22,8 @@ use http::{HeaderValue, Response, StatusCode, header};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-/// The cost of discovery for each kind, in the units of [`offload`]. The built-in kinds alone are too few to be offloaded.
+/// The CPU cost of discovery for each kind, as the equivalent bytes of JSON to decode. [`offload`]
+/// moves a costly request off the async workers. The built-in kinds alone are too few for that.
 const COST_PER_KIND: usize = 128;
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 const AGGREGATED_BETA: &str =
@@ -119,6 +121,7 @@ fn documents(endpoint: &Discovery) -> std::collections::BTreeMap<String, openapi
     )
 }
 
+/// The version and the media type of aggregated discovery, if the client has requested that format.
 fn aggregated(context: &RequestContext) -> Option<(&'static str, &'static str)> {
     match context.accepted.shape {
         Shape::Discovery => Some(("v2", AGGREGATED)),
@@ -133,6 +136,7 @@ fn add(list: &mut Value, more: Vec<Value>) {
     }
 }
 
+/// Serves aggregated discovery: `/api` if `core` is true, and otherwise `/apis`.
 async fn aggregated_page(
     endpoint: &Discovery,
     catalog: &Catalog,

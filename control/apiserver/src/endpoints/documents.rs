@@ -18,6 +18,7 @@ pub(crate) struct Documents(Mutex<VecDeque<(String, Bytes)>>);
 
 impl Documents {
     pub(crate) async fn body(&self, document: &Document) -> Result<Bytes, ApiError> {
+        // Such a document already holds its serialized form.
         if document.is_written() {
             return Ok(document.body());
         }

@@ -34,8 +34,9 @@ pub use crate::request::offload;
 pub enum Mount {
     /// Reads of this path, which are authorized as a non-resource URL.
     Path(&'static str),
-    /// Requests for this path, which replaces watches of these resources. They are limited like a watch, and need the permissions
-    /// to list and watch each resource.
+    /// Requests for this path, whose response is a stream that clients read instead of watching
+    /// these resources. The requests are limited like watches, and need the permissions to list and
+    /// watch each resource.
     Watch(&'static str, Resources),
     /// `pods/NAME/log` with this value of the parameter `report`.
     PodLogReport(&'static str),
@@ -89,7 +90,7 @@ impl Routes {
 
     pub(crate) fn at_path(&self, path: &str) -> Option<&dyn Handler> {
         self.handlers.iter().find_map(|(mount, handler)| {
-            matches!(mount, Mount::Path(own) if *own == path).then_some(&**handler)
+            matches!(mount, Mount::Path(mounted_at) if *mounted_at == path).then_some(&**handler)
         })
     }
 
@@ -97,7 +98,9 @@ impl Routes {
         self.handlers
             .iter()
             .find_map(|(mount, handler)| match mount {
-                Mount::Watch(own, resources) if *own == path => Some((*resources, &**handler)),
+                Mount::Watch(mounted_at, resources) if *mounted_at == path => {
+                    Some((*resources, &**handler))
+                }
                 _ => None,
             })
     }
@@ -105,7 +108,8 @@ impl Routes {
     pub(crate) fn pod_log_report(&self, context: &RequestContext) -> Option<&dyn Handler> {
         let report = context.query.text("report")?;
         self.handlers.iter().find_map(|(mount, handler)| {
-            matches!(mount, Mount::PodLogReport(own) if *own == report).then_some(&**handler)
+            matches!(mount, Mount::PodLogReport(mounted_at) if *mounted_at == report)
+                .then_some(&**handler)
         })
     }
 }
@@ -122,6 +126,7 @@ impl Request<'_> {
         &self.context.user
     }
 
+    /// The user, namespace or client address that this request's memory and CPU are charged to.
     pub fn holder(&self) -> Holder {
         self.context.holder()
     }
@@ -161,8 +166,10 @@ impl Request<'_> {
         )
     }
 
+    /// Checks that the server has memory for another response.
+    ///
     /// # Errors
-    /// 429 while unread responses take too much memory.
+    /// 429 while the responses that clients have not read yet take too much memory.
     pub fn check_response_memory(&self) -> Result<(), ApiError> {
         self.routes.outbox.room()
     }
@@ -185,7 +192,8 @@ pub fn json_response(json: Bytes) -> Response<Body> {
     respond::plain(StatusCode::OK, "application/json", json)
 }
 
-/// A response that is paced like a watch.
+/// A streaming response that is treated like a watch: it stays open as long as its client keeps
+/// reading.
 pub fn stream_response(
     content_type: &'static str,
     chunks: impl Stream<Item = Bytes> + Send + 'static,

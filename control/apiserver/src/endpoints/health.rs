@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 /// The inputs of the health checks.
 pub(crate) struct HealthChecks {
     store: Store,
+    /// The status of the daemon's *components*: its supervised loops, such as the scheduler.
     components: Statuses,
     /// It is cancelled when the server shuts down.
     pub ending: CancellationToken,
@@ -26,7 +27,7 @@ pub(crate) struct HealthChecks {
 
 impl HealthChecks {
     pub(crate) fn new(store: Store, components: Statuses, ending: CancellationToken) -> Self {
-        // `/metrics/slis` serves it, so it is not registered.
+        // This counter belongs to `/metrics/slis`, so it is not in the registry of `/metrics`.
         let results = Families::default().counter(
             "kubernetes_healthchecks_total",
             "Results of health checks.",
@@ -113,7 +114,8 @@ pub(crate) fn is_ready(health: &HealthChecks) -> bool {
         .all(|(_, check)| check(health).is_ok())
 }
 
-/// The name of each check of an endpoint, and its problem if it fails.
+/// Runs the checks of the endpoint `kind`, such as `readyz`. Returns the name of each check, with
+/// its problem if it fails.
 ///
 /// Only `/healthz` checks the components: a failing controller must neither take a server out of a load balancer nor have it killed.
 fn results(health: &HealthChecks, kind: &str) -> Vec<(String, Option<String>)> {
@@ -151,7 +153,8 @@ pub(crate) fn check(
     let mut parts = path.trim_start_matches('/').splitn(2, '/');
     let kind = parts.next().unwrap_or_default();
     let only = parts.next();
-    // Reasons are withheld from the whole list: everybody may read that, and a panic's message may quote any object.
+    // A component's error is shown only to an authenticated user who requests that single check.
+    // Everybody may read the whole list, and a panic's message may quote any object.
     let shows_reasons = only.is_some() && !context.user.is_anonymous();
     let checks = results(health, kind).into_iter();
     let excluded: Vec<&str> = context.query.all("exclude").collect();
@@ -199,8 +202,9 @@ pub(crate) fn check(
     } else {
         text(StatusCode::OK, "ok")
     };
-    // `/readyz` gives the cluster's time, by which nodes renew. The others give this machine's, so that `doctor` can detect a
-    // wrong clock.
+    // The `Date` of `/readyz` is the cluster's corrected time, which nodes use to decide when to
+    // renew their certificates. The other endpoints give this machine's own time, so that `caravel
+    // doctor` can detect a wrong clock.
     let date = if kind == "readyz" {
         caravel_api::time::now()
     } else {
@@ -211,6 +215,7 @@ pub(crate) fn check(
         response.headers_mut().insert(http::header::DATE, date);
     }
     if kind == "readyz" {
+        // These headers tell a node which cluster this is, and whether it connects through NAT.
         let id = health.store.identity().cluster;
         if let Ok(cluster) = format!("{id:032x}/{}", health.store.generation()).parse() {
             response.headers_mut().insert(caravel_rpc::CLUSTER, cluster);
@@ -222,6 +227,7 @@ pub(crate) fn check(
             response.headers_mut().insert(caravel_rpc::SOURCE, source);
         }
     }
+    // This header lets load balancers send fewer requests to the leader.
     if kind == "readyz" && !failed && health.store.leadership().borrow().is_some() {
         let headers = response.headers_mut();
         headers.insert(caravel_rpc::LEADS, HeaderValue::from_static("true"));
@@ -229,7 +235,8 @@ pub(crate) fn check(
     Ok(response)
 }
 
-/// `/metrics/slis`: the current result of each health check, and the results that clients got.
+/// `/metrics/slis`: the current result of each health check, and the counts of the results that
+/// clients have received.
 pub(crate) fn slis(health: &HealthChecks) -> Response<Body> {
     let mut page = String::new();
     let help = "The result of a health check: 1 if it passes.";

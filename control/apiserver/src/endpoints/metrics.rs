@@ -14,7 +14,9 @@ use std::sync::Arc;
 pub(crate) struct Sources {
     pub registry: Registry,
     pub store: Store,
+    /// Accounts for the memory of request bodies.
     pub inbox: Arc<Inbox>,
+    /// Accounts for the memory of responses that clients have not read yet.
     pub outbox: Arc<Outbox>,
 }
 
@@ -22,7 +24,7 @@ pub(crate) struct Sources {
 pub(crate) fn serve(sources: &Sources) -> Result<Response<Body>, ApiError> {
     let mut text = sources.registry.text().map_err(ApiError::internal)?;
     text.extend(crate::aggregation::metrics::unavailable(&sources.store.snapshot()).bytes());
-    let mut pools = String::new();
+    let mut memory_gauges = String::new();
     for (name, help, bytes) in [
         (
             "caravel_request_body_bytes",
@@ -35,10 +37,10 @@ pub(crate) fn serve(sources: &Sources) -> Result<Response<Body>, ApiError> {
             sources.outbox.bytes(),
         ),
     ] {
-        caravel_exporter::text::family(&mut pools, name, "gauge", help);
-        pools += &format!("{name} {bytes}\n");
+        caravel_exporter::text::family(&mut memory_gauges, name, "gauge", help);
+        memory_gauges += &format!("{name} {bytes}\n");
     }
-    text.extend(pools.bytes());
+    text.extend(memory_gauges.bytes());
     Ok(respond::plain(
         StatusCode::OK,
         caravel_exporter::TEXT,
@@ -46,7 +48,7 @@ pub(crate) fn serve(sources: &Sources) -> Result<Response<Body>, ApiError> {
     ))
 }
 
-/// The state of objects, under the names of kube-state-metrics.
+/// Serves `/metrics/state`: the state of objects, with the metric names of kube-state-metrics.
 pub(crate) async fn state(store: &Store) -> Result<Response<Body>, ApiError> {
     let text = caravel_state::page(store).await?;
     Ok(respond::plain(

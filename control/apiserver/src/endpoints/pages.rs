@@ -1,8 +1,9 @@
 //! Keeps the snapshots of paginated lists, so that all pages of a list show the same revision. A continue token works for five
 //! minutes, and then gets 410.
 //!
-//! A snapshot shares all unchanged objects with the live state, so keeping a few is cheap. Their number is still limited: at the
-//! limit, the holder with the most snapshots loses its oldest.
+//! A snapshot shares all unchanged objects with the live state, so keeping a few is cheap. Their
+//! number is still limited. Each is charged to a *holder* (the user, namespace or client address
+//! that listed), and at the limit the holder with the most snapshots loses its oldest.
 
 use crate::connection::holder::Holder;
 use caravel_api::{ResourceType, ResourceTypeRef, Revision};
@@ -22,30 +23,36 @@ pub(crate) struct Pages(Mutex<VecDeque<Page>>);
 struct Page {
     last_used: Instant,
     holder: Holder,
-    /// The kind that was listed. The snapshot is valid only for it, since other kinds may be at another revision
-    /// ([`caravel_store::Store::past`]).
-    of: ResourceTypeRef,
+    /// The kind that was listed. The snapshot is valid only for this kind, because
+    /// [`caravel_store::Store::past`] rolls back one kind and leaves the others as they are now.
+    resource_type: ResourceTypeRef,
     snapshot: Snapshot,
 }
 
 impl Page {
-    fn is(&self, resource_type: &ResourceType, revision: Revision) -> bool {
-        *self.of == *resource_type && self.snapshot.revision() == revision
+    fn matches(&self, resource_type: &ResourceType, revision: Revision) -> bool {
+        *self.resource_type == *resource_type && self.snapshot.revision() == revision
     }
 }
 
 impl Pages {
     /// Keeps a snapshot that a continue token will refer to.
-    pub(crate) fn keep(&self, holder: Holder, of: &ResourceTypeRef, snapshot: &Snapshot) {
+    pub(crate) fn keep(
+        &self,
+        holder: Holder,
+        resource_type: &ResourceTypeRef,
+        snapshot: &Snapshot,
+    ) {
         let mut kept = self.0.lock();
         let last_used = Instant::now();
-        let is_same = |page: &Page| page.holder == holder && page.is(of, snapshot.revision());
+        let is_same =
+            |page: &Page| page.holder == holder && page.matches(resource_type, snapshot.revision());
         kept.retain(|page| !is_same(page));
         let evicted = (kept.len() >= MAX_SNAPSHOTS).then(|| evict(&mut kept));
         kept.push_back(Page {
             last_used,
             holder,
-            of: of.clone(),
+            resource_type: resource_type.clone(),
             snapshot: snapshot.clone(),
         });
         drop(kept);
@@ -61,8 +68,8 @@ impl Pages {
         drop(expired);
     }
 
-    /// Evicts one snapshot to free memory, and returns false if there is none. Its list continues from the store's history, or
-    /// gets 410.
+    /// Evicts one snapshot to free memory, and returns false if there is none. The next page of
+    /// that list is then rebuilt from the store's watch history, or gets 410.
     pub(crate) fn forget_oldest(&self) -> bool {
         let oldest = evict(&mut self.0.lock());
         oldest.is_some()
@@ -71,7 +78,9 @@ impl Pages {
     /// The snapshot at exactly this revision, if it is still kept.
     pub(crate) fn at(&self, resource_type: &ResourceType, revision: Revision) -> Option<Snapshot> {
         let kept = self.0.lock();
-        let page = kept.iter().rfind(|page| page.is(resource_type, revision))?;
+        let page = kept
+            .iter()
+            .rfind(|page| page.matches(resource_type, revision))?;
         (page.last_used.elapsed() < TOKEN_LIFETIME).then(|| page.snapshot.clone())
     }
 }
@@ -123,6 +132,7 @@ mod tests {
             &ConfigMap::resource_type().into(),
             &store.snapshot(),
         );
+        // `left` is the number of snapshots that remain after each half of the lifetime.
         for left in [1, 0] {
             tokio::time::advance(TOKEN_LIFETIME / 2).await;
             pages.expire();

@@ -36,14 +36,15 @@ fn render(snapshot: &Snapshot) -> String {
     );
     family(&mut limits, LIMIT, "gauge", "Resource limits of a pod.");
     for entry in snapshot.list(&Pod::resource_type().prefix(None)) {
-        // Not `Entry::decode`: a scrape must not evict the controllers' objects from that cache.
+        // This avoids `Entry::decode`, which caches its result: a scrape of all pods would evict
+        // the objects that controllers use from that cache.
         let pod = caravel_codec::from_slice::<Pod>(&entry.json).ok();
         let pod = pod.filter(|pod| !caravel_pod::status::is_terminal(pod));
         let Some(spec) = pod.and_then(|pod| pod.spec) else {
             continue;
         };
         let priority = spec.priority.map(|priority| priority.to_string());
-        let of_pod = labels(&[
+        let pod_labels = labels(&[
             ("namespace", &entry.meta.namespace),
             ("pod", &entry.meta.name),
             ("node", spec.node_name.as_deref().unwrap_or_default()),
@@ -53,15 +54,15 @@ fn render(snapshot: &Snapshot) -> String {
             ),
             ("priority", priority.as_deref().unwrap_or_default()),
         ]);
-        let of_pod = of_pod.trim_start_matches(',');
+        let pod_labels = pod_labels.trim_start_matches(',');
         for (page, name, amounts) in [
             (&mut requests, REQUEST, resources::requests(&spec)),
             (&mut limits, LIMIT, resources::limits(&spec)),
         ] {
             for (resource, amount) in amounts.iter().filter(|(_, amount)| amount.milli() != 0) {
-                let of_resource = labels(&[("resource", resource), ("unit", unit(resource))]);
+                let resource_labels = labels(&[("resource", resource), ("unit", unit(resource))]);
                 let value = amount.milli() as f64 / 1e3;
-                let _ = writeln!(page, "{name}{{{of_pod}{of_resource}}} {value}");
+                let _ = writeln!(page, "{name}{{{pod_labels}{resource_labels}}} {value}");
             }
         }
     }

@@ -1,5 +1,7 @@
-//! Reports for the web UI and other tools (docs/reference/ui.md). A report on an object is requested with `?report=NAME` on that
-//! object, so it needs the permission to get the object. Likewise, a report on a collection needs the permission to list it.
+//! Serves *reports*: JSON documents that the server computes for the web UI and other tools, such
+//! as why a pod is not scheduled (docs/reference/ui.md). A report on an object is requested with
+//! `?report=NAME` on that object, so it needs the permission to get the object. Likewise, a report
+//! on a collection needs the permission to list it.
 
 use crate::aggregation::computed::forward;
 use crate::aggregation::leader::Leader;
@@ -74,6 +76,8 @@ fn may_list(store: Store, context: &RequestContext) -> MayList {
     })
 }
 
+/// Serves a report on an object or a collection. A report that needs the leader's data is forwarded
+/// to the leader.
 pub(crate) async fn of_resource(
     reporter: &Reporter,
     context: &RequestContext,
@@ -97,13 +101,11 @@ pub(crate) async fn of_resource(
     {
         return Ok(response);
     }
-    answer(reporter, report).await
+    serve(reporter, report).await
 }
 
-pub(crate) async fn answer(
-    reporter: &Reporter,
-    report: Report,
-) -> Result<Response<Body>, ApiError> {
+/// Computes a report on this server.
+pub(crate) async fn serve(reporter: &Reporter, report: Report) -> Result<Response<Body>, ApiError> {
     let reports = (reporter.reports.as_ref()).ok_or_else(ApiError::no_such_resource)?;
     let json = bytes::Bytes::from(reports(report).await?.to_string());
     Ok(respond::plain(StatusCode::OK, "application/json", json))

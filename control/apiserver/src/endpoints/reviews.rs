@@ -50,10 +50,10 @@ fn subject(spec: &SubjectAccessReviewSpec) -> UserInfo {
 
 fn require_one_attribute_set(
     resource_type: &ResourceType,
-    resource: bool,
-    path: bool,
+    has_resource_attributes: bool,
+    has_non_resource_attributes: bool,
 ) -> Result<(), ApiError> {
-    let (at, why) = match (resource, path) {
+    let (field, why) = match (has_resource_attributes, has_non_resource_attributes) {
         (true, true) => (
             "nonResourceAttributes",
             "cannot be specified in combination with resourceAttributes",
@@ -65,7 +65,7 @@ fn require_one_attribute_set(
         _ => return Ok(()),
     };
     let errors = FieldErrors(vec![FieldError::invalid(
-        &Path::new("spec").child(at),
+        &Path::new("spec").child(field),
         serde_json::Value::Null,
         why,
     )]);
@@ -84,7 +84,8 @@ fn require_subject(resource_type: &ResourceType, user: &UserInfo) -> Result<(), 
     Err(ApiError::invalid(resource_type, "", &errors))
 }
 
-/// Evaluates a review that was sent with POST.
+/// Serves the POST of a review. Each arm decodes the body (`decoded`), fills in the review's
+/// status, and responds with the review (`shown`).
 pub(crate) async fn answer(
     reviews: &Reviews,
     context: &RequestContext,
@@ -195,9 +196,11 @@ async fn review_token(
         .authenticator
         .authenticate_token(token, audiences, view)
     {
+        // A valid token is still refused if it belongs to a machine that was revoked.
         Ok(found) => revocation::check(view.0, &found.user)
             .map(|_| (found.user, found.audiences))
             .map_err(|revoked| revoked.to_string()),
+        // The cluster did not issue this token, so try the OIDC providers.
         Err(error @ caravel_auth::AuthnError::Token(_)) => {
             let issuers = reviews.authority.tokens().default_audiences().to_vec();
             let found = reviews

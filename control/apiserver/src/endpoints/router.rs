@@ -1,7 +1,8 @@
 //! Routes a request to a non-resource endpoint, an aggregated API, or a verb of a resource.
 //!
-//! Routing uses only the request attributes that were authorized. It never parses the path again or reads the body. The future of
-//! every handler except that of `get` is boxed, since each request would otherwise allocate and move space for the largest one.
+//! Routing uses only the request attributes that were authorized. It never parses the path again or
+//! reads the body. The future of every handler except that of `get` is boxed. Otherwise the future
+//! of each request would be as large as that of the largest handler.
 
 use crate::admission::dynamic::Dynamic;
 use crate::admission::dynamic::connect;
@@ -47,7 +48,7 @@ use caravel_store::Store;
 use http::{Method, Request, Response};
 use std::sync::Arc;
 
-/// The inputs of each handler. The router passes a handler only its own.
+/// The dependencies of all handlers. The router passes each handler only those that it needs.
 pub(crate) struct Router {
     pub store: Store,
     pub reader: verbs::read::Reader,
@@ -113,6 +114,8 @@ pub(crate) async fn route(
         Route::Kind(resource_type, part) => {
             resource(router, context, resource_type, *part, request).await
         }
+        // The resource is not in the catalog of kinds. It may be in a built-in group whose objects
+        // are computed for each request, such as `metrics.k8s.io`.
         Route::Elsewhere => match router.aggregator.computed.find(&context.info.group) {
             Some(group) => {
                 Box::pin(computed::dispatch::answer(
@@ -127,7 +130,12 @@ pub(crate) async fn route(
         },
         Route::Nowhere => Err(ApiError::no_such_resource()),
         Route::Page if matches!(context.method, Method::GET | Method::HEAD | Method::OPTIONS) => {
-            Box::pin(page(router, context, request.extensions().get().cloned())).await
+            Box::pin(serve_non_resource_url(
+                router,
+                context,
+                request.extensions().get().cloned(),
+            ))
+            .await
         }
         Route::Page | Route::OtherMethod => Err(ApiError::method_not_allowed_here()),
     }
@@ -151,7 +159,7 @@ async fn unknown_resource(
 }
 
 /// Serves the non-resource URLs.
-async fn page(
+async fn serve_non_resource_url(
     router: &Router,
     context: &RequestContext,
     peer: Option<Peer>,
@@ -184,10 +192,10 @@ async fn page(
         "metrics" if path == "/metrics/state" => endpoints::metrics::state(&router.store).await,
         "metrics" if path == "/metrics/resources" => pod_resources::serve(&router.store).await,
         "caravel" if path == "/caravel/servers" => {
-            reports::answer(&router.reporter, Report::Servers).await
+            reports::serve(&router.reporter, Report::Servers).await
         }
         "caravel" if path == "/caravel/doctor" => {
-            reports::answer(&router.reporter, Report::Doctor).await
+            reports::serve(&router.reporter, Report::Doctor).await
         }
         "debug" if path == "/debug/webhooks" => {
             let report = Box::pin(webhooks::report(&router.dynamic))
@@ -247,6 +255,7 @@ async fn resource(
     });
     let deprecated = deprecated.map(|(.., text)| (*text).to_owned());
     if let Some(text) = versions::warning(resource_type).or(deprecated) {
+        // These are the Kubernetes releases that deprecated and removed the version.
         let ended = resource_type
             .conversion
             .and_then(|conversion| conversion.ended);
@@ -270,7 +279,9 @@ async fn resource(
     result
 }
 
-/// Like [`object_or_collection`], but the APIService of a built-in metrics API can be replaced by one that a user installs.
+/// Like [`object_or_collection`], but lets an add-on such as metrics-server replace the APIService
+/// of a built-in metrics API. A create that conflicts with the built-in APIService deletes it and
+/// is retried. Helm gets 404 for it, because Helm refuses to install over an existing object.
 async fn api_service(
     router: &Router,
     context: &RequestContext,
@@ -321,7 +332,7 @@ async fn unstored_kind(
             .await
         }
         ("get" | "list", "componentstatuses") => {
-            components::answer(&router.store, &router.leader, context, resource_type)
+            components::serve(&router.store, &router.leader, context, resource_type)
         }
         ("create", _) if resource_type.has_verb("create") => {
             reviews::answer(&router.reviews, context, resource_type, request.into_body()).await

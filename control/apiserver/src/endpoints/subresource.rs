@@ -24,19 +24,20 @@ use http::{Response, StatusCode};
 use k8s_openapi::api::core::v1::{Binding, Namespace, Pod, PodCondition};
 use serde_json::{Value, json};
 
-/// Decodes a body of the core group or of a group under `k8s.io`, without a kind's strategy.
+/// Decodes a body of the core group or of a group under `k8s.io`, without defaulting or validating
+/// it.
 pub(crate) async fn decoded<T: Codec + k8s_openapi::Resource>(
     context: &RequestContext,
     body: Body,
 ) -> Result<T, ApiError> {
     let package = T::GROUP.split_once('.').map_or("core", |(label, _)| label);
     let definition = format!("io.k8s.api.{package}.{}.{}", T::VERSION, T::KIND);
-    let value = untyped(context, body, T::KIND, &definition).await?;
+    let value = decode_body_as_value(context, body, T::KIND, &definition).await?;
     caravel_codec::from_value(&value).map_err(|error| unrecognized(T::KIND, &error))
 }
 
 /// Decodes a body as a JSON value, for kinds whose versions share one handler.
-pub(crate) async fn untyped(
+pub(crate) async fn decode_body_as_value(
     context: &RequestContext,
     body: Body,
     kind: &str,
@@ -63,7 +64,8 @@ pub(crate) fn shown(
     status: StatusCode,
     object: &impl serde::Serialize,
 ) -> Result<Response<Body>, ApiError> {
-    // A metadata client can read the whole object as JSON, but not as protobuf.
+    // A client that asks for metadata only can be sent the whole object in JSON, where it ignores
+    // the other fields. That does not work in protobuf.
     let is_offered = |encoding, shape| match encoding {
         negotiate::Encoding::Protobuf => shape == Shape::Object,
         _ => shape != Shape::Table,
@@ -103,7 +105,7 @@ fn same(
     Ok(())
 }
 
-fn same_value(target: &Target, kind: &str, body: &Value) -> Result<(), ApiError> {
+fn check_value_matches_path(target: &Target, kind: &str, body: &Value) -> Result<(), ApiError> {
     let meta = |field: &str| body.get("metadata")?.get(field)?.as_str();
     same(target, kind, meta("name"), meta("namespace"))
 }
@@ -215,9 +217,9 @@ pub(crate) async fn bind(
                     .filter(|uid| !uid.is_empty())
                     && pod.metadata.uid.as_deref() != Some(uid)
                 {
-                    let is = pod.metadata.uid();
+                    let actual = pod.metadata.uid();
                     return Err(refuse(format!(
-                        "Precondition failed: UID in precondition: {uid}, UID in object meta: {is}"
+                        "Precondition failed: UID in precondition: {uid}, UID in object meta: {actual}"
                     )));
                 }
                 if pod.metadata.deletion_timestamp.is_some() {
@@ -255,7 +257,8 @@ pub(crate) async fn bind(
         .await
 }
 
-/// Upstream treats a Binding's resourceVersion as a precondition. Earlier releases ignored it.
+/// Kubernetes treats a Binding's resourceVersion as a precondition. Earlier releases of Caravel
+/// ignored it, so a mismatch only gives a warning.
 fn warn_if_stale(writer: &Writer<'_>, binding: &Binding, pod: &Pod) {
     let version = binding.metadata.resource_version.as_deref();
     if let Some(annotations) = writer.annotations
@@ -311,7 +314,7 @@ pub(crate) async fn finalize_to(
             Origin::Client,
             |current: &Current<'_>| {
                 let mut object = current.copy();
-                // Both are preconditions.
+                // The request's resourceVersion and UID are preconditions of the update.
                 let meta = object.meta_mut();
                 meta.resource_version
                     .clone_from(&wanted.metadata.resource_version);
@@ -339,8 +342,8 @@ pub(crate) async fn evict(
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let mut writer = writer(pipeline, context, "CreateOptions")?;
-    let eviction = untyped(context, body, "Eviction", "").await?;
-    same_value(target, "Eviction", &eviction)?;
+    let eviction = decode_body_as_value(context, body, "Eviction", "").await?;
+    check_value_matches_path(target, "Eviction", &eviction)?;
     let parse = |eviction: &Value| {
         let options = eviction
             .get("deleteOptions")

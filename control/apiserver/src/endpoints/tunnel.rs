@@ -1,4 +1,7 @@
-//! `/caravel/v1/tunnel`: a node offers a tunnel, and gets it if this server cannot reach the node directly (ADR 64).
+//! Serves `/caravel/v1/tunnel`. A *tunnel* is a connection that a node opens, and through which
+//! this server reaches a node that it cannot dial, such as one behind NAT (ADR 64). Each node
+//! periodically *offers* a tunnel. The server accepts with 101, or responds with 204 if it needs
+//! none.
 //!
 //! Only the connection's client certificate identifies the node. Its tunnel closes when the Node is deleted.
 
@@ -24,7 +27,8 @@ use tokio_util::sync::CancellationToken;
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between checks that the Node still exists.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A node cannot give itself this label.
+/// The label of the servers' Nodes. It can be trusted, because a node cannot give itself this
+/// label.
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 
 /// The inputs of a tunnel.
@@ -86,8 +90,8 @@ pub(crate) async fn serve(
     Ok(response)
 }
 
-/// The name, source address and peer of the calling node. It is `None` unless the connection's certificate is that node's, so
-/// also for a token or impersonation.
+/// The name, source address and TLS peer of the calling node. It is `None` unless the connection's
+/// client certificate is that node's, so a token or impersonation is not enough.
 fn caller<'a>(
     context: &'a RequestContext,
     request: &Request<Body>,
@@ -103,12 +107,15 @@ fn uid(store: &Store, node: &str) -> Option<String> {
     Some(entry.meta.uid.to_string())
 }
 
+/// Completes when the Node with the UID `original` no longer exists.
 async fn deleted(store: &Store, node: &str, original: &str) {
     while uid(store, node).is_some_and(|uid| uid == original) {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
+/// The instructions in the response to an offer: when to offer again, and the servers' public URLs
+/// if the node needs them.
 fn advice(snapshot: &Snapshot, host: &str, source: IpAddr) -> Advice {
     let nodes = snapshot.count(&Node::resource_type().prefix(None));
     let mut servers = Vec::new();
@@ -145,8 +152,9 @@ fn public_urls(snapshot: &Snapshot) -> Vec<String> {
     nodes.flat_map(|node| urls_of(&node, &endpoints)).collect()
 }
 
-/// The API's URLs at a Node's external IPs, if those were configured. One that a cloud controller has set may be missing from the
-/// API's certificate, or may not route to its port.
+/// The API's URLs at a Node's external IPs, if those come from the machine's own configuration. An
+/// external IP that a cloud controller has set may be missing from the API's certificate, or may
+/// not route to its port.
 fn urls_of(node: &Node, endpoints: &[SocketAddr]) -> Vec<String> {
     let annotations = node.metadata.annotations.as_ref();
     let is_configured = annotations.is_some_and(|all| all.contains_key(protocol::SETS_EXTERNAL_IP));

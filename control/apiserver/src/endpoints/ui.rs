@@ -12,7 +12,8 @@ use std::sync::{Arc, OnceLock};
 
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
-/// Without `allow-same-origin`, a page gets a unique origin, and shares no storage, window or service worker with the UI.
+/// The content security policy of proxied pages. Without `allow-same-origin`, a page gets a unique
+/// origin, and shares no storage, window or service worker with the UI.
 const SANDBOX: &str = "sandbox allow-scripts allow-forms allow-popups allow-modals allow-downloads";
 
 /// A file below `/ui/`.
@@ -21,17 +22,20 @@ pub struct File {
     pub name: &'static str,
     pub content_type: &'static str,
     pub gzip: &'static [u8],
-    /// For clients that do not accept gzip.
+    /// The uncompressed content, which is computed for the first client that does not accept gzip.
     pub plain: OnceLock<Bytes>,
 }
 
-/// A report that other parts of the server compute for the UI.
+/// A JSON document that other parts of the server compute for the UI.
 #[derive(Clone)]
 pub enum Report {
+    /// The cluster's servers.
     Servers,
+    /// The findings of `caravel doctor`.
     Doctor,
     /// The scheduling of a pod.
     Scheduling(ObjectName),
+    /// The history of a HorizontalPodAutoscaler.
     Autoscaler(ObjectName),
     /// The certificates in the TLS Secrets of one namespace, or of all.
     Certificates(Option<String>),
@@ -105,14 +109,16 @@ fn gunzip(gzip: &[u8]) -> Bytes {
     plain.into()
 }
 
-/// Sandboxes a response that a browser may show in the UI's origin. Pods, Services, nodes and extension servers choose its content.
+/// Sandboxes a response that a browser may show in the UI's origin. Its content may come from a
+/// pod, a Service, a node or an extension server, whose scripts must not get the UI's credentials.
 pub(crate) fn isolate(context: &RequestContext, response: &mut Response<Body>) {
     let is_browser = context.headers.contains_key("sec-fetch-dest")
         || context
             .user_agent()
             .is_some_and(|agent| agent.starts_with("Mozilla/"));
-    // Through `kubectl proxy`, which sets this header, pages need their storage, and the UI has no credentials in that origin. A
-    // browser's navigation cannot set the header.
+    // `kubectl proxy` sets this header, and a browser's navigation cannot. Pages that are opened
+    // through it are not sandboxed: they need their local storage, and the UI keeps no credentials
+    // in the proxy's origin.
     let has_own_origin =
         context.headers.contains_key("x-forwarded-for") && !context.user.is_anonymous();
     if !is_browser && context.info.subresource != "proxy" {

@@ -26,7 +26,7 @@ pub(crate) struct Upgrades {
     pub leader: Leader,
 }
 
-/// `path` is what follows [`PATH`].
+/// Serves an upgrade call. `path` is what follows [`PATH`]: `servers/ID/CALL` or `nodes/NAME/CALL`.
 pub(crate) async fn serve(
     upgrades: &Upgrades,
     context: &RequestContext,
@@ -46,7 +46,8 @@ pub(crate) async fn serve(
     let body = body::read(request.into_body()).await?;
     let status = match (kind, machine.parse::<u64>()) {
         ("servers", Ok(id)) if id == upgrades.store.identity().node => {
-            // A response then also shows that this server is in the quorum, and has caught up.
+            // Wait for a linearizable read first, so that a successful response also shows that
+            // this server is in the quorum and has caught up.
             freshness::current(&upgrades.store).await?;
             let served = caravel_upgrade::installer::serve(&call, &body, &context.user.name);
             served.await.map_err(refused)?.into()

@@ -79,7 +79,8 @@ pub(crate) async fn read(body: Body) -> Result<Bytes, ApiError> {
     Ok(bytes)
 }
 
-/// Aliases can make a short YAML document as large as any body.
+/// Moves the request off the async workers if its YAML may have aliases, which can expand a short
+/// document to the size of the largest body.
 pub(crate) async fn reserve_for_aliases(yaml: &[u8]) {
     if yaml.contains(&b'&') && yaml.contains(&b'*') {
         offload::reserve(offload::MEDIUM).await;
@@ -99,7 +100,9 @@ pub(crate) fn yaml_to_json(bytes: &[u8], ty: TypeRef<'_>) -> Result<Bytes, ApiEr
 /// Rejects JSON that is nested too deeply or has too many objects and lists, before a recursive decoder sees it.
 pub(crate) fn check_depth(json: &[u8]) -> Result<(), ApiError> {
     let (mut depth, mut in_string, mut escaped) = (0usize, false, false);
-    // `containers` counts memory: 4 for an object and 1 for a list. Empty ones allocate nothing, and are not counted.
+    // `containers` estimates the memory of the decoded value: an object counts 4 and a list 1.
+    // Empty ones allocate nothing, so `opened` holds the weight of the latest one until the next
+    // byte shows whether it is empty.
     let (mut containers, mut opened) = (0, 0);
     for byte in json {
         if opened > 0 && !byte.is_ascii_whitespace() {
@@ -147,6 +150,8 @@ pub(crate) fn decode(
     }
 }
 
+/// The fast decoder. It returns `None` for any unusual body, such as one with an error or an
+/// unknown field.
 fn decode_single_pass(
     version: &ResourceType,
     source: &mut dyn Source<'_>,
@@ -187,14 +192,14 @@ pub(crate) fn written(
     context: &RequestContext,
     target: &Target,
     done: Written,
-    more: Vec<String>,
+    earlier_warnings: Vec<String>,
 ) -> Result<Response<Body>, ApiError> {
     let status = if done.created {
         StatusCode::CREATED
     } else {
         StatusCode::OK
     };
-    let mut warnings = more;
+    let mut warnings = earlier_warnings;
     warnings.extend(done.warnings);
     let include = Include::parse(context.query.get("includeObject"))?;
     let json = shape::versioned(&target.version, done.json, done.revision)?;

@@ -1,4 +1,5 @@
-//! Runs a gRPC call as an HTTP request with the caller's credentials, through the server's own filter stack.
+//! Runs a gRPC call as an HTTP request with the caller's credentials, through the server's own
+//! filters: authentication, audit, authorization and limits.
 
 use super::status::{self, Failure};
 use super::unrouted;
@@ -31,6 +32,7 @@ pub(super) const JSON: &str = "application/json";
 #[derive(Default)]
 pub(super) struct Reply {
     pub metadata: HeaderMap,
+    /// Set if the HTTP response is a long-lived stream, such as a watch.
     pub pace: Option<Pace>,
     /// The response to send in place of the handler's. It lets a list be sent as it was encoded, piece by piece.
     pub response: Option<http::Response<Body>>,
@@ -42,8 +44,10 @@ pub(super) struct Call {
     /// The caller, if it was authenticated. Otherwise the HTTP request tries again, and reports and audits the failure.
     user: Option<UserInfo>,
     peer: Option<Peer>,
+    /// Resets the call's HTTP/2 stream.
     abort: Option<Abort>,
-    /// The headers for credentials, impersonation, the user agent and the audit ID.
+    /// The headers that are copied to the HTTP request: those for credentials, impersonation, the
+    /// user agent and the audit ID.
     headers: HeaderMap,
     reply: Mutex<Reply>,
 }
@@ -113,7 +117,8 @@ impl Call {
         Ok(request)
     }
 
-    /// Returns a successful response, whose body has not been read yet.
+    /// Runs the request, and returns its response with the body unread. An HTTP error becomes a
+    /// gRPC status.
     pub(super) async fn send(
         &self,
         request: http::Request<Body>,
@@ -128,7 +133,7 @@ impl Call {
             return Ok(response);
         }
         let (head, error_body) = response.into_parts();
-        let error_body = whole(error_body).await?;
+        let error_body = read_body(error_body).await?;
         let mut failure = Failure::of_response(code.as_u16(), head.headers, &error_body);
         if matches!(failure.code(), Code::NotFound | Code::Unimplemented) {
             let catalog = self.stack.store.snapshot().catalog();
@@ -146,7 +151,7 @@ impl Call {
 
     pub(super) async fn get(&self, url: Url) -> Result<Bytes, Status> {
         let response = self.open(url).await?;
-        whole(response.into_body()).await
+        read_body(response.into_body()).await
     }
 
     /// Responds with the body of `response`, which must be one gRPC message with its length prefix.
@@ -167,7 +172,7 @@ impl Call {
 }
 
 /// Buffers a response body, within `MAX_RESPONSE` and `DEADLINE`.
-pub(super) async fn whole(body: Body) -> Result<Bytes, Status> {
+pub(super) async fn read_body(body: Body) -> Result<Bytes, Status> {
     let body: Body = Limited::new(body, MAX_RESPONSE).boxed_unsync();
     match tokio::time::timeout(DEADLINE, body.collect()).await {
         Ok(Ok(collected)) => Ok(collected.to_bytes()),

@@ -1,4 +1,8 @@
-//! Reads and decompresses a call's messages before tonic does, so that they are subject to the same memory pool as an HTTP body.
+//! Reads and decompresses a call's messages before tonic does, so that they count against the same
+//! memory limit as HTTP request bodies.
+//!
+//! The `Inbox` enforces that limit. It charges the bytes to a *holder*, which is the calling user,
+//! namespace or client address, and fails with `OverShare` if the holder has too much.
 
 use super::status;
 use crate::connection::body::{self, Body, BoxError, ReadError};
@@ -15,10 +19,11 @@ use http_body_util::{BodyExt as _, StreamBody};
 use std::io::Read as _;
 use tonic::Status;
 
-/// The size limit for Health, reflection, and anonymous calls to Objects. RBAC may still allow the
-/// latter, and they are audited if it does not.
+/// The size limit for Health, reflection, and anonymous calls to the Objects service. Anonymous
+/// calls are read at all because RBAC may allow them, and a refusal must be audited.
 pub(super) const SMALL: usize = 8 << 10;
-/// The size limit for Join, which fits two certificate requests and a node's addresses.
+/// The size limit for the Join service, through which nodes join the cluster. It fits two
+/// certificate requests and a node's addresses.
 pub(super) const JOIN: usize = 32 << 10;
 /// The size limit for other calls, which is gRPC's default.
 pub(super) const LARGE: usize = 4 << 20;
@@ -26,7 +31,7 @@ pub(super) const LARGE: usize = 4 << 20;
 pub(super) const ENCODINGS: &str = "identity,deflate,gzip";
 /// The size of a message's prefix: the compression flag and the length.
 const PREFIX: usize = 5;
-/// A streamed message is held here, in tonic's buffer and in its decoded form.
+/// How often a streamed message is in memory: here, in tonic's buffer and in its decoded form.
 const COPIES: usize = 3;
 
 #[derive(Clone, Copy)]
@@ -47,7 +52,8 @@ impl Compression {
         Some(compression)
     }
 
-    /// Takes and returns a message with its prefix. It stops as soon as the result exceeds `limit`.
+    /// Decompresses a message. Both the input and the result begin with gRPC's prefix. It fails as
+    /// soon as the result exceeds `limit`.
     fn inflate(self, message: &[u8], limit: usize) -> Result<Bytes, ReadError> {
         let compressed = message.get(PREFIX..).unwrap_or_default();
         let most = limit as u64 + 1;
@@ -80,7 +86,7 @@ struct Corrupt(std::io::Error);
 struct Incomplete;
 
 /// Decompresses a message if its flag says so. The limit applies before and after that.
-async fn plain(
+async fn decompress(
     message: Bytes,
     compression: Option<Compression>,
     holder: &Holder,
@@ -89,7 +95,8 @@ async fn plain(
     let Some(compression) = compression.filter(|_| message.first() == Some(&1)) else {
         return Ok(message);
     };
-    // A byte inflates to at most 1,032, and each of those costs a small part of a byte of JSON.
+    // DEFLATE expands a byte to at most 1,032 bytes. The cost is measured in bytes of JSON to
+    // decode, and inflating is taken to be 64 times as fast as that.
     let cost = limit.min(message.len() * 1032) / 64;
     let inflate = || compression.inflate(&message, limit);
     offload::run_for(holder.clone(), cost, inflate).await
@@ -113,7 +120,7 @@ pub(super) async fn read<'a>(
     .await?;
     let received = message.len();
     let compression = Compression::take(request.headers_mut());
-    let message = plain(message, compression, &holder, limit).await?;
+    let message = decompress(message, compression, &holder, limit).await?;
     if message.len() > received {
         let charged = charge.add(message.len() - received, message.len(), message.len());
         charged.await.map_err(|_| ReadError::OverShare)?;
@@ -122,7 +129,8 @@ pub(super) async fn read<'a>(
     Ok(charge)
 }
 
-/// Makes the body of a call with a stream of requests yield one plain message at a time, each of at most `limit` bytes.
+/// Makes the body of a call with a stream of requests yield one decompressed message at a time,
+/// each of at most `limit` bytes.
 pub(super) fn read_stream(
     inbox: &Inbox,
     holder: Holder,
@@ -172,7 +180,7 @@ impl Messages {
                 Some(length) if length <= self.buffer.len() => {
                     let message = self.buffer.split_to(length).freeze();
                     let message =
-                        plain(message, self.compression, &self.holder, self.limit).await?;
+                        decompress(message, self.compression, &self.holder, self.limit).await?;
                     self.charge(message.len())?;
                     return Ok(Some(message));
                 }
@@ -201,6 +209,8 @@ impl Messages {
     }
 }
 
+/// The length of the message that begins with `start`, including its prefix. It is `None` until the
+/// whole prefix has arrived.
 fn announced_length(start: &[u8]) -> Option<usize> {
     let length = u32::from_be_bytes(*start.get(1..)?.first_chunk()?);
     Some(PREFIX.saturating_add(length as usize))

@@ -1,7 +1,7 @@
 //! Turns a failed HTTP request into a gRPC status with the standard error details, and keeps metadata small (ADR 108).
 //!
-//! grpcio accepts 8 KiB of metadata. Beyond that it reports `RESOURCE_EXHAUSTED`, and the real code is lost. The limits here add
-//! up to less than that after encoding.
+//! Python's client, grpcio, accepts 8 KiB of metadata. Beyond that it reports `RESOURCE_EXHAUSTED`,
+//! and the real code is lost. The limits here add up to less than that after encoding.
 
 use crate::encoding::respond;
 use base64::Engine as _;
@@ -23,13 +23,15 @@ const MAX_MESSAGE: usize = 1536;
 const MAX_DETAILS: usize = 4400;
 /// The limit for all warnings of a successful call, as a client counts them.
 const MAX_WARNING_METADATA: usize = 6 << 10;
-/// A client counts this many bytes for an entry of metadata beside its value.
+/// The bytes that a client counts for each metadata entry, in addition to its value.
 const ENTRY: usize = 48;
-/// More causes than this never fit.
+/// The most causes of a Status that are considered. More would never fit into `MAX_DETAILS`.
 const MAX_CAUSES: usize = 128;
-/// The limits for a warning or a token, for a cause's description, and for a name.
+/// The limit for a warning or a continue token, in bytes.
 const MAX_TEXT: usize = 1024;
+/// The limit for the description of a cause.
 const MAX_DESCRIPTION: usize = 512;
+/// The limit for a name, a field path or a reason.
 const MAX_NAME: usize = 320;
 const ELLIPSIS: &str = " ... ";
 
@@ -76,7 +78,8 @@ impl Failure {
         }
     }
 
-    /// Drops causes and warnings from the end of the longer list until the details fit.
+    /// Builds the gRPC status. While its details are too large, it drops the last cause or the last
+    /// warning, whichever list takes more bytes.
     pub(super) fn into_status(self) -> Status {
         let message = message(self.status.message.as_deref().unwrap_or_default());
         let causes = self.causes().iter().take(MAX_CAUSES);
@@ -136,7 +139,8 @@ impl Failure {
                 metadata.insert(name.to_owned(), omitted.to_string());
             }
         }
-        // An unknown path is reported as plain text, and a webhook may deny without a reason.
+        // The reason is missing if the error was plain text, as for an unknown path, or if a
+        // webhook denied the request without one.
         let default_reason = if code == 404 { "NotFound" } else { "Unknown" };
         ErrorInfo {
             reason: name(self.status.reason.as_deref().unwrap_or(default_reason)),
@@ -248,6 +252,7 @@ fn shortened(text: &str, limit: usize) -> String {
     without_middle(text, limit, char::len_utf8)
 }
 
+/// Shortens a message so that it fits into `MAX_MESSAGE` after percent-encoding.
 fn message(text: &str) -> String {
     without_middle(text, MAX_MESSAGE, |character| {
         if character.is_ascii_alphanumeric() || "-._,:/=()[]".contains(character) {
@@ -258,7 +263,8 @@ fn message(text: &str) -> String {
     })
 }
 
-/// Keeps both ends of a text that costs more than `limit`, because a validation error names the field first and the rule last.
+/// Shortens a text to `limit` bytes, where `cost` gives the bytes of a character. It keeps both
+/// ends, because a validation error names the field first and the rule last.
 fn without_middle(text: &str, limit: usize, cost: fn(char) -> usize) -> String {
     let fitting = |characters: &mut dyn Iterator<Item = char>, mut left: usize| -> usize {
         let kept = characters.map_while(|character| {

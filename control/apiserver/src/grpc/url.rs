@@ -1,12 +1,12 @@
-//! Builds the URL of a call's HTTP request. A caller's text fills one path segment or one parameter, and never selects another
-//! resource or verb.
+//! Builds the URL of a call's HTTP request. Each field of the gRPC request is escaped into exactly
+//! one path segment or parameter, so it can never select another resource or verb.
 
 use super::status::invalid;
 use caravel_api::field::abbreviated;
 use caravel_rpc::cluster::v1::Resource;
 use tonic::Status;
 
-/// No URL is longer, so a longer text is refused before it is escaped.
+/// The longest URL that an HTTP request can have. Longer input is refused before it is escaped.
 const MAX_URL: usize = 64 << 10;
 /// These words after `namespaces/NAME/` select a subresource of that Namespace. Any other selects a resource in it.
 const NAMESPACE_SUBRESOURCES: [&str; 2] = ["status", "finalize"];
@@ -179,14 +179,15 @@ mod tests {
         "a&dryRun=All",
     ];
 
-    /// The server's own parser is the judge: a URL is either refused, or it means exactly what the fields say.
+    /// Tries every combination of `WORDS` as resource, namespace, name and subresource. Each must
+    /// either be refused, or give a URL from which the server's own parser reads the same fields.
     #[test]
     fn no_text_selects_another_path_or_parameter() {
         let catalog = Catalog::built_in();
         let mut accepted = 0;
         for number in 0..WORDS.len().pow(4) {
-            let [plural, namespace, name, subresource] =
-                [0, 1, 2, 3].map(|place| WORDS[number / WORDS.len().pow(place) % WORDS.len()]);
+            let [plural, namespace, name, subresource] = [0, 1, 2, 3]
+                .map(|position| WORDS[number / WORDS.len().pow(position) % WORDS.len()]);
             let resource = resource("", "v1", plural);
             let (url, verb) = if name.is_empty() && subresource.is_empty() {
                 (Url::collection(Some(&resource), namespace), "list")

@@ -1,7 +1,9 @@
 //! Collects garbage where the owner or the dependent is stored in an extension (aggregated) API server.
 //!
-//! A *sweep* has several *rounds*. Each lists the extension servers' objects, finds the owners that no longer exist, and performs
-//! the writes that `owners` plans.
+//! A *sweep* has several *rounds*. Each lists the extension servers' objects, finds the owners that
+//! no longer exist, and then deletes their dependents or updates owner references and finalizers,
+//! as `owners::plan` decides. An object is *local* if it is in this cluster's own store, and
+//! *remote* if an extension server stores it.
 
 use super::owners::{self, GcAction, GcObject};
 use super::resources::{self, Item, StoredKind};
@@ -44,8 +46,8 @@ impl Internal {
 
     /// Removes the owner references to the local object with the UID `owner` from its dependents in extension servers.
     ///
-    /// # Errors
-    /// Some dependent may still have the reference. A later sweep would delete it once the owner is deleted.
+    /// # Errors A list or a patch failed, so a dependent may still have the reference. The owner
+    /// must not be deleted yet, or a later sweep would delete that dependent.
     pub async fn orphan_extensions(&self, owner: &str) -> Result<(), ApiError> {
         let (kinds, mut failures) = resources::kinds(&self.loopback.aggregator);
         let objects = self.list_remote_objects(&kinds, &mut failures).await;
@@ -130,7 +132,7 @@ impl Internal {
         }
         // List again, since an owner may be newer than the first list, or that list may have failed.
         for (collection, mut uids) in unconfirmed {
-            if let Ok(all) = self.listed(&collection).await {
+            if let Ok(all) = self.list_metadata(&collection).await {
                 for uid in all.iter().filter_map(|meta| meta.uid.as_deref()) {
                     uids.remove(uid);
                 }

@@ -1,4 +1,4 @@
-//! Deletes the objects of extension servers in a terminating namespace.
+//! Deletes the objects that extension (aggregated) API servers store in a terminating namespace.
 //!
 //! An unavailable server blocks the deletion: its objects would otherwise appear in the next namespace of that name.
 
@@ -15,7 +15,7 @@ impl Internal {
     pub async fn empty_extensions(&self, namespace: &str) -> Result<(), ApiError> {
         let (kinds, mut failures) = resources::kinds(&self.loopback.aggregator);
         for kind in kinds.iter().filter(|kind| kind.namespaced) {
-            if let Err(error) = self.empty(kind, namespace).await {
+            if let Err(error) = self.delete_all_of_kind(kind, namespace).await {
                 let why = format!("{} of {}: {}", kind.plural, kind.api_version, error.message);
                 failures.push(ApiError::unavailable(why));
             }
@@ -23,7 +23,7 @@ impl Internal {
         failures.into_iter().next().map_or(Ok(()), Err)
     }
 
-    async fn empty(&self, kind: &StoredKind, namespace: &str) -> Result<(), ApiError> {
+    async fn delete_all_of_kind(&self, kind: &StoredKind, namespace: &str) -> Result<(), ApiError> {
         let collection = kind.collection(Some(namespace));
         let objects = self.list_if_served(&collection).await?;
         let paths = match (objects.is_empty(), kind.deletes_collections) {

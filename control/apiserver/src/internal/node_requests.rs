@@ -1,4 +1,4 @@
-//! Sends the leader's own requests to a node's port.
+//! Sends requests from the leader's controllers to a node's HTTPS API.
 
 use crate::connection::body::Body;
 use crate::internal::Internal;
@@ -10,10 +10,9 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 
 impl Internal {
-    /// Posts to a node as the server itself, with a header that the node proxy never passes on. Both bodies are streamed.
-    ///
-    /// # Errors
-    /// The node does not exist or cannot be reached, or this server is no longer the leader.
+    /// Posts to a node as the server itself. The node can tell this from a user's proxied request
+    /// by the `Impersonate-User` header, which the node proxy never forwards. Both bodies are
+    /// streamed.
     pub async fn post_to_node(
         &self,
         name: &str,
@@ -25,7 +24,8 @@ impl Internal {
         Ok(response.map(|body| body.map_err(Into::into).boxed_unsync()))
     }
 
-    /// A deposed leader's commits are refused, but nothing stops its effects on a node. So leadership is checked before sending.
+    /// Sends a request, unless this server has lost leadership. The store refuses the writes of a
+    /// former leader, but a node would still carry out its requests, so the check is made here.
     pub(super) async fn send_to_node(
         &self,
         name: &str,

@@ -13,27 +13,32 @@ use k8s_openapi::api::core::v1::{PersistentVolumeSpec, Secret};
 use crate::connection::body::full;
 use crate::internal::Internal;
 
-/// The node responds without waiting for the file system.
+/// The timeout can be short, because the node responds without waiting for the file system.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_RESPONSE: usize = 4096;
 
 impl Internal {
-    /// Creates the volume's directory if `exists` is true, and otherwise deletes it.
+    /// Creates the volume's directory if `should_exist` is true, and otherwise deletes it.
     ///
     /// # Errors
-    /// A conflict while the node is still working. Never NotFound, which a controller takes for success.
+    /// 409 while the node is still working on it. The error is never NotFound, which a controller
+    /// would take for success.
     pub async fn shared_directory(
         &self,
         node: &str,
         volume: PersistentVolumeSpec,
-        exists: bool,
+        should_exist: bool,
     ) -> Result<(), ApiError> {
         let share = Share::of_volume(&volume).map_err(ApiError::internal)?;
         let secret = self.share_secret(&volume).await;
         let secret = secret.map_err(|error| ApiError::unavailable(error.to_string()))?;
         let body = serde_json::to_string(&DirectoryRequest { share, secret })
             .map_err(ApiError::internal)?;
-        let method = if exists { Method::PUT } else { Method::DELETE };
+        let method = if should_exist {
+            Method::PUT
+        } else {
+            Method::DELETE
+        };
         let reason = match tokio::time::timeout(TIMEOUT, self.share_request(node, method, body))
             .await
         {
@@ -49,6 +54,7 @@ impl Internal {
         Err(ApiError::unavailable(format!("node {node:?}: {reason}")))
     }
 
+    /// The credentials for mounting the file system, from the volume's `nodeStageSecretRef`.
     async fn share_secret(
         &self,
         volume: &PersistentVolumeSpec,

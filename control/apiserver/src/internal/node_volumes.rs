@@ -15,15 +15,18 @@ use http_body_util::BodyExt;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::Value;
 
-/// A node's response.
+/// A volume's directory, as the node reports it.
 struct Directory {
     path: String,
+    /// Whether the node enforces the volume's size.
     is_limited: bool,
 }
 
 impl Internal {
-    /// Creates the directory of a new volume on a node, and then the PersistentVolume, whose `spec.local.path` is only the
-    /// directory's name so far. For a volume that is already stored, resizes the directory and updates the volume.
+    /// Creates the directory of a new volume on a node, and then the PersistentVolume `object`. The
+    /// caller puts only the directory's name in `spec.local.path`, and this replaces it with the
+    /// full path. For a volume that is already stored, resizes the directory and updates the
+    /// volume.
     ///
     /// # Errors
     /// The node cannot be reached, or returns an error.
@@ -43,7 +46,9 @@ impl Internal {
             Some(node_path) => (Method::PUT, format!("{node_path}/volumes/{name}")),
             None => (Method::PUT, String::new()),
         };
-        let created = self.directory(node, method, name, &path, size).await?;
+        let created = self
+            .directory_request(node, method, name, &path, size)
+            .await?;
         if !is_volume_path(&created.path, name) || !(path.is_empty() || path == created.path) {
             return Err(ApiError::internal(format!(
                 "node {node:?} reported a path that is not <data directory or nodePath>/volumes/{name}"
@@ -59,12 +64,12 @@ impl Internal {
 
     /// Deletes a volume's directory on a node, with its contents. A missing directory is not an error.
     ///
-    /// # Errors
-    /// As [`provision`](Self::provision); a path elsewhere on the node is refused.
+    /// # Errors As [`provision`](Self::provision); the node also refuses a path that is not one of
+    /// its volume directories.
     pub async fn remove_directory(&self, node: &str, path: &str) -> Result<(), ApiError> {
         let name = path.rsplit('/').next().unwrap_or_default();
         let removed = self
-            .directory(node, Method::DELETE, name, path, 0)
+            .directory_request(node, Method::DELETE, name, path, 0)
             .await?
             .path;
         if removed == path {
@@ -75,21 +80,22 @@ impl Internal {
         )))
     }
 
-    async fn directory(
+    /// Sends a PUT (create), PATCH (resize) or DELETE for a volume's directory to a node.
+    async fn directory_request(
         &self,
-        name: &str,
+        node: &str,
         method: Method,
-        of: &str,
+        volume: &str,
         path: &str,
         size: u64,
     ) -> Result<Directory, ApiError> {
         let request = Request::builder().method(method).uri(format!(
             "/volumes/{}?node={}&path={}&size={size}",
-            percent::encode(of),
-            percent::encode(name),
+            percent::encode(volume),
+            percent::encode(node),
             percent::encode(path)
         ));
-        let response = self.send_to_node(name, request, empty()).await?;
+        let response = self.send_to_node(node, request, empty()).await?;
         let status = response.status();
         let enforced = response.headers().get("size-enforced");
         let is_limited = enforced.is_some_and(|value| value == "true");
@@ -104,13 +110,14 @@ impl Internal {
                 is_limited,
             }),
             StatusCode::NOT_FOUND => Err(ApiError::internal(format!(
-                "node {name:?} runs a release without local-path volumes"
+                "node {node:?} runs a release without local-path volumes"
             ))),
-            _ => Err(ApiError::internal(format!("node {name:?}: {text}"))),
+            _ => Err(ApiError::internal(format!("node {node:?}: {text}"))),
         }
     }
 }
 
+/// Whether a path that a node has reported is an absolute path that ends in `/volumes/NAME`.
 fn is_volume_path(path: &str, name: &str) -> bool {
     path.starts_with('/')
         && path.len() < 4096

@@ -1,4 +1,5 @@
-//! Plans garbage collection where the owner or the dependent is stored in an extension server. It does no I/O.
+//! Plans garbage collection where the owner or the dependent is stored in an extension (aggregated)
+//! API server. It does no I/O.
 //!
 //! Follows `pkg/controller/garbagecollector`. An owner counts as deleted only if a lookup has confirmed that.
 
@@ -37,8 +38,8 @@ impl GcObject {
         self.meta.finalizers.as_deref().unwrap_or_default()
     }
 
-    /// Whether this is a terminating remote object with `finalizer`. The garbage collector controller handles those of local
-    /// objects.
+    /// Whether this is a terminating remote object with `finalizer`. The finalizers of objects in
+    /// our own store are left to the garbage collector controller.
     fn is_terminating_with(&self, finalizer: &str) -> bool {
         let is_terminating = self.is_remote && self.meta.deletion_timestamp.is_some();
         is_terminating && self.finalizers().iter().any(|own| own == finalizer)
@@ -65,13 +66,13 @@ impl GcObject {
 /// Plans the writes for `objects`. `gone` has the UIDs of deleted owners. `complete` means that every extension server was
 /// listed, so that all dependents are known.
 pub(super) fn plan(objects: &[GcObject], gone: &BTreeSet<String>, complete: bool) -> Vec<GcAction> {
-    let waiting = |finalizer| -> BTreeSet<&str> {
+    let terminating_with = |finalizer| -> BTreeSet<&str> {
         let all = objects
             .iter()
             .filter(|object| object.is_terminating_with(finalizer));
         all.map(GcObject::uid).collect()
     };
-    let (orphaning, foreground) = (waiting(ORPHAN), waiting(FOREGROUND));
+    let (orphaning, foreground) = (terminating_with(ORPHAN), terminating_with(FOREGROUND));
     let is_dead =
         |uid: &str| gone.contains(uid) || foreground.contains(uid) && !orphaning.contains(uid);
     let blocked_owners: BTreeSet<&str> = objects
@@ -93,13 +94,14 @@ pub(super) fn plan(objects: &[GcObject], gone: &BTreeSet<String>, complete: bool
         }
         let is_live = object.meta.deletion_timestamp.is_none();
         let disowned = object.disown(|uid| orphaning.contains(uid) || is_live && is_dead(uid));
-        let waits = object.is_terminating_with(ORPHAN) || object.is_terminating_with(FOREGROUND);
+        let waits_for_dependents =
+            object.is_terminating_with(ORPHAN) || object.is_terminating_with(FOREGROUND);
         disowned.or_else(|| {
             let rest = object
                 .finalizers()
                 .iter()
                 .filter(|own| ![ORPHAN, FOREGROUND].contains(&own.as_str()));
-            (waits && complete && !blocked_owners.contains(object.uid()))
+            (waits_for_dependents && complete && !blocked_owners.contains(object.uid()))
                 .then(|| object.patch("finalizers", json!(rest.collect::<Vec<_>>())))
         })
     };
@@ -110,7 +112,8 @@ pub(super) fn plan(objects: &[GcObject], gone: &BTreeSet<String>, complete: bool
 mod tests {
     use super::*;
 
-    /// `uid[:finalizer while it is deleted][<owner,...]`
+    /// Parses `UID[:FINALIZER][<OWNER,...]`. An object with a finalizer is terminating. For
+    /// example, `b:orphan<a` is terminating, has the finalizer `orphan`, and is owned by `a`.
     fn parse_object(text: &str) -> GcObject {
         let (own, owners) = text.split_once('<').unwrap_or((text, ""));
         let (uid, finalizer) = own.split_once(':').unwrap_or((own, ""));
@@ -131,7 +134,10 @@ mod tests {
     }
 
     #[test]
-    fn only_what_has_no_living_or_unknown_owner_is_deleted() {
+    fn an_object_is_deleted_only_if_all_its_owners_are_confirmed_deleted() {
+        // Only the owner `gone` is confirmed to be deleted. Among the expected actions, `b owners
+        // a` reduces the owners of `b` to `a`, and `a finalizers` removes the garbage collector's
+        // finalizers from `a`.
         for (objects, complete, expected) in [
             ("a b<a c<unknown", true, ""),
             ("b<gone", true, "delete b"),

@@ -1,4 +1,4 @@
-//! Lists the resources that extension servers store, and their objects.
+//! Lists the resources that extension (aggregated) API servers store, and their objects.
 
 use crate::aggregation::Aggregator;
 use crate::aggregation::{name, remotes};
@@ -11,9 +11,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ListMeta, ObjectMeta};
 use serde::Deserialize;
 use serde_json::Value;
 
-const PAGE: usize = 500;
+const PAGE_SIZE: usize = 500;
 /// The most pages of one list. A server that returns more, or never ends its list, causes an error.
-const MOST_PAGES: usize = 200;
+const MAX_PAGES: usize = 200;
 
 /// A kind that an extension server stores, and that can be listed and deleted.
 pub(super) struct StoredKind {
@@ -26,19 +26,19 @@ pub(super) struct StoredKind {
 
 impl StoredKind {
     fn read(api_version: &str, resource: &Value) -> Option<StoredKind> {
-        let can = |verb: &str| {
+        let has_verb = |verb: &str| {
             let mut verbs = resource["verbs"].as_array().into_iter().flatten();
             verbs.any(|own| own == verb)
         };
         let plural = resource["name"]
             .as_str()
             .filter(|name| !name.contains('/'))?;
-        (can("list") && can("delete")).then(|| StoredKind {
+        (has_verb("list") && has_verb("delete")).then(|| StoredKind {
             api_version: api_version.to_owned(),
             kind: resource["kind"].as_str().unwrap_or_default().to_owned(),
             plural: percent::encode(plural),
             namespaced: resource["namespaced"] == true,
-            deletes_collections: can("deletecollection"),
+            deletes_collections: has_verb("deletecollection"),
         })
     }
 
@@ -76,7 +76,8 @@ pub(super) fn kinds(aggregator: &Aggregator) -> (Vec<StoredKind>, Vec<ApiError>)
     let (mut kinds, mut failures) = (Vec::new(), Vec::new());
     for api in remotes(&aggregator.store.snapshot()) {
         let (group, version) = group_version(&api);
-        // Metrics are not stored objects, and a broken metrics adapter is too common to let it block deletions.
+        // Skip the metrics APIs. They store no objects, and a broken metrics adapter is too common
+        // to let it block deletions.
         if aggregator.computed.find(group).is_some() {
             continue;
         }
@@ -114,23 +115,26 @@ struct Page {
 }
 
 impl Internal {
-    /// Like [`listed`](Self::listed), but a kind that is in discovery and gives 404 or 405 counts as empty, as upstream.
+    /// Like [`list_metadata`](Self::list_metadata), but a kind that is in discovery and gives 404 or 405 counts as empty, as upstream.
     pub(super) async fn list_if_served(
         &self,
         collection: &str,
     ) -> Result<Vec<ObjectMeta>, ApiError> {
-        match self.listed(collection).await {
+        match self.list_metadata(collection).await {
             Err(error) if matches!(error.code, 404 | 405) => Ok(Vec::new()),
-            listed => listed,
+            result => result,
         }
     }
 
     /// The metadata of a collection's objects.
-    pub(super) async fn listed(&self, collection: &str) -> Result<Vec<ObjectMeta>, ApiError> {
+    pub(super) async fn list_metadata(
+        &self,
+        collection: &str,
+    ) -> Result<Vec<ObjectMeta>, ApiError> {
         let (mut all, mut token) = (Vec::new(), String::new());
-        for _ in 0..MOST_PAGES {
+        for _ in 0..MAX_PAGES {
             let page = self
-                .read(&format!("{collection}?limit={PAGE}&continue={token}"))
+                .read(&format!("{collection}?limit={PAGE_SIZE}&continue={token}"))
                 .await?;
             let page = offload::run(page.len(), || serde_json::from_slice::<Page>(&page)).await;
             let page = page.map_err(ApiError::internal)?;
@@ -141,7 +145,7 @@ impl Internal {
             }
         }
         Err(ApiError::internal(format!(
-            "{collection} has more than {MOST_PAGES} pages"
+            "{collection} has more than {MAX_PAGES} pages"
         )))
     }
 }

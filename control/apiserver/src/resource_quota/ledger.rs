@@ -1,5 +1,6 @@
-//! Decides, on one snapshot, which writes of a batch fit their quotas and do not conflict with each
-//! other, and sums their charges. Pure.
+//! Decides which writes can be committed together in one transaction, called a *batch*: those that
+//! fit their ResourceQuotas and do not conflict with each other. It also sums their usage. All
+//! decisions use one snapshot, and there is no I/O.
 
 use crate::replacement::replacement;
 use caravel_api::{ApiError, Key, Kind, ObjectMetaExt, Revision};
@@ -15,25 +16,25 @@ pub(crate) struct Charge {
     /// The quota as admission read it.
     quota: Arc<ResourceQuota>,
     hard: ResourceList,
-    more: ResourceList,
+    requested: ResourceList,
 }
 
 impl Charge {
     /// Fails with upstream's message if the quota would be exceeded. `hard` must list every
-    /// resource of `more`.
+    /// resource of `requested`.
     pub(crate) fn new(
         quota: Arc<ResourceQuota>,
         hard: ResourceList,
-        more: ResourceList,
+        requested: ResourceList,
     ) -> Result<Self, String> {
-        fits(quota.metadata.name(), &more, &used(&quota), &hard)?;
+        fits(quota.metadata.name(), &requested, &used(&quota), &hard)?;
         let key =
             ResourceQuota::resource_type().key(quota.metadata.namespace(), quota.metadata.name());
         Ok(Self {
             key,
             quota,
             hard,
-            more,
+            requested,
         })
     }
 }
@@ -51,10 +52,12 @@ fn used(quota: &ResourceQuota) -> ResourceList {
 pub(super) enum Exclusion {
     /// One of the write's own preconditions does not hold.
     Conflict(Key, Revision),
-    /// A quota is full or has changed, or an earlier write has the same key. Admission decides again after the batch.
+    /// A quota is full or has changed, or an earlier write of the batch has the same key. The write
+    /// passes through admission again after the batch.
     Deferred,
 }
 
+/// The writes that a batch has accepted so far.
 pub(super) struct Ledger<'a> {
     snapshot: &'a Snapshot,
     /// The charged quotas, with their usage after the accepted writes.
@@ -102,6 +105,8 @@ impl<'a> Ledger<'a> {
         Ok(())
     }
 
+    /// The quota and its usage with `charge` added. It is `None` if the charge does not fit, or if
+    /// the quota was changed or deleted since admission read it.
     fn usage_after(&self, charge: &Charge) -> Option<(Arc<ResourceQuota>, ResourceList)> {
         let (quota, mut used) = self.quotas.get(&charge.key).cloned().or_else(|| {
             let quota = self
@@ -115,8 +120,14 @@ impl<'a> Ledger<'a> {
         if quota.spec != charge.quota.spec {
             return None;
         }
-        fits(quota.metadata.name(), &charge.more, &used, &charge.hard).ok()?;
-        resources::add(&mut used, &charge.more);
+        fits(
+            quota.metadata.name(),
+            &charge.requested,
+            &used,
+            &charge.hard,
+        )
+        .ok()?;
+        resources::add(&mut used, &charge.requested);
         Some((quota, used))
     }
 
@@ -133,11 +144,11 @@ impl<'a> Ledger<'a> {
 
 fn fits(
     quota: &str,
-    more: &ResourceList,
+    requested: &ResourceList,
     used: &ResourceList,
     hard: &ResourceList,
 ) -> Result<(), String> {
-    let names = more.keys().map(String::as_str);
+    let names = requested.keys().map(String::as_str);
     let unknown: Vec<&str> = names
         .clone()
         .filter(|name| !used.contains_key(*name))
@@ -149,12 +160,12 @@ fn fits(
         ));
     }
     let exceeded: Vec<&str> = names
-        .filter(|name| used[*name].add(&more[*name]) > hard[*name])
+        .filter(|name| used[*name].add(&requested[*name]) > hard[*name])
         .collect();
     if exceeded.is_empty() {
         return Ok(());
     }
-    let [more, used, hard] = [more, used, hard].map(|list| {
+    let [requested, used, hard] = [requested, used, hard].map(|list| {
         exceeded
             .iter()
             .map(|name| format!("{name}={}", list[*name]))
@@ -162,6 +173,6 @@ fn fits(
             .join(",")
     });
     Err(format!(
-        "exceeded quota: {quota}, requested: {more}, used: {used}, limited: {hard}"
+        "exceeded quota: {quota}, requested: {requested}, used: {used}, limited: {hard}"
     ))
 }

@@ -33,8 +33,9 @@ pub(super) fn expire(target: &Target, new: &mut dyn Object, old: &dyn Object) {
             && scale::of(resource_type, &object.to_value())
                 .is_ok_and(|scale| scale["spec"]["replicas"] != 0)
     };
-    // The old object is checked too: it may have been created with replicas from the export of a workload that was scaled to
-    // zero.
+    // The old object is checked too, because it can have both replicas and the annotation: it may
+    // have been created from the exported manifest of a workload that was scaled to zero. This
+    // write may be a person's scale to zero, which must not keep the annotation.
     if is_stale(&*new) || is_stale(old) {
         new.meta_mut().annotations.take_if(|annotations| {
             annotations.remove(AUTOSCALED_TO_ZERO);

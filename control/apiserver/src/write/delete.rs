@@ -47,6 +47,7 @@ pub struct DeleteOptions {
     pub dry_run: bool,
 }
 
+/// DeleteOptions as a client sends them.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Wire {
@@ -208,6 +209,7 @@ impl Writer<'_> {
             }))
         };
 
+        // The kind's default policy applies only if no finalizer has chosen one already.
         let step = prepare(target, options, grace, &mut *new, &*old);
         let encoded = match step {
             Disposition::Remove => None,
@@ -254,7 +256,8 @@ impl Writer<'_> {
 /// Decodes the object that is to be deleted. `is_reviewed` means that dynamic admission will see it.
 fn load(target: &Target, entry: &Arc<Entry>, is_reviewed: bool) -> Result<Stored, ApiError> {
     let resource = target.resource();
-    // Only metadata changes here, so a deletion does not depend on a conversion webhook.
+    // A deletion changes only metadata, so the object is decoded in its stored version. It then
+    // succeeds even if the kind's conversion webhook is down.
     if !is_reviewed && stored::is_cacheable(target) {
         return Stored::cached(resource, entry.clone());
     }
@@ -402,7 +405,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options() {
+    fn options_are_parsed_from_the_body_or_the_query() {
         let parse = |body: &str, query: &str| {
             DeleteOptions::parse(body.as_bytes(), &Query::parse(Some(query)))
         };

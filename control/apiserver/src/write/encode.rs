@@ -17,20 +17,22 @@ use super::Target;
 use super::stored::{NO_OWNERS, Stored};
 use crate::conversion;
 
-/// Encodes `new` with `managed_fields`. A custom resource that a webhook converts stays in its own version until the commit.
+/// Encodes `new` with the JSON list `managed_fields`. A custom resource with a conversion webhook
+/// stays in the request's version here, and is converted to the storage version just before the
+/// commit.
 pub(super) fn for_storage(
     target: &Target,
     new: &dyn Object,
     managed_fields: &[u8],
     old: Option<&Stored>,
 ) -> Result<Encoded, ApiError> {
-    let shortcut = || {
+    let fast_path = || {
         let list = (NO_OWNERS != managed_fields).then_some(str::from_utf8(managed_fields).ok()?);
         let spliced =
             old.and_then(|old| text::members(&old.entry, &changed_members(new, old)?, list));
         spliced.or_else(|| text::object(target, new, list))
     };
-    shortcut().map_or_else(|| plain(target, new, managed_fields), Ok)
+    fast_path().map_or_else(|| plain(target, new, managed_fields), Ok)
 }
 
 fn plain(target: &Target, new: &dyn Object, managed_fields: &[u8]) -> Result<Encoded, ApiError> {
@@ -44,7 +46,8 @@ fn plain(target: &Target, new: &dyn Object, managed_fields: &[u8]) -> Result<Enc
     Encoded::new(json).map_err(ApiError::internal)
 }
 
-/// The JSON of the old and the new object. Both may omit top-level members that are equal.
+/// The JSON of the old and the new object, for finding the fields that a write changes. Both may
+/// omit the top-level fields that are equal.
 pub(super) fn for_comparison<'a>(
     new: &dyn Object,
     old: Option<&'a Stored>,
@@ -59,6 +62,8 @@ pub(super) fn for_comparison<'a>(
     }
 }
 
+/// The top-level fields in which `new` differs from `old`. It is `None` unless the stored bytes
+/// equal the decoded old object (`is_verbatim`), since only then can the others be copied.
 fn changed_members(new: &dyn Object, old: &Stored) -> Option<members::Changed> {
     members::changed(new, &*Some(old).filter(|old| old.is_verbatim)?.object)
 }

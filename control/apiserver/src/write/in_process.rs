@@ -12,7 +12,8 @@ use caravel_registry::Object;
 use caravel_store::Epoch;
 use futures::future::BoxFuture;
 
-/// Boxed in a function that is not generic, so that the callers' crates do not compile the write path again.
+/// The future of a write. It is boxed in a function that is not generic, so that the callers'
+/// crates do not compile the write path again.
 pub(crate) type Writing<'a> = BoxFuture<'a, Result<Written, ApiError>>;
 
 /// The identity of a caller in this process.
@@ -20,6 +21,8 @@ pub(crate) type Writing<'a> = BoxFuture<'a, Result<Written, ApiError>>;
 pub(crate) struct InProcess<'a> {
     pub pipeline: &'a Pipeline,
     pub user: &'a UserInfo,
+    /// The leader's term. If it is set, writes are refused once another server has become the
+    /// leader.
     pub epoch: Option<Epoch>,
     pub manager: &'a str,
 }
@@ -49,7 +52,7 @@ impl<'a> InProcess<'a> {
         }
     }
 
-    /// Waits until `added` bytes of JSON and the stored object, if there is one, may be decoded.
+    /// Waits for the memory to decode `added` bytes of JSON and the stored object, if there is one.
     pub(crate) async fn reserve(self, target: &Target, added: usize) -> Option<[Reservation; 2]> {
         let stored = self.pipeline.store.snapshot().entry(&target.key());
         let bytes = added + stored.map_or(0, |entry| entry.json.len());
@@ -91,8 +94,11 @@ impl<'a> InProcess<'a> {
         }))
     }
 
-    /// Controllers read custom resources as they are stored, and change only their metadata. That needs no conversion webhook.
-    /// A write that changes neither owners nor finalizers is converted to the storage version.
+    /// Replaces the metadata of a custom resource that has a conversion webhook. Controllers read
+    /// such objects in their stored version, and change nothing else.
+    ///
+    /// A change of owners or finalizers keeps that version, so garbage collection works while the
+    /// webhook is down. Any other write converts the object to the storage version.
     async fn replace_metadata(
         self,
         target: Target,
@@ -103,11 +109,11 @@ impl<'a> InProcess<'a> {
             self.pipeline.store.snapshot().entry(&target.key()),
         );
         let stored = entry.and_then(|entry| target.resource().decode_stored(&entry.json).ok());
-        let collects = stored.is_some_and(|it| {
-            it.meta().finalizers != meta.finalizers
-                || it.meta().owner_references != meta.owner_references
+        let is_garbage_collection = stored.is_some_and(|stored_object| {
+            stored_object.meta().finalizers != meta.finalizers
+                || stored_object.meta().owner_references != meta.owner_references
         });
-        let origin = if collects {
+        let origin = if is_garbage_collection {
             Origin::Server
         } else {
             Origin::Client
@@ -123,7 +129,8 @@ impl<'a> InProcess<'a> {
             .await
     }
 
-    /// The target in the version that its object is stored in, if reaching another would need a conversion webhook.
+    /// If the kind has a conversion webhook, changes the target to the version that its object is
+    /// stored in, so that the webhook is not needed to read it.
     fn as_stored(self, target: Target) -> Target {
         let entry = conversion::rules(&target.resource_type)
             .and_then(|_| self.pipeline.store.snapshot().entry(&target.key()));
@@ -154,7 +161,7 @@ impl<'a> InProcess<'a> {
 /// The name of a user in managedFields.
 pub(crate) fn default_manager(user: &UserInfo) -> &str {
     match user.as_service_account() {
-        // Upstream's controllers are one process, and one manager.
+        // In Kubernetes, all built-in controllers run in one process, and share this manager name.
         Some(("kube-system", _)) => "kube-controller-manager",
         _ => user.name.rsplit(':').next().unwrap_or_default(),
     }

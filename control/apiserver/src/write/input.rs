@@ -6,11 +6,13 @@ use caravel_registry::Object;
 use caravel_schema::patch::weight;
 use serde_json::Value;
 
-/// An object for [`Internal`](crate::Internal), typed or as a value.
+/// An object for [`Internal`](crate::Internal) to write, given as a Rust type or as a JSON value.
 pub struct Input {
     pub(crate) name: String,
     typed: Option<Box<dyn Object>>,
-    /// It gives the write's cost, shows empty lists and maps, and is decoded for a retry.
+    /// The object's JSON. It is kept even beside `typed`: its length is the cost of the write, it
+    /// shows whether the object has empty lists or maps that decoding would drop, and a retry
+    /// decodes it again.
     json: Vec<u8>,
 }
 
@@ -36,6 +38,7 @@ impl From<Value> for Input {
 }
 
 impl Input {
+    /// The bytes of JSON, from which the write's memory and CPU time are estimated.
     pub(crate) fn cost(&self) -> usize {
         self.json.len()
     }

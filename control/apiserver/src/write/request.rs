@@ -1,4 +1,5 @@
-//! What a caller asks of the [stages](super::stages): an object's address, a verb, and an *edit* that produces the new object.
+//! The input of a write's [stages](super::stages): the target object, a verb, and an *edit*, which
+//! is a function that produces the new object.
 
 use caravel_api::ApiError;
 use caravel_registry::Object;
@@ -10,7 +11,8 @@ use super::{Target, Writer, Written};
 pub(crate) struct Request<'a> {
     pub target: &'a Target,
     pub verb: Verb<'a>,
-    /// Otherwise the edit may find the old object without its managedFields.
+    /// Whether the edit needs the old object's managedFields. If not, it may get a cached object
+    /// that lacks them.
     pub reads_managed_fields: bool,
 }
 
@@ -18,29 +20,34 @@ pub(crate) struct Request<'a> {
 pub(crate) enum Verb<'a> {
     Create,
     Update,
-    /// The function authorizes the create, which the request's own verb does not.
+    /// An update that creates the object if it does not exist. The request was authorized only to
+    /// update or patch, so this function is called to authorize the create.
     UpdateOrCreate(&'a (dyn Fn() -> Result<(), ApiError> + Sync)),
 }
 
-/// It gets the old object, if there is one.
+/// Produces the new object from the old one, which is `None` in a create.
 pub(crate) type Edit<'a> =
     dyn FnMut(Option<&Current<'_>>) -> Result<(Box<dyn Object>, Origin), ApiError> + Send + 'a;
 
-/// Where a new object comes from.
+/// Where a new object comes from. This decides how it is defaulted, validated and recorded in
+/// managedFields.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// A client sent it, and will own what it changes. Its UID is a precondition.
+    /// A client sent it, and becomes the manager of the fields that it changes. Its UID is a
+    /// precondition.
     Client,
-    /// As [`Self::Client`], but it is the result of a patch. Another UID is then a change of an immutable field.
+    /// As [`Self::Client`], but it is the result of a patch. A different UID is then refused as a
+    /// change of an immutable field.
     Patch,
     /// Its managedFields are already updated, as by server-side apply.
     Tracked,
-    /// The server changed what no client may, as in a binding. It gets no defaults and no owner, and only its metadata is validated.
+    /// The server changed fields that no client may change, as when it binds a pod. The object gets
+    /// no defaults, its managedFields stay as they are, and only its metadata is validated.
     Server,
 }
 
 impl Writer<'_> {
-    /// Creates the object that `source` returns. It is called again only for a retry.
+    /// Creates the object that `source` returns. `source` is called again only for a retry.
     pub(crate) async fn create(
         &self,
         target: &Target,

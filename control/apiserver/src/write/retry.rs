@@ -38,7 +38,9 @@ impl<'a> Retry<'a> {
         }
     }
 
-    /// Takes the outcome of an attempt. Returns the result of the write, or `None` if it should be retried on `self.snapshot`.
+    /// Takes the outcome of an attempt. `is_reviewed` says whether webhooks or policies apply to
+    /// the write. Returns the result of the write, or `None` if it should be retried on
+    /// `self.snapshot`.
     pub(super) async fn after(
         &mut self,
         outcome: Result<Outcome, ApiError>,
@@ -64,6 +66,7 @@ impl<'a> Retry<'a> {
                 &self.target.name,
             ));
         }
+        // The retry repeats the work, so a large write needs a permit for its CPU time again.
         offload::reserve_again().await;
         Ok(None)
     }

@@ -16,7 +16,8 @@ impl<'a> Writer<'a> {
         options: &dyn Fn() -> Value,
     ) -> Result<Option<Box<Review<'a>>>, ApiError> {
         let (verb, kind) = match (operation, target.subresource) {
-            // These are reviewed as the creation of their body, by `admit_body`.
+            // Webhooks and policies see these writes as the creation of a Binding or an Eviction.
+            // `admit_body` handles that.
             (Operation::Update, "binding") | (Operation::Delete, "eviction") => return Ok(None),
             (Operation::Create, _) => ("CREATE", "CreateOptions"),
             (Operation::Update, _) => ("UPDATE", "UpdateOptions"),

@@ -1,6 +1,8 @@
 //! The stages of a create, an update, a patch and an apply. [`Writer::attempt`] lists them, and `stages/` has their code.
 //!
-//! Upstream has the first half in `endpoints/handlers/{create,update,patch}.go`, and the second in `registry/generic/registry/store.go`.
+//! In Kubernetes, the stages up to mutating admission are in
+//! `endpoints/handlers/{create,update,patch}.go`, and the later ones in
+//! `registry/generic/registry/store.go`.
 
 mod commit;
 mod encode;
@@ -28,31 +30,36 @@ use super::{Target, Writer, Written};
 use crate::admission::dynamic::Review;
 use crate::admission::{Admission, Operation};
 
-/// After this many, the client gets `AlreadyExists`.
+/// How often a create is retried because its name is taken. After that, the client gets
+/// `AlreadyExists`.
 const MAX_COLLISIONS: usize = 6;
 
 /// One attempt to write an object, on one version of the old object.
 struct Write<'a> {
     writer: &'a Writer<'a>,
-    /// A new object's name may be generated, or be set by a webhook.
+    /// The object's kind, namespace and name. The name can change during a create, because it may
+    /// be generated, or be set by a webhook.
     target: Cow<'a, Target>,
     /// The webhooks and policies, if any has a rule for this write.
     review: Option<&'a Review<'a>>,
     snapshot: Snapshot,
-    /// It is `None` in a create.
+    /// The old object. It is `None` in a create.
     stored: Option<Stored>,
-    /// The old object with the new one's spelling of equal quantities, if that differs.
+    /// A copy of the old object in which quantities are written as in the new one, such as `1Gi`
+    /// for `1073741824`. It is `None` if no such copy is needed.
     respelled: Option<Box<dyn Object>>,
     origin: Origin,
     /// The new object's managedFields. They are kept as JSON, because only webhooks need them decoded.
     managed_fields: Bytes,
-    /// A create carried a resourceVersion. Upstream refuses that last, after admission.
+    /// Whether this is a create whose object has a resourceVersion. As in Kubernetes, that is
+    /// refused only after admission.
     has_stray_version: bool,
     warnings: Vec<String>,
     now: Timestamp,
 }
 
-/// What the attempts of one write share, so that webhooks are asked about one object, and only once.
+/// The state that is kept between the attempts of one write: the applicable webhooks and policies,
+/// and the generated name and UID, so that webhooks see the same object in each attempt.
 #[derive(Default)]
 struct Shared<'a> {
     review: Option<(Operation, Option<Box<Review<'a>>>)>,
@@ -61,7 +68,8 @@ struct Shared<'a> {
 }
 
 impl<'w> Writer<'w> {
-    /// Stores the object that `edit` returns. If another write overtakes it, `edit` runs again on the newer object.
+    /// Stores the object that `edit` returns. If a concurrent write changes the object first,
+    /// `edit` runs again on the newer object.
     pub(crate) async fn write(
         &self,
         request: Request<'_>,
@@ -74,7 +82,9 @@ impl<'w> Writer<'w> {
                 .attempt(request, edit, &mut shared, &retry.snapshot)
                 .await
             {
-                Err(error) if error.is_already_exists() && shared.survives_collision(request) => {
+                Err(error)
+                    if error.is_already_exists() && shared.retry_after_collision(request) =>
+                {
                     Ok(Outcome::Overtaken(Revision(0)))
                 }
                 Err(error) if error.is_already_exists() => return Err(error),
@@ -98,12 +108,14 @@ impl<'w> Writer<'w> {
         // In a create or a PUT, the edit returns the request's object. Upstream: `UpdatedObject`.
         let mut new = write.patch(request.verb, edit)?;
         write.default(&mut *new);
-        // This also gives equal values one spelling in both objects, so that the later stages can compare with `==`.
+        // This also rewrites equal quantities, such as `1Gi` and `1073741824`, to the same text in
+        // both objects, so that the later stages can compare with `==`.
         write.track_fields(&mut new)?;
         write.mutate(&mut new, &mut shared.identity).await?;
         write.prepare(&mut *new, &mut shared.identity);
 
-        // These stages run again if something changes that the write only relies on, such as a free address or a quota.
+        // These stages run again after a conflict on another object that the write relies on, such
+        // as an IP address that it allocates or a quota.
         let mut transaction = Transaction::new(self, write.admission());
         let mut results = commit::WebhookResults::default();
         loop {
@@ -125,8 +137,9 @@ impl<'w> Writer<'w> {
 }
 
 impl Shared<'_> {
-    /// Whether a create whose name is taken is tried again: with another generated name, or as an update of the object that has appeared.
-    fn survives_collision(&mut self, request: Request<'_>) -> bool {
+    /// Counts a create whose name was taken, and returns whether it is tried again: with another
+    /// generated name, or as an update of the object that has appeared.
+    fn retry_after_collision(&mut self, request: Request<'_>) -> bool {
         self.collisions += 1;
         matches!(self.review, Some((Operation::Create, _)))
             && self.collisions <= MAX_COLLISIONS
@@ -135,7 +148,7 @@ impl Shared<'_> {
 }
 
 impl Write<'_> {
-    /// The old object, as the strategy and the plugins compare it.
+    /// The old object, as the kind's strategy and the admission plugins see it.
     fn old(&self) -> Option<&dyn Object> {
         let stored = self.stored.as_ref().map(|stored| &*stored.object);
         self.respelled.as_deref().or(stored)

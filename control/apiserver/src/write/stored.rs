@@ -1,4 +1,5 @@
-//! The stored object as a write reads it, from the store's typed cache if possible, and what a write leaves in that cache.
+//! Loads the old object for a write. The store caches the decoded form of built-in objects, without
+//! their managedFields. A write reads from that cache if it can, and puts its new object there.
 //! See `docs/adr/085-*`.
 
 use std::any::Any;
@@ -26,10 +27,13 @@ pub(super) struct Stored {
     pub entry: Arc<Entry>,
     /// The entry's JSON, unless a webhook has converted it to the request's version.
     pub json: Bytes,
-    /// Normalised.
+    /// The decoded object in canonical form: quantities are canonical, and zero values that Go
+    /// omits are removed.
     pub object: Arc<dyn Object>,
-    /// Whether `object` is what the stored bytes say, apart from managedFields. Members that do not change can then be copied.
+    /// Whether `object` is known to equal the stored bytes, apart from managedFields. An update can
+    /// then copy its unchanged top-level fields from those bytes, instead of encoding them.
     pub is_verbatim: bool,
+    /// A copy of `object` that was left over from loading it. It saves the caller a clone.
     spare: Option<Box<dyn Object>>,
 }
 
@@ -50,7 +54,9 @@ impl Stored {
         let object = resource
             .cached_or_decoded(entry.decoded(), &entry.json)
             .map_err(ApiError::internal)?;
-        // Admission or an earlier release may have stored it in another form. Most edits start from this copy.
+        // Admission or an earlier release may have stored the object in a form that is not
+        // canonical, so a copy is normalised and compared. If they are equal, the copy is kept for
+        // the caller to edit.
         let mut copy = object.clone_object();
         resource.normalise(&mut *copy);
         let is_verbatim = resource.same(&*copy, &*object);
@@ -84,10 +90,10 @@ impl Stored {
     }
 }
 
-/// The object as an edit finds it.
+/// The old object, as it is passed to the function that computes the new one.
 pub(crate) struct Current<'a> {
     pub old: &'a dyn Object,
-    /// What `old` was decoded from.
+    /// The JSON that `old` was decoded from.
     pub json: &'a [u8],
     /// See [`Stored::is_verbatim`].
     pub is_verbatim: bool,
@@ -101,7 +107,9 @@ impl Current<'_> {
     }
 }
 
-/// Has the commit cache `object`, whose encoding is the first change of `txn`, if decoding that would give the same.
+/// Attaches `object` to `txn`, so that the store caches it on commit. The first change of `txn`
+/// must be the object's encoding. It does nothing unless decoding that is known to give an equal
+/// object.
 pub(super) fn with_cached(txn: Txn, mut object: Box<dyn Object>) -> Txn {
     object.meta_mut().managed_fields = None;
     if !round_trip::is_exact(&*object) {

@@ -15,8 +15,9 @@ const ATTEMPTS: usize = 64;
 pub(super) struct Transaction<'a> {
     writer: &'a Writer<'a>,
     pub admission: Admission<'a>,
-    /// The namespace's lock. It is taken after a conflict, so that competing writers take turns.
-    turn: Option<OwnedMutexGuard<()>>,
+    /// The namespace's lock. It is taken after a conflict, so that competing writers retry one at a
+    /// time.
+    namespace_lock: Option<OwnedMutexGuard<()>>,
     attempts: usize,
 }
 
@@ -35,14 +36,14 @@ impl<'a> Transaction<'a> {
         Self {
             writer,
             admission,
-            turn: None,
+            namespace_lock: None,
             attempts: 0,
         }
     }
 
     /// Releases the namespace's lock, so that other writers do not wait for a webhook.
-    pub(super) fn end_turn(&mut self) {
-        self.turn = None;
+    pub(super) fn unlock_namespace(&mut self) {
+        self.namespace_lock = None;
     }
 
     /// Commits `change` with admission's changes and quota charges. `object` is the decoded form of `change`, for the store's
@@ -75,14 +76,15 @@ impl<'a> Transaction<'a> {
         if self.attempts == ATTEMPTS {
             return Err(ApiError::stale(&target.resource_type, &target.name));
         }
-        if self.turn.is_none() {
+        if self.namespace_lock.is_none() {
             let lock = writer
                 .pipeline
                 .turns
                 .get(&target.namespace, Default::default);
-            self.turn = Some(lock.lock_owned().await);
+            self.namespace_lock = Some(lock.lock_owned().await);
         }
         self.admission.snapshot = writer.newer(revision).await?;
+        // The retry repeats the work, so a large write needs a permit for its CPU time again.
         offload::reserve_again().await;
         Ok(Commit::Again)
     }

@@ -21,7 +21,7 @@ pub(super) enum Format {
     Pretty,
     Yaml,
     Protobuf,
-    /// A `ListObjectsResponse` with gRPC's prefix.
+    /// A `ListObjectsResponse` after gRPC's five-byte length prefix.
     Grpc,
 }
 
@@ -46,8 +46,9 @@ pub(super) struct Encoder {
     pub api_version: String,
     pub kind: String,
     pub metadata: Value,
-    /// The list's JSON without `field` and the closing brace.
+    /// The list's JSON without its items and the closing brace.
     pub head: String,
+    /// The name of the field that holds the items: `items`, or `rows` in a Table.
     pub field: &'static str,
     pub shape: ItemShape,
 }
@@ -107,6 +108,7 @@ impl Encoder {
         Ok(([&[0][..], &length.to_be_bytes()].concat(), tail))
     }
 
+    /// Encodes a batch of items. `is_first` says whether the batch begins the list.
     pub(super) fn items(&self, items: &[Item], is_first: bool) -> Result<Vec<u8>, ApiError> {
         let shape = match &self.shape {
             ItemShape::WithoutType(_) if self.format.needs_length() => &ItemShape::Whole,
@@ -154,7 +156,8 @@ impl Encoder {
         Ok(out)
     }
 
-    /// The item's entry, if this list consists of whole objects in protobuf.
+    /// The item's cached serializations, if they are of use: this list must consist of whole
+    /// objects of a built-in kind in protobuf.
     fn cacheable<'a>(&self, item: &'a Item) -> Option<&'a Cacheable> {
         let applies =
             self.format == Format::Protobuf && matches!(self.shape, ItemShape::WithoutType(_));
@@ -170,7 +173,7 @@ impl Encoder {
         items.iter().map(length).sum()
     }
 
-    /// The cost of encoding `items`, in the units of [`crate::request::offload`].
+    /// The CPU cost of encoding `items`. One unit is the time to decode one byte of JSON.
     pub(super) fn cost(&self, items: &[Item]) -> usize {
         if let Some(length) = self.cached_length(items) {
             return length / 256;
@@ -187,7 +190,7 @@ impl Encoder {
     }
 }
 
-/// Fails for a kind of list that has no protobuf form.
+/// The protobuf encoder for a kind of list. It fails if that kind has no protobuf form.
 pub(super) fn protobuf<'a>(
     api_version: &'a str,
     list_kind: &'a str,
@@ -196,7 +199,7 @@ pub(super) fn protobuf<'a>(
     caravel_protobuf::List::new(api_version, kind).map_err(ApiError::internal)
 }
 
-/// A length-delimited protobuf field.
+/// Appends a length-delimited protobuf field.
 fn push_field(out: &mut Vec<u8>, number: u8, bytes: &[u8]) {
     out.push(number << 3 | 2);
     let mut length = bytes.len();

@@ -1,4 +1,5 @@
-//! The items of a list, which are converted to their version and shape only when they are sent.
+//! The items of a list. An item is converted only when it is sent: to the requested API version,
+//! and to the requested *shape*, which is the object, its metadata or a Table row.
 
 use std::sync::Arc;
 
@@ -12,8 +13,10 @@ use crate::encoding::shape::{self, Include};
 
 pub(crate) struct Item {
     pub(super) json: Bytes,
-    /// The version to convert it to, and the revision that wrote it. It is `None` if the stored bytes are served unchanged.
+    /// The API version to convert the object to, and the revision at which the object was written.
+    /// It is `None` if `json` can be served unchanged.
     conversion: Option<(ResourceTypeRef, Revision)>,
+    /// The store's cache of the object's serializations, if it applies to this item.
     pub(super) cacheable: Option<Cacheable>,
 }
 
@@ -22,6 +25,7 @@ pub(super) enum ItemShape {
     /// The object without `kind` and `apiVersion`. The string is the prefix to strip from an object that begins with those two.
     WithoutType(String),
     Metadata,
+    /// A Table row. The timestamp is the current time, from which ages are computed.
     Row(ResourceTypeRef, Include, jiff::Timestamp),
 }
 
@@ -38,13 +42,13 @@ impl From<Bytes> for Item {
 impl Item {
     pub(crate) fn stored(resource_type: &ResourceTypeRef, entry: &Arc<Entry>) -> Self {
         let cacheable = Cacheable::new(resource_type, entry);
-        let ready = cacheable
+        let cached_json = cacheable
             .as_ref()
             .and_then(|entry| entry.ready(Serialization::Json));
-        let is_served = ready.is_some()
+        let is_served = cached_json.is_some()
             || shape::is_served_as_stored(resource_type, &entry.json, entry.revision);
         Self {
-            json: ready.unwrap_or_else(|| entry.json.clone()),
+            json: cached_json.unwrap_or_else(|| entry.json.clone()),
             conversion: (!is_served).then(|| (resource_type.clone(), entry.revision)),
             cacheable,
         }
@@ -81,7 +85,8 @@ impl Item {
     }
 }
 
-/// Appends slices of `item` that leave out `apiVersion` and `kind` wherever they are; a ConfigMap has its `data` between them.
+/// Appends slices of `item` that leave out `apiVersion` and `kind`. The two need not be adjacent:
+/// with sorted keys, a ConfigMap has its `data` between them.
 pub(super) fn push_without_type_meta(parts: &mut Vec<Bytes>, item: &Bytes) {
     let mut spans: Vec<_> = ["apiVersion", "kind"]
         .into_iter()

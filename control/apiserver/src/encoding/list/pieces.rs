@@ -18,12 +18,16 @@ use crate::connection::body::{self, Body, BoxError};
 use crate::connection::holder::Holder;
 use crate::request::offload;
 
-/// Bytes of objects in one piece.
+/// The approximate bytes of objects in one piece.
 const PIECE: usize = 64 << 10;
-/// A format that begins with its length is encoded once to measure it. All lists together keep this many bytes of that output,
-/// and encode the rest again when they send it. No list waits for this memory or fails without it, so it is not divided among
-/// holders.
+/// The limit on encoded pieces that all lists together keep in memory, in bytes.
+///
+/// Protobuf and gRPC begin with the length of the list, so its items are encoded in advance to
+/// measure them. A list keeps as much of that output as this limit allows, and encodes the rest
+/// again when it is sent. No list waits for this memory or fails without it, so it need not be
+/// shared fairly among users.
 pub(super) const MEASURED_BYTES: usize = 32 << 20;
+/// One permit for each of those bytes. `PerHost` gives each server in a simulation its own.
 static MEASURED: PerHost<Semaphore> = PerHost::new(|| Semaphore::new(MEASURED_BYTES));
 
 enum Piece {
@@ -34,12 +38,15 @@ enum Piece {
     Items(Vec<Item>),
 }
 
+/// Encodes a list into a single buffer.
 pub(super) fn whole(encoder: &Encoder, items: &[Item]) -> Result<Body, ApiError> {
     let items = encoder.items(items, true)?;
     let (head, tail) = encoder.envelope(items.len())?;
     Ok(body::full([head, items, tail].concat()))
 }
 
+/// Builds a body that encodes a list as it is read. `holder` is the user, namespace or address that
+/// this work is charged to.
 pub(super) fn stream(encoder: Encoder, items: Vec<Item>, holder: Holder) -> Result<Body, ApiError> {
     let needs_length = encoder.format.needs_length();
     let mut length = 0;

@@ -1,4 +1,5 @@
-//! A list that is sent in pieces equals the one that is encoded whole.
+//! Tests of list responses. A list that is streamed in pieces, or built from cached serializations,
+//! must equal the same list encoded in one step.
 
 use super::*;
 use crate::encoding::shape;
@@ -7,6 +8,7 @@ use caravel_store::{Serialization, Snapshot};
 use http_body::Body as _;
 use k8s_openapi::api::core::v1::ConfigMap;
 
+/// Encodes a list, and returns the frames of the response body.
 async fn frames(list: List, accepted: Accepted) -> Vec<Bytes> {
     let mut body = list
         .encode(accepted, false, Holder::Server)
@@ -32,6 +34,7 @@ fn config_maps(count: usize, size: usize) -> Vec<Item> {
         .collect()
 }
 
+/// The same ConfigMaps in each shape: as objects, as metadata only, and as a Table.
 fn shapes(count: usize, size: usize) -> [List; 3] {
     let metadata = || json!({"resourceVersion": "7", "continue": "next"});
     let items = || config_maps(count, size);
@@ -84,8 +87,10 @@ async fn lists_stream_in_every_shape_and_encoding() {
     }
 }
 
+/// A protobuf list is encoded in advance to measure its length. The pieces that do not fit into
+/// `MEASURED_BYTES` are discarded, and must be encoded again when they are sent.
 #[tokio::test]
-async fn a_protobuf_list_is_complete_beyond_the_memory_for_measuring() {
+async fn a_protobuf_list_that_exceeds_the_buffer_limit_is_sent_in_full() {
     let object = config_maps(1, 500_000).remove(0).json;
     let count = pieces::MEASURED_BYTES / 700_000 + 2;
     let items = (0..count).map(|_| object.clone().into()).collect();
@@ -100,7 +105,7 @@ async fn a_protobuf_list_is_complete_beyond_the_memory_for_measuring() {
 }
 
 #[tokio::test]
-async fn only_built_in_items_lose_their_type() {
+async fn only_built_in_items_omit_api_version_and_kind() {
     for (item, expected) in [
         (
             r#"{"apiVersion":"v1","kind":"K","a":{"kind":"K"}}"#,
@@ -165,6 +170,7 @@ async fn a_list_is_the_same_from_the_cache_and_is_not_encoded_again() {
                 assert!(sent == expected, "{count} {encoding:?}");
                 cached.extend(entries().map(|entry| entry.serialized(form).unwrap()));
             }
+            // Both lists must have used the same cached buffers.
             let addresses: Vec<_> = cached.iter().map(|bytes| bytes.as_ptr()).collect();
             assert_eq!(addresses[..count], addresses[count..]);
         }

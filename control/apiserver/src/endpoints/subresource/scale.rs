@@ -7,7 +7,7 @@ use caravel_schema::{Schema, TypeRef};
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
-use super::{same_value, shown, untyped};
+use super::{check_value_matches_path, decode_body_as_value, shown};
 use crate::connection::body::Body;
 use crate::conversion;
 use crate::encoding::respond;
@@ -50,8 +50,8 @@ pub(crate) async fn scale(
         }
         _ => {
             let writer = writer(pipeline, context, "UpdateOptions")?;
-            let scale = untyped(context, body, "Scale", "").await?;
-            same_value(target, "Scale", &scale)?;
+            let scale = decode_body_as_value(context, body, "Scale", "").await?;
+            check_value_matches_path(target, "Scale", &scale)?;
             check_fields(context, &writer, target, &scale, false)?;
             (writer, Change::Replace(scale))
         }
@@ -85,6 +85,7 @@ async fn get(
     let json = conversion::read(&pipeline.converter, resource_type, entry.json.clone()).await?;
     let object: Value = serde_json::from_slice(&json).map_err(ApiError::internal)?;
     let mut scale = scale_of(resource_type, &object).map_err(ApiError::internal)?;
+    // This copies the annotation that marks a workload as scaled to zero by its autoscaler.
     autoscaled::copy(&object, &mut scale);
     if scale["spec"]["replicas"].is_null() {
         let path = replicas_path(resource_type);
@@ -95,7 +96,9 @@ async fn get(
 }
 
 impl Change {
-    /// Changes the object's Scale, and copies the replicas, their owners and the precondition back.
+    /// Applies the change to the Scale of the workload `object`. It then copies the new replicas,
+    /// their entries in managedFields, and the resourceVersion, which is a precondition, to the
+    /// workload.
     fn apply_to(
         &self,
         object: &mut Value,
@@ -106,7 +109,7 @@ impl Change {
         let mut old = scale_of(resource_type, object).map_err(ApiError::internal)?;
         managed::scale::to_subresource(object, path, &mut old);
         let manager = writer.manager(target, API_VERSION, time::now());
-        let (new, is_tracked) = match self {
+        let (new, has_updated_managed_fields) = match self {
             Self::Replace(scale) => (scale.clone(), false),
             Self::Patch(patch) if patch.form == Form::Apply => {
                 (apply(writer, &manager, &old, &patch.value)?, true)
@@ -126,7 +129,7 @@ impl Change {
         autoscaled::copy(&new, object);
         object["metadata"]["resourceVersion"] = new["metadata"]["resourceVersion"].clone();
         let mut tracked = new;
-        if !is_tracked {
+        if !has_updated_managed_fields {
             tracked = without_zero(json!({"spec": {"replicas": replicas}}));
             let old = without_zero(old);
             managed::track_values(Some(&old), &mut tracked, scale_type(), &manager);
@@ -145,7 +148,9 @@ fn apply(
     let old = without_zero(old.clone());
     let merge = |force| managed::apply(Some(&old), applied, scale_type(), manager, force);
     let mut result = merge(writer.options.force.unwrap_or(false));
-    // Earlier releases let an apply change replicas that nobody owned.
+    // If the replicas have no recorded manager, Kubernetes reports a conflict with the placeholder
+    // `before-first-apply`. Earlier releases accepted such an apply, so it is forced, with a
+    // warning.
     let mut owners = old["metadata"]["managedFields"]
         .as_array()
         .into_iter()
@@ -189,9 +194,10 @@ fn replicas_path(resource_type: &ResourceType) -> &str {
     custom.map_or(managed::scale::REPLICAS, |replicas| replicas.path())
 }
 
-/// Checks the name and the kind of an applied Scale. The parent's kind is accepted too, because kubectl sends that.
+/// Checks the name and the kind of an applied Scale. The kind of the parent workload, such as
+/// Deployment, is accepted too, because kubectl sends that.
 fn check_applied(target: &Target, scale: &Value) -> Result<(), ApiError> {
-    same_value(target, "Scale", scale)?;
+    check_value_matches_path(target, "Scale", scale)?;
     if scale["kind"] == "Scale" || scale["kind"] == target.resource_type.kind.as_str() {
         return Ok(());
     }
@@ -200,7 +206,9 @@ fn check_applied(target: &Target, scale: &Value) -> Result<(), ApiError> {
     ))
 }
 
-/// Warns of unknown fields. An apply without replicas may scale to zero, so it must be a Scale in which nothing is misspelt.
+/// Warns of unknown fields, or refuses them under strict validation. An apply without
+/// `spec.replicas` can scale the workload to zero, so it must be a Scale without unknown fields: a
+/// misspelt `replicas` would otherwise stop every pod.
 fn check_fields(
     context: &RequestContext,
     writer: &Writer<'_>,
@@ -236,6 +244,7 @@ fn check_fields(
 
 fn respond_with_scale(context: &RequestContext, scale: &Value) -> Result<Response<Body>, ApiError> {
     if context.accepted.shape != Shape::Table {
+        // This responds with the Scale itself.
         return shown(context, StatusCode::OK, scale);
     }
     let (columns, cells) = table::of_scale(scale, time::now());

@@ -27,6 +27,7 @@ pub(crate) async fn token(
     let options = WriteOptions::parse(&context.query, context.user_agent(), "CreateOptions")?;
     let mut request: TokenRequest = decoded(context, body).await?;
     let meta = &request.metadata;
+    // The body's name and namespace must match the path's.
     same(
         target,
         "TokenRequest",
@@ -134,7 +135,9 @@ fn machine_uid(
     spec: &TokenSpec,
 ) -> Option<String> {
     match &spec.bound {
-        // Never the stored UID: the node may have been revoked since it was authenticated.
+        // The token records the UID of its node's machine, so that revoking the machine revokes the
+        // token too. For a request by a node, that is the UID in the node's own credential. If the
+        // node was revoked after it authenticated, the stored UID is already that of its successor.
         _ if context.user.as_node().is_some() => Some(context.user.uid.clone()),
         Some(
             Bound::Pod {
@@ -168,6 +171,7 @@ fn restrict(
     admit(&change, &admission.view()).map_err(|why| admission.forbidden(why))
 }
 
+/// Looks up the pod, Secret or node that the request binds the token to, if there is one.
 fn bound(
     snapshot: &caravel_store::Snapshot,
     target: &Target,
@@ -182,7 +186,7 @@ fn bound(
     };
     let kind = reference.kind.as_deref().unwrap_or_default();
     let name = reference.name.clone().unwrap_or_default();
-    let found = |plural: &str, uid: Option<String>| -> Result<String, ApiError> {
+    let checked_uid = |plural: &str, uid: Option<String>| -> Result<String, ApiError> {
         let resource_type =
             kinds::by_resource("", "v1", plural).ok_or_else(ApiError::no_such_resource)?;
         let uid = uid.ok_or_else(|| ApiError::not_found(resource_type, &name))?;
@@ -205,7 +209,7 @@ fn bound(
             let pod = snapshot
                 .get::<Pod>(&ObjectName::new(target.namespace.as_str(), name.as_str()))
                 .map_err(ApiError::internal)?;
-            let uid = found(
+            let uid = checked_uid(
                 "pods",
                 pod.as_ref().and_then(|pod| pod.metadata.uid.clone()),
             )?;
@@ -229,7 +233,7 @@ fn bound(
             Bound::Pod { name, uid, node }
         }
         "Secret" => {
-            let uid = found(
+            let uid = checked_uid(
                 "secrets",
                 view.secret(&target.namespace, &name)
                     .map(|secret| secret.uid),
@@ -237,7 +241,7 @@ fn bound(
             Bound::Secret { name, uid }
         }
         "Node" => {
-            let uid = found("nodes", view.node(&name).map(|node| node.uid))?;
+            let uid = checked_uid("nodes", view.node(&name).map(|node| node.uid))?;
             Bound::Node { name, uid }
         }
         other => {

@@ -33,6 +33,8 @@ pub(crate) async fn create(
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let mut writer = writer(pipeline, context, "CreateOptions")?;
+    // A real create would replace a built-in APIService of this name, so a dry run must not fail
+    // with AlreadyExists.
     writer.options.ignores_existing =
         writer.options.dry_run && context.would_replace.get().is_some();
     let mut sent =
@@ -68,7 +70,7 @@ pub(crate) async fn replace(
         let object = sent.take()?;
         if current.is_some() && !resource.allow_unconditional_update() && !is_conditional(&*object)
         {
-            return Err(unconditional(target));
+            return Err(missing_resource_version(target));
         }
         Ok((object, Origin::Client))
     };
@@ -76,12 +78,13 @@ pub(crate) async fn replace(
     written(context, target, done, sent.warnings)
 }
 
+/// Whether the object has a resourceVersion, which is then a precondition of the update.
 fn is_conditional(object: &dyn Object) -> bool {
     let version = object.meta().resource_version.as_deref();
     version.is_some_and(|version| !matches!(version, "" | "0"))
 }
 
-fn unconditional(target: &Target) -> ApiError {
+fn missing_resource_version(target: &Target) -> ApiError {
     let path = Path::new("metadata").child("resourceVersion");
     let errors = vec![FieldError::invalid(
         &path,
@@ -129,14 +132,14 @@ pub(crate) async fn delete(
     writer.options.dry_run |= options.dry_run;
     let mut done = writer.delete(target, &options).await?;
     if !done.deleted {
-        done.json = after_deletion(pipeline, context, &target.version, done.json).await?;
+        done.json = convert_deleted(pipeline, context, &target.version, done.json).await?;
     }
-    answer_deleted(context, target, done)
+    respond_to_deletion(context, target, done)
 }
 
 /// Converts a deleted object to the requested version. If its conversion webhook fails, the deletion still succeeds, and only the
 /// metadata is returned.
-async fn after_deletion(
+async fn convert_deleted(
     pipeline: &Pipeline,
     context: &RequestContext,
     resource_type: &ResourceTypeRef,
@@ -150,7 +153,9 @@ async fn after_deletion(
     })
 }
 
-pub(crate) fn answer_deleted(
+/// Responds with a Status, or with the object if it still exists or its kind returns deleted
+/// objects.
+pub(crate) fn respond_to_deletion(
     context: &RequestContext,
     target: &Target,
     done: Written,
@@ -205,7 +210,8 @@ pub(crate) async fn delete_collection(
                 .is_some_and(|json| selection.matches_converted(&json))
         });
     }
-    // Limit the concurrency to the memory that the request has reserved for decoding.
+    // The request has reserved memory for decoding at most `MAX_PRICED` bytes of JSON, so the
+    // objects that are deleted concurrently must together stay below that.
     let largest = entries
         .iter()
         .map(|entry| entry.json.len())
@@ -227,7 +233,7 @@ pub(crate) async fn delete_collection(
         .map(|target| async move {
             match writer.delete(&target, options).await {
                 Ok(done) => {
-                    let json = after_deletion(pipeline, context, resource_type, done.json).await?;
+                    let json = convert_deleted(pipeline, context, resource_type, done.json).await?;
                     shape::versioned(resource_type, json, done.revision).map(Some)
                 }
                 Err(error) if error.is_not_found() => Ok(None),

@@ -32,7 +32,8 @@ const EXPIRED: &str = "The provided continue parameter is too old to display a c
 
 /// The lifetime of a continue token. Each page issues a new one, so a list may take longer as long as its client keeps paging.
 const TOKEN_SECONDS: i64 = 300;
-/// The most bytes of a key in a token, which must fit in a URL. Only names without a maximum length, such as a Role's, are longer.
+/// The most bytes of a key that a token holds, because the token must fit in a URL. A key can be
+/// longer only if its kind does not limit the length of names, as with Roles.
 const MAX_START: usize = 1024;
 
 /// A continue token: the position of the next page, and the revision to read it at (-1 for the current one).
@@ -53,9 +54,10 @@ struct Token {
 /// The first object of the next page.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
 struct Position {
-    /// Its key, without the kind's prefix.
+    /// The object's key, without the kind's prefix, and truncated to `MAX_START` bytes.
     start: String,
-    /// Its revision, if `start` is only the beginning of its key. No other object has the same revision.
+    /// The object's revision, if `start` was truncated. It identifies the object, because no other
+    /// object has the same revision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     revision: Option<Revision>,
 }
@@ -68,8 +70,8 @@ impl Position {
         }
     }
 
-    /// Advances `range`, which begins at `start`, to the object. If that has changed since, the list may repeat objects, but
-    /// omits none.
+    /// Advances `range`, which begins at `start`, to the object. If the object has changed since
+    /// the token was issued, the list may repeat objects, but omits none.
     fn seek(&self, snapshot: &Snapshot, range: KeyRange) -> KeyRange {
         let found = self.revision.and_then(|revision| {
             snapshot
@@ -124,14 +126,14 @@ pub(crate) async fn list(
     resource_type: &ResourceTypeRef,
 ) -> Result<Response<Body>, ApiError> {
     let selection = Selection::of(resource_type, context)?;
-    let whole = selection.range(&context.info.namespace);
+    let full_range = selection.range(&context.info.namespace);
     let limit = limit(&context.query)?.unwrap_or(usize::MAX);
     let Start {
         snapshot,
         range,
         remaining,
-    } = start(reader, context, resource_type, &whole).await?;
-    reader.store.record_list(whole.start.kind_prefix());
+    } = start(reader, context, resource_type, &full_range).await?;
+    reader.store.record_list(full_range.start.kind_prefix());
     let mut found = selection
         .find(&snapshot, &range, limit.saturating_add(1))
         .await;
@@ -234,7 +236,7 @@ async fn start(
     reader: &Reader,
     context: &RequestContext,
     resource_type: &ResourceType,
-    whole: &KeyRange,
+    full_range: &KeyRange,
 ) -> Result<Start, ApiError> {
     let query = &context.query;
     let version = query.text("resourceVersion");
@@ -253,12 +255,12 @@ async fn start(
             resource_type.prefix(None).start,
             token.position.start
         ));
-        if !whole.contains(&start) {
+        if !full_range.contains(&start) {
             return Err(ApiError::bad_request(
                 "continue key is not valid: it does not belong to this list",
             ));
         }
-        let range = whole.from_start(start);
+        let range = full_range.from_start(start);
         if token.rv < 0 {
             let snapshot = freshness::current(&reader.store).await?;
             return Ok(Start {
@@ -301,7 +303,7 @@ async fn start(
     };
     Ok(Start {
         snapshot,
-        range: whole.clone(),
+        range: full_range.clone(),
         remaining: None,
     })
 }
@@ -352,7 +354,8 @@ fn expired(position: Position) -> ApiError {
     }
 }
 
-/// With its warnings and framing, a gRPC response with this many bytes of objects is below the default limit of 4 MiB.
+/// The most bytes of deleted objects in a gRPC response. With warnings and framing, the response
+/// then stays below gRPC's default limit of 4 MiB.
 const MAX_DELETED_OVER_GRPC: usize = 3 << 20;
 
 /// The response that lists what was deleted. For a gRPC call, it lists only the first objects and counts the others.
@@ -405,7 +408,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens() {
+    fn a_token_round_trips_and_expires() {
         let position = Position::new("default/a", Revision(3));
         let text = Token::write(7, position.clone(), None);
         let (token, now) = (

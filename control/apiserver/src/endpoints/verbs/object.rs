@@ -17,7 +17,8 @@ use caravel_registry::Object;
 #[cfg(test)]
 mod tests;
 
-/// The largest protobuf body that is decoded in a single pass. Its JSON cannot exceed the limit that transcoding would enforce.
+/// The largest protobuf body that is decoded directly. A larger one is first converted to JSON,
+/// which enforces a limit on the size of that JSON. A body of this size cannot reach that limit.
 const MAX_SINGLE_PASS: usize = 256 << 10;
 
 type Decoder =
@@ -72,6 +73,7 @@ impl<'a> RequestObject<'a> {
         })
     }
 
+    /// Returns the object for one attempt to write it.
     pub(super) fn take(&mut self) -> Result<Box<dyn Object>, ApiError> {
         match self.decoded.take() {
             Some(object) => Ok(object),

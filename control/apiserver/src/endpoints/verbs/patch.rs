@@ -37,7 +37,8 @@ const FORMS: &[(&str, Form)] = &[
     ("application/apply-patch+yaml", Form::Apply),
 ];
 
-/// The forms that a kind accepts. A custom resource has no merge keys for a strategic patch.
+/// The patch types that a kind accepts. A custom resource accepts no strategic merge patch, because
+/// its schema has no merge keys.
 fn forms(resource_type: &ResourceType) -> impl Iterator<Item = &'static (&'static str, Form)> {
     let is_custom = resource_type.custom.is_some();
     FORMS
@@ -88,7 +89,8 @@ impl Patch {
             bytes = yaml_to_json(&bytes, caravel_registry::types(resource_type))?;
         }
         let patch = Self::parse(form, bytes)?;
-        // Each `copy` of a JSON Patch can double the object.
+        // Each `copy` of a JSON Patch can double the object, so even a short patch is moved off the
+        // async workers.
         let mut operations = patch.value.as_array().into_iter().flatten();
         if operations.any(|operation| operation["op"] == "copy") {
             offload::reserve(offload::MEDIUM).await;
@@ -168,8 +170,8 @@ pub(crate) async fn patch(
     }
     let mut warnings = Vec::new();
     let validation = std::mem::take(&mut writer.options.validation);
-    // An error quotes the patched object only to a user who may get it. Authorization lets a node patch the status of any pod,
-    // but read only its own pods.
+    // An error quotes the patched object only to a user who may get it. That matters for nodes: the
+    // authorizer lets a node patch the status of any pod, but read only its own pods.
     let quote = |result: &Value| match authorization::also(&pipeline.store, context, "get") {
         Ok(()) => without_managed_fields(result.clone()).to_string(),
         Err(_) => patch.value.to_string(),
@@ -218,7 +220,7 @@ fn patched(
     }
     match version::from_value(version, value) {
         Ok(object) => Ok((object, unknown)),
-        // Upstream's message quotes the last thing that it decoded, which is the patch itself here.
+        // For a strategic merge patch, Kubernetes' message quotes the patch instead of the result.
         Err(error) if patch.form == Form::Strategic => Err(invalid_patch(
             format_like_go(&patch.value),
             error.to_string(),

@@ -42,13 +42,14 @@ use form::Form;
 
 /// Upstream's `--min-request-timeout`: watches without a timeout end after one to two times this.
 const MIN_TIMEOUT: u64 = 1800;
-/// The most bytes of frames that are encoded ahead and sent together.
+/// The most bytes of *frames* (encoded events) that are prepared ahead and sent in one write.
 const BATCH: usize = 64 * 1024;
 
 /// Where a watch begins.
 struct Start {
     /// The snapshot whose objects are sent first, as ADDED events.
     initial: Option<Snapshot>,
+    /// The watch sends the changes after this revision.
     after: Revision,
     /// Whether a bookmark marks the end of those initial events.
     mark_end: bool,
@@ -58,6 +59,7 @@ struct Start {
 pub(crate) struct Watches {
     pub store: Store,
     pub converter: Arc<Converter>,
+    /// Under load, briefly delays busy watches, so that each write carries several events.
     pub coalescer: Coalescer,
     pub metrics: RequestMetrics,
     /// It is cancelled when the server shuts down.
@@ -128,8 +130,8 @@ pub(crate) async fn watch(
     Ok(stream.response())
 }
 
-/// Completes at the timeout, at shutdown, or when the server loses its quorum. It is created once, so that no timer is set for
-/// each event.
+/// Completes at the timeout, at shutdown, or when the server loses its quorum. A watch creates this
+/// future once, so that it sets no timer for each event.
 pub(crate) fn ended(
     store: &Store,
     ending: &CancellationToken,
@@ -137,6 +139,7 @@ pub(crate) fn ended(
 ) -> BoxFuture<'static, ()> {
     let (ending, mut contact) = (ending.clone(), store.contact());
     let deadline = tokio::time::sleep(timeout);
+    // `rare` polls these branches only when one of them was woken, and not for every event.
     rare(async move {
         tokio::select! {
             () = deadline => {}
@@ -269,8 +272,11 @@ fn event_kind_for(selection: &Selection, event: &Event) -> Option<EventKind> {
     }
 }
 
+/// The state of one watch response.
 struct Stream {
+    /// The user, namespace or client address that the encoding work is charged to.
     holder: Holder,
+    /// Encodes events in the format that the client has requested.
     form: Form,
     selection: Selection,
     bookmarks: bool,
@@ -279,20 +285,25 @@ struct Stream {
     initial: VecDeque<Arc<Entry>>,
     /// The revision of the bookmark that follows the initial objects, until it is queued.
     end_mark: Option<Revision>,
+    /// The frames that are encoded, but not sent yet.
     ready: VecDeque<Bytes>,
     /// The bytes in `ready`. Further events stay in the store's ring buffer, which all watches share.
     ready_bytes: usize,
-    /// The cost of the work done since this task last yielded.
+    /// The cost of the work done since this task last yielded, as bytes of JSON to decode.
     spent: usize,
     coalescer: Coalescer,
-    /// The end of the coalescer's tick. Until then, events accumulate in the store's ring buffer.
+    /// The time until which the coalescer delays the next write. Until then, events accumulate in
+    /// the store's ring buffer.
     held_until: Option<Instant>,
     /// `None` once the watch has ended. The frames in `ready` are still sent.
     source: Option<Watch>,
+    /// For a custom resource, the watch on its CRD. A change of the CRD ends this watch.
     definition: Option<CrdWatch>,
     /// Set if a conversion webhook converts the objects.
     converter: Option<Arc<Converter>>,
+    /// The metric of sent events.
     sent: IntCounter,
+    /// Counts this watch in the metric of long-running requests, until it is dropped.
     _counted: Guard,
 }
 
@@ -387,10 +398,10 @@ impl Stream {
                 }
             };
             if self.converter.is_some() {
-                Box::pin(self.take_converted(item)).await;
+                Box::pin(self.queue_converted_item(item)).await;
                 continue;
             }
-            self.take(item).await;
+            self.queue_item(item).await;
             while self.ready_bytes < BATCH
                 && !self.definition.as_mut().is_some_and(CrdWatch::has_changed)
                 && let Some(event) = self
@@ -398,9 +409,9 @@ impl Stream {
                     .as_mut()
                     .and_then(|source| source.try_next().transpose())
             {
-                self.take(event.map(WatchItem::Event)).await;
+                self.queue_item(event.map(WatchItem::Event)).await;
             }
-            // A full batch means that the watch is behind.
+            // A full batch means that the watch is behind, so it is not delayed.
             if (1..BATCH).contains(&self.ready_bytes) {
                 self.held_until = self.coalescer.wrote(Instant::now());
             }
@@ -446,7 +457,9 @@ impl Stream {
         }
     }
 
-    async fn take(&mut self, item: Result<WatchItem, caravel_store::Gone>) {
+    /// Queues the frame for an event, a bookmark or an error from the store. Costly encoding runs
+    /// off the async workers.
+    async fn queue_item(&mut self, item: Result<WatchItem, caravel_store::Gone>) {
         let cost = match &item {
             Ok(WatchItem::Event(event)) => {
                 self.coalescer.record_event(event.seen);

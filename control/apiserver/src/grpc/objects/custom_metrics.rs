@@ -1,4 +1,5 @@
-//! Reads custom and external metrics, with numbers beside their quantities.
+//! The gRPC calls that read custom and external metrics. Each value is returned both as a
+//! Kubernetes quantity and as a number.
 
 use crate::grpc::call::{Call, decode};
 use crate::grpc::status::invalid;
@@ -44,15 +45,21 @@ pub(super) async fn custom(
     if !request.name.is_empty() && !request.label_selector.is_empty() {
         return Err(invalid("label_selector", "must be empty with a name"));
     }
-    // Every adapter serves this version.
-    let of = |plural: &str| resource("custom.metrics.k8s.io", "v1beta1", plural);
+    // Every metrics adapter serves `v1beta1`.
+    let custom_metrics_resource =
+        |plural: &str| resource("custom.metrics.k8s.io", "v1beta1", plural);
     let url = match (&*request.resource, &*request.name) {
         ("", _) => return Err(invalid("resource", "required")),
         ("namespaces", "") => return Err(invalid("name", "required for a namespace's metric")),
-        ("namespaces", name) => Url::collection(Some(&of("metrics")), name)?,
+        ("namespaces", name) => Url::collection(Some(&custom_metrics_resource("metrics")), name)?,
         (plural, name) => {
             let name = if name.is_empty() { "*" } else { name };
-            Url::object(Some(&of(plural)), &request.namespace, name, "")?
+            Url::object(
+                Some(&custom_metrics_resource(plural)),
+                &request.namespace,
+                name,
+                "",
+            )?
         }
     };
     let url = url.segment("metric", &request.metric)?.query(&[

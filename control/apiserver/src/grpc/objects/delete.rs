@@ -1,4 +1,5 @@
-//! Deletes an object or a collection.
+//! The gRPC calls that delete an object or a collection. Each is run as the equivalent HTTP
+//! request.
 
 use super::{read, write};
 use crate::grpc::call::{Call, JSON};
@@ -21,8 +22,7 @@ pub(super) async fn object(
         request.grace_period_seconds,
         request.dry_run,
     );
-    options["preconditions"] =
-        json!({"uid": given(&request.uid), "resourceVersion": given(&request.resource_version)});
+    options["preconditions"] = json!({"uid": non_empty(&request.uid), "resourceVersion": non_empty(&request.resource_version)});
     let content = (JSON, options.to_string().into_bytes());
     let deleted = write::send(call, Method::DELETE, url, content).await?;
     Ok(DeleteObjectResponse {
@@ -47,6 +47,7 @@ pub(super) async fn collection(
     let content = (JSON, options.to_string().into_bytes());
     let deleted = write::send(call, Method::DELETE, url, content).await?;
     let list = read::split(&deleted.object).await?;
+    // To stay within gRPC's size limit, the response lists only the first deleted objects.
     let omitted = usize::try_from(list.remaining_item_count.unwrap_or(0)).unwrap_or(0);
     let count = u32::try_from(list.objects.len().saturating_add(omitted)).unwrap_or(u32::MAX);
     Ok(DeleteCollectionResponse {
@@ -60,12 +61,12 @@ fn options(propagation_policy: &str, grace_period_seconds: Option<i64>, is_dry_r
     json!({
         "apiVersion": "v1",
         "kind": "DeleteOptions",
-        "propagationPolicy": given(propagation_policy),
+        "propagationPolicy": non_empty(propagation_policy),
         "gracePeriodSeconds": grace_period_seconds,
         "dryRun": is_dry_run.then_some(["All"]),
     })
 }
 
-fn given(text: &str) -> Option<&str> {
+fn non_empty(text: &str) -> Option<&str> {
     (!text.is_empty()).then_some(text)
 }

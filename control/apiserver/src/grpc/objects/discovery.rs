@@ -1,6 +1,6 @@
 //! Lists the server's resources, from the aggregated discovery documents at `/api` and `/apis`.
 
-use crate::grpc::call::{Call, decode, whole};
+use crate::grpc::call::{Call, decode, read_body};
 use crate::grpc::url::{Url, resource};
 use crate::request::offload;
 use caravel_rpc::cluster::v1::{ApiResource, ApiSubresource, DiscoverRequest, DiscoverResponse};
@@ -25,7 +25,7 @@ pub(super) async fn discover(
         let aggregated = HeaderValue::from_static(AGGREGATED);
         get.headers_mut().insert(header::ACCEPT, aggregated);
         let body = call.send(get).await?.into_body();
-        let json = whole(body).await?;
+        let json = read_body(body).await?;
         offload::reserve(json.len()).await;
         let document: Value = decode(&json)?;
         for group in items(&document["items"]) {

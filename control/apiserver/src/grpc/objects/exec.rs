@@ -1,5 +1,6 @@
-//! Runs a command in a container. The call is admitted as a request for `pods/exec`, and this module then is the node's
-//! WebSocket client: each message starts with the number of its channel. Upstream: KEP-4006.
+//! Runs a command in a container. The gRPC call is authorized and admitted as an HTTP request for
+//! `pods/exec`. This module then acts as the WebSocket client of the node. Each WebSocket message
+//! starts with the number of its channel. Upstream: KEP-4006.
 
 use crate::connection::body::Body;
 use crate::connection::spawn::HANDSHAKE;
@@ -32,7 +33,8 @@ const STDERR: u8 = 2;
 const OUTCOME: u8 = 3;
 const RESIZE: u8 = 4;
 const CLOSE: u8 = 255;
-/// Only this version of the protocol can close standard input. A stock kubelet's runtime may know only the one before.
+/// Only this version of the protocol can close standard input. The container runtime behind an
+/// upstream kubelet may support only version 4.
 const V5: &str = "v5.channel.k8s.io";
 const V5_OR_V4: &str = "v5.channel.k8s.io, v4.channel.k8s.io";
 /// The time within which the first request must arrive.
@@ -58,7 +60,9 @@ pub(super) async fn exec(
     let protocol = response.headers().get(header::SEC_WEBSOCKET_PROTOCOL);
     let can_close = protocol.is_some_and(|protocol| protocol == V5);
     let upgraded = timeout(HANDSHAKE, hyper::upgrade::on(&mut response)).await;
-    let upgraded = upgraded.map_err(cut_off)?.map_err(cut_off)?;
+    let upgraded = upgraded
+        .map_err(connection_lost)?
+        .map_err(connection_lost)?;
     let config = WebSocketConfig::default()
         .read_buffer_size(PIECE)
         .write_buffer_size(0)
@@ -100,7 +104,8 @@ fn upgrade_request(call: &Call, start: &ExecStart) -> Result<http::Request<Body>
     for word in &start.command {
         url = url.parameter("command", word)?;
     }
-    // A command that reads a pipe would never see its end with version 4, so it must not start.
+    // Version 4 cannot close standard input, so a command that reads it without a terminal would
+    // never see end-of-file. Such a command requires version 5.
     let protocols = if start.stdin && !start.tty {
         V5
     } else {
@@ -111,7 +116,8 @@ fn upgrade_request(call: &Call, start: &ExecStart) -> Result<http::Request<Body>
         (header::CONNECTION, "Upgrade"),
         (header::UPGRADE, "websocket"),
         (header::SEC_WEBSOCKET_VERSION, "13"),
-        // A random key guards against caches, and there is none inside the TLS connection to a node.
+        // The key is normally random to defeat caching proxies. There is no such proxy inside the
+        // TLS connection to a node, so a fixed key is enough.
         (header::SEC_WEBSOCKET_KEY, "Y2FyYXZlbC1ncnBjLWtleQ=="),
         (header::SEC_WEBSOCKET_PROTOCOL, protocols),
     ] {
@@ -122,7 +128,7 @@ fn upgrade_request(call: &Call, start: &ExecStart) -> Result<http::Request<Body>
     Ok(request)
 }
 
-fn cut_off(cause: impl std::fmt::Display) -> Status {
+fn connection_lost(cause: impl std::fmt::Display) -> Status {
     let message = format!("the session with the node was cut off: {cause}");
     // There is no retry delay, because the command may have run.
     status::of(&ApiError::new(503, "ServiceUnavailable", message))
@@ -177,7 +183,8 @@ impl InputRelay {
 
     async fn send(&mut self, channel: u8, data: &[u8]) {
         let message = Bytes::from([&[channel][..], data].concat());
-        // A command may exit before it has read its input. The output reports that, or a broken connection.
+        // The error is ignored, because a command may exit before it has read its input. The output
+        // stream reports the exit, or a broken connection.
         let _ = self.sink.send(Message::Binary(message)).await;
     }
 }
@@ -186,7 +193,8 @@ struct Session {
     input: Fuse<BoxFuture<'static, Result<(), Status>>>,
     output: SplitStream<Socket>,
     has_exited: bool,
-    /// It holds the session's stream slot, and writes the last audit record when it is dropped.
+    /// The body of the upgrade response. While it exists, the session counts against the limit on
+    /// long-running requests. Dropping it writes the last audit record.
     _response: Body,
 }
 
@@ -200,8 +208,8 @@ impl Session {
                 }
                 message = self.output.next() => message,
             };
-            let message = message.ok_or_else(|| cut_off("the exit code is not known"))?;
-            let Message::Binary(message) = message.map_err(cut_off)? else {
+            let message = message.ok_or_else(|| connection_lost("the exit code is not known"))?;
+            let Message::Binary(message) = message.map_err(connection_lost)? else {
                 continue;
             };
             let output = match message.split_first() {
@@ -220,7 +228,8 @@ impl Session {
     }
 }
 
-/// Fails if the command could not be run.
+/// Reads the exit code from the Status that ends a session. It fails if the command could not be
+/// run.
 fn exit_code(outcome: meta::Status) -> Result<i32, Status> {
     if outcome.status.as_deref() == Some("Success") {
         return Ok(0);

@@ -1,7 +1,7 @@
-//! Gets and lists objects.
+//! The gRPC calls that get and list objects. Each is run as the equivalent HTTP request.
 
 use crate::encoding::list::{GRPC, with_type};
-use crate::grpc::call::{Call, decode, whole};
+use crate::grpc::call::{Call, decode, read_body};
 use crate::grpc::status::invalid;
 use crate::grpc::url::{Url, number};
 use crate::request::context::AsListMessage;
@@ -70,6 +70,7 @@ pub(super) async fn list(
     call: &Call,
     request: ListObjectsRequest,
 ) -> Result<ListObjectsResponse, Status> {
+    // The message has two fields for the continue token. `continue` is the older one.
     let token = match (&*request.r#continue, &*request.continue_token) {
         ("", token) | (token, "") => token,
         (older, token) if older == token => token,
@@ -88,10 +89,12 @@ pub(super) async fn list(
     let response = call.send(request).await?;
     let media_type = response.headers().get(header::CONTENT_TYPE);
     if media_type.is_some_and(|media_type| media_type == GRPC) {
+        // The list is already encoded as a gRPC message. It is streamed in place of the empty
+        // response that is returned here.
         call.respond_with(response);
         return Ok(ListObjectsResponse::default());
     }
-    let json = whole(response.into_body()).await?;
+    let json = read_body(response.into_body()).await?;
     split(&json).await
 }
 

@@ -50,7 +50,8 @@ pub(super) async fn watch(
     Ok(events.chain(end).boxed())
 }
 
-/// Over HTTP, a watch ends in the same way whether its time is up or its server can no longer serve it.
+/// The error to end the stream with, if this server can no longer serve watches. The HTTP watch
+/// ends in the same way as after a timeout, so the reason must be looked up here.
 fn interruption(stack: &Stack) -> Option<ApiError> {
     let (reason, message) = if stack.router.watches.ending.is_cancelled() {
         ("ServerStopping", "this server is shutting down")
@@ -84,7 +85,8 @@ struct Relay {
     buffer: BytesMut,
     /// The number of bytes at the start of `buffer` that are known to contain no newline.
     scanned: usize,
-    /// False while initial events may be arriving.
+    /// Whether events carry a resourceVersion to resume from. It is false while initial events may
+    /// be arriving: resuming from one of those would skip the remaining objects.
     is_resumable: bool,
 }
 
@@ -152,6 +154,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_watch_is_split_into_its_events() {
+        // The columns are the size of the body's chunks, whether the watch begins as resumable, and
+        // the expected resourceVersion of the first event.
         for (size, is_resumable, first) in [(1, false, ""), (50, true, "7"), (1000, false, "")] {
             let pieces = LINES.as_bytes().chunks(size).map(Bytes::from_static);
             let frames = stream::iter(pieces.map(|piece| Ok::<_, BoxError>(Frame::data(piece))));

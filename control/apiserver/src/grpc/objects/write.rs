@@ -1,7 +1,7 @@
 //! Creates, replaces and patches objects and their subresources.
 
 use crate::encoding::respond;
-use crate::grpc::call::{Call, JSON, whole};
+use crate::grpc::call::{Call, JSON, read_body};
 use crate::grpc::status::invalid;
 use crate::grpc::url::{Url, dry_run, flag};
 use caravel_rpc::cluster::v1::{
@@ -133,7 +133,7 @@ pub(super) async fn send(
 ) -> Result<WriteObjectResponse, Status> {
     let request = call.request(method, url, Some(content))?;
     let (head, body) = call.send(request).await?.into_parts();
-    let object = whole(body).await?.into();
+    let object = read_body(body).await?.into();
     Ok(WriteObjectResponse {
         object,
         warnings: respond::warnings(&head.headers),
@@ -156,7 +156,8 @@ fn with_options(url: Url, manager: &str, validation: i32, is_dry_run: bool) -> R
     ])
 }
 
-/// As in kubectl, a document is JSON if it starts with a brace.
+/// Pairs a document with its media type. As in kubectl, it is JSON if it starts with a brace, and
+/// otherwise YAML.
 fn document(object: Vec<u8>) -> (&'static str, Vec<u8>) {
     match object.trim_ascii_start().first() {
         None | Some(b'{') => (JSON, object),

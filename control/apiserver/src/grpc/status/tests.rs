@@ -1,4 +1,5 @@
-//! A failure keeps its meaning, and its metadata fits into a client's limit.
+//! Tests of the conversion from an HTTP error to a gRPC status: it keeps all information, and its
+//! metadata fits into a client's limit of 8 KiB.
 
 use super::*;
 use serde_json::json;
@@ -12,14 +13,14 @@ fn detail<T: Message + Default>(status: &Status, name: &str) -> T {
     T::decode(&found.unwrap().value[..]).unwrap()
 }
 
-/// The size as grpcio counts it, with room for the content type and the date.
+/// The size as Python's gRPC client counts it, with room for the content type and the date.
 fn size(metadata: &HeaderMap) -> usize {
     let entries = metadata.iter();
     let sizes = entries.map(|(name, value)| name.as_str().len() + value.len() + 32);
     256 + sizes.sum::<usize>()
 }
 
-fn warned(warnings: &[String]) -> HeaderMap {
+fn headers_with_warnings(warnings: &[String]) -> HeaderMap {
     let mut response = respond::text(http::StatusCode::OK, "");
     respond::warn(&mut response, warnings);
     let mut headers = response.into_parts().0.headers;
@@ -28,14 +29,14 @@ fn warned(warnings: &[String]) -> HeaderMap {
 }
 
 #[test]
-fn a_failure_keeps_what_http_says() {
+fn a_status_keeps_the_details_of_the_http_error() {
     let body = json!({
         "kind": "Status", "apiVersion": "v1", "reason": "Expired", "message": "too old",
         "metadata": {"continue": "token"},
         "details": {"group": "apps", "kind": "deployments", "name": "web", "retryAfterSeconds": 7,
                     "causes": [{"reason": "FieldValueRequired", "field": "spec", "message": "Required value"}]},
     });
-    let headers = warned(&["one".into(), "twö".into()]);
+    let headers = headers_with_warnings(&["one".into(), "twö".into()]);
     let status = Failure::of_response(410, headers, body.to_string().as_bytes()).into_status();
     assert_eq!(status.code(), Code::OutOfRange);
     assert_eq!(status.message(), "too old");
@@ -67,7 +68,7 @@ fn metadata_of_any_length_fits_into_8_kib() {
                 "details": {"group": text, "kind": text, "name": text, "retryAfterSeconds": 1,
                             "causes": vec![cause; count]},
             });
-            let headers = warned(&vec![text.clone(); count]);
+            let headers = headers_with_warnings(&vec![text.clone(); count]);
             assert!(size(&success_metadata(&headers)) < 8192);
             let failure = Failure::of_response(422, headers, body.to_string().as_bytes());
             let detailed = failure.into_status();

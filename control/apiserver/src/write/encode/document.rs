@@ -1,7 +1,8 @@
 //! Assembles stored JSON from an object's top-level members and its managedFields.
 //!
-//! The *slot* is the byte range of the resourceVersion's value, where the store inserts the revision. A document is *complete* if
-//! it has every key that Go always writes, such as `"creationTimestamp":null`, so that it can be served unchanged
+//! The *slot* is the byte range of the resourceVersion's value, where the store inserts the
+//! revision. A document is *complete* if it has every key that Kubernetes' Go types write even when
+//! it is unset, such as `"creationTimestamp":null`, so that it can be served unchanged
 //! (`docs/adr/037-*`).
 
 use caravel_api::{Encoded, Meta};
@@ -21,6 +22,7 @@ pub(super) struct Document<'a> {
     metadata: Node<'a>,
     /// The managedFields to write, instead of any in `metadata`.
     managed_fields: Option<&'a str>,
+    /// Adds the nulls that Go writes for this kind's unset fields.
     nulls: NullWriter,
 }
 
@@ -53,7 +55,8 @@ fn find<'a>(members: &[Node<'a>], key: &str) -> Option<Node<'a>> {
 }
 
 impl<'a> Document<'a> {
-    /// `None` for a kind without a protobuf descriptor: its type is not generated, so its members may be unsorted.
+    /// Returns `None` for a kind without a protobuf descriptor. The Rust type of such a kind is not
+    /// generated, so its members may be unsorted.
     pub(super) fn new(
         members: impl Iterator<Item = Node<'a>>,
         managed_fields: Option<&'a str>,
@@ -78,7 +81,8 @@ impl<'a> Document<'a> {
         Meta::from_metadata(self.metadata.text(), node).ok()
     }
 
-    /// The complete form, which begins with `kind` and has Go's nulls. It is `None` if a key other than such a null is missing.
+    /// The complete form, which begins with `kind` and has Go's nulls. It is `None` if the object
+    /// lacks a key that Go writes with another value than null, such as an empty struct.
     pub(super) fn complete(&self) -> Option<Json> {
         let mut json = self.begin(&[self.kind, self.api_version]);
         for &member in &self.members {
@@ -94,7 +98,8 @@ impl<'a> Document<'a> {
         Some(json)
     }
 
-    /// The incomplete form, which has no added keys and begins with `apiVersion`.
+    /// The incomplete form, which has no added keys. It begins with `apiVersion`, which is how
+    /// readers tell the two forms apart.
     pub(super) fn incomplete(&self) -> Json {
         let mut json = self.begin(&[self.api_version, self.kind]);
         for &member in &self.members {
@@ -123,7 +128,8 @@ impl<'a> Document<'a> {
         Json { text, slot: 0..0 }
     }
 
-    /// Returns the slot of the revision. Members are sorted, except that a resourceVersion that was absent comes first.
+    /// Writes `metadata`, and returns the slot. Members are sorted, except that the resourceVersion
+    /// comes first if the object had none.
     fn write_metadata(&self, out: &mut String) -> Range<usize> {
         let mut members = self
             .metadata

@@ -1,5 +1,6 @@
-//! Checks that the fast paths give the same results as the plain encoder, for every built-in kind. `CARAVEL_SEEDS` sets the
-//! number of histories.
+//! Checks that the fast paths give the same results as the plain encoder, for every built-in kind.
+//! A *history* is a random object and a series of random edits of it. `CARAVEL_SEEDS` sets the
+//! number of histories for each kind.
 
 mod generator;
 
@@ -17,7 +18,13 @@ use serde_json::Value;
 use super::{NO_OWNERS, Stored, Target, for_comparison, for_storage, plain, text};
 use crate::write::stored::is_cacheable;
 
-fn owners(target: &Target, manager: &str, new: &dyn Object, old: Option<&Stored>) -> Bytes {
+/// The managedFields after `manager` has updated `old` to `new`.
+fn managed_fields_after(
+    target: &Target,
+    manager: &str,
+    new: &dyn Object,
+    old: Option<&Stored>,
+) -> Bytes {
     let writer = managed::Writer {
         manager,
         api_version: "v1",
@@ -38,6 +45,7 @@ fn owners(target: &Target, manager: &str, new: &dyn Object, old: Option<&Stored>
     managed::track_update(old.as_ref().map(Tape::root), new.root(), lists, ty, &writer).into()
 }
 
+/// Compares two documents, and shows only the text around their first difference.
 fn assert_same(name: &str, actual: &[u8], expected: &[u8]) {
     let common = actual
         .iter()
@@ -51,7 +59,8 @@ fn assert_same(name: &str, actual: &[u8], expected: &[u8]) {
     assert_eq!(actual, expected, "{name}");
 }
 
-/// Stores an object, and loads it once with all fast paths and once without any.
+/// Stores an object, and loads it twice: through the store's cache, which enables the fast paths,
+/// and by decoding it in full.
 async fn store_and_load(store: &Store, target: &Target, object: Encoded) -> [Stored; 2] {
     let (key, expect) = (target.key(), Expect::Any);
     store
@@ -93,11 +102,12 @@ async fn check_history(store: &Store, resource_type: &'static ResourceType, seed
             Err(error) if write > 0 && error.to_string().contains("missing field") => return write,
             new => new.unwrap(),
         };
-        let [quick, whole] = [0, 1].map(|way| old.as_ref().map(|old| &old[way]));
+        let [from_cache, decoded] = [0, 1].map(|index| old.as_ref().map(|old| &old[index]));
         new.meta_mut().managed_fields = None;
         new.meta_mut().resource_version =
-            whole.and_then(|old| old.object.meta().resource_version.clone());
+            decoded.and_then(|old| old.object.meta().resource_version.clone());
 
+        // The fast paths rely on the Rust types writing their keys in sorted order.
         let sorted = serde_json::from_slice::<Value>(&new.to_vec()).unwrap();
         let spec = caravel_codec::splice::find(&new.to_vec(), &["spec"]).map(<[u8]>::to_vec);
         assert_eq!(
@@ -107,18 +117,22 @@ async fn check_history(store: &Store, resource_type: &'static ResourceType, seed
         );
 
         let manager = generator.pick(&WORDS[..4]);
-        let list = owners(&target, manager, &*new, whole);
-        assert_same(&name, &owners(&target, manager, &*new, quick), &list);
+        let list = managed_fields_after(&target, manager, &*new, decoded);
+        assert_same(
+            &name,
+            &managed_fields_after(&target, manager, &*new, from_cache),
+            &list,
+        );
         let expected = plain(&target, &*new, &list).unwrap();
-        let actual = for_storage(&target, &*new, &list, quick).unwrap();
+        let actual = for_storage(&target, &*new, &list, from_cache).unwrap();
         assert_same(&name, &actual.at(Revision(7)), &expected.at(Revision(7)));
         assert_eq!(
             format!("{:?}", actual.meta),
             format!("{:?}", expected.meta),
             "{name}"
         );
-        let has_shortcut = text::object(&target, &*new, None).is_some();
-        assert!(has_shortcut || resource_type.kind == "PodPreset", "{name}");
+        let has_fast_path = text::object(&target, &*new, None).is_some();
+        assert!(has_fast_path || resource_type.kind == "PodPreset", "{name}");
 
         let loaded = store_and_load(store, &target, expected).await;
         let json = target.resource().encode_stored(&*loaded[1].object);
@@ -136,7 +150,7 @@ async fn check_history(store: &Store, resource_type: &'static ResourceType, seed
 }
 
 #[tokio::test]
-async fn every_kind_is_tracked_and_stored_as_without_shortcuts() {
+async fn fast_paths_give_the_same_managed_fields_and_bytes_for_every_kind() {
     let seeds = std::env::var("CARAVEL_SEEDS").map_or(3, |seeds| seeds.parse().unwrap());
     let store = Store::memory().await.unwrap();
     let kinds = KINDS

@@ -1,6 +1,12 @@
 //! The fast path that encodes a built-in kind by splicing JSON text, without building a tree of values.
 //!
-//! Each function returns `None` for an unusual or invalid object, and the caller then uses the general encoder.
+//! Each function returns `None` for an unusual or invalid object, and the caller then uses the
+//! general encoder.
+//!
+//! A stored document is *complete* if it has every key that Kubernetes' Go types write even when it
+//! is unset, such as `"creationTimestamp":null`. It can then be served unchanged. The encoder adds
+//! such nulls if that makes the document complete. If other keys are missing too, the document is
+//! stored *incomplete*, without any added nulls, and is completed when it is read.
 
 use std::sync::Arc;
 
@@ -13,6 +19,7 @@ use caravel_store::Entry;
 use super::document::Document;
 use crate::write::Target;
 
+/// Encodes a whole object, with the JSON list `managed_fields`.
 pub(super) fn object(
     target: &Target,
     object: &dyn Object,
@@ -22,6 +29,7 @@ pub(super) fn object(
         return None;
     }
     let json = target.resource().encode_stored(object);
+    // A tape is an index of the values in a JSON text.
     let tape = Tape::new(&json)?;
     let document = Document::new(tape.root().children(), managed_fields)?;
     let json = document.complete().unwrap_or_else(|| document.incomplete());
@@ -35,7 +43,8 @@ pub(super) fn members(
     managed_fields: Option<&str>,
 ) -> Option<Encoded> {
     let (old, new) = (Tape::new(&stored.json)?, Tape::new(&changed.json)?);
-    // The stored text does not show whether a top-level null came from the Rust type, or was added because Go writes it.
+    // A top-level null may be part of the object, or may have been added to complete it. The stored
+    // text does not show which, so it cannot be copied safely.
     if old.root().children().any(|member| member.is_null()) {
         return None;
     }
@@ -46,11 +55,12 @@ pub(super) fn members(
     let document = Document::new(kept.chain(new.root().children()), managed_fields)?;
     let json = match document.complete() {
         Some(json) => json,
-        // The new document is incomplete, so it must not have Go's nulls. Members copied from a complete one would still have
-        // them.
+        // The new document is incomplete, so it must have no added nulls. But the stored one is
+        // complete, so the members copied from it would have them.
         None if caravel_protobuf::is_complete(&stored.json) => return None,
         None => document.incomplete(),
     };
+    // The store's `Meta` includes `spec.nodeName`, so it can be reused only if `spec` is unchanged.
     let meta = match changed.has("spec") {
         true => Arc::new(document.meta()?),
         false => stored.meta.clone(),

@@ -1,4 +1,5 @@
-//! Proposes the object to the store, together with everything that the write allocates, charges or relies on.
+//! The last stage of a write. It proposes the object to the store in one transaction with the
+//! write's allocated addresses, its quota usage, and its preconditions on other objects.
 
 use bytes::Bytes;
 use caravel_api::{ApiError, Encoded, Revision};
@@ -12,9 +13,10 @@ use crate::write::retry::Outcome;
 use crate::write::transaction::{Commit, Transaction};
 use crate::write::{Written, stored};
 
-/// What webhooks have said, so that another attempt with the same object does not call them again.
+/// The results of webhook calls, so that another attempt with the same object does not repeat them.
 #[derive(Default)]
 pub(super) struct WebhookResults {
+    /// The last object that the validating webhooks and policies accepted.
     pub validated: Option<Box<dyn Object>>,
     /// An object's JSON, and that object in the storage version.
     converted: Option<(Bytes, Encoded)>,
@@ -22,11 +24,13 @@ pub(super) struct WebhookResults {
 
 pub(super) enum Step {
     Done(Outcome),
-    /// Something that the write relies on has changed. This returns the new object.
+    /// Another object that the write relies on has changed. This gives the new object back to the
+    /// caller, for another attempt.
     Again(Box<dyn Object>),
 }
 
 impl Write<'_> {
+    /// Commits `new`. `encoded` is its stored form, or `None` if the write changes nothing.
     pub(super) async fn commit(
         &self,
         transaction: &mut Transaction<'_>,
@@ -78,7 +82,8 @@ impl Write<'_> {
         }
     }
 
-    /// An update that removes the last finalizer of a deleted object deletes it. Upstream: `ShouldDeleteDuringUpdate`.
+    /// The store change for this write. It is a put, except that an update that removes the last
+    /// finalizer of a terminating object deletes it. Upstream: `ShouldDeleteDuringUpdate`.
     async fn change(
         &self,
         transaction: &mut Transaction<'_>,
@@ -107,7 +112,7 @@ impl Write<'_> {
             }
             Some((json, converted)) if *json == encoded.json => converted.clone(),
             _ => {
-                transaction.end_turn();
+                transaction.unlock_namespace();
                 let converted = conversion::for_storage(
                     &self.writer.pipeline.converter,
                     resource_type,
@@ -132,7 +137,8 @@ impl Write<'_> {
         }
     }
 
-    /// Recovers the object that was given to the store's cache. That is cheaper than a copy in every write.
+    /// Decodes the new object again after a conflict, because the original was moved into the
+    /// transaction for the store's cache. That is cheaper than cloning it in every write.
     fn decode(&self, encoded: &Encoded) -> Result<Box<dyn Object>, ApiError> {
         let new = self.target.resource().decode_stored(&encoded.json);
         let mut new = new.map_err(ApiError::internal)?;

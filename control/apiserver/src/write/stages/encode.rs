@@ -1,4 +1,4 @@
-//! Decides whether there is anything to store, and encodes it.
+//! The stage of a write that decides whether it changes anything, and encodes the new object.
 
 use caravel_api::{ApiError, Encoded};
 use caravel_registry::Object;
@@ -19,11 +19,11 @@ impl Write<'_> {
         transaction: &Transaction<'_>,
         new: &dyn Object,
     ) -> Result<Option<Encoded>, ApiError> {
-        let mut others = transaction.admission.changes.iter();
+        let mut other_changes = transaction.admission.changes.iter();
         if let Some(stored) = &self.stored
             && self.target.resource().same(new, &*stored.object)
             && managed::same_owners(&self.managed_fields, &stored.managed_fields())
-            && others.all(|change| matches!(change, Change::Check { .. }))
+            && other_changes.all(|change| matches!(change, Change::Check { .. }))
             && !self.changes_storage_version(stored)
         {
             return Ok(None);
@@ -37,7 +37,8 @@ impl Write<'_> {
         .map(Some)
     }
 
-    /// Any write of a client moves a custom resource to the current storage version.
+    /// Whether this write moves a custom resource from an older version to the current storage
+    /// version. Every write by a client does that, even one that changes no field.
     fn changes_storage_version(&self, stored: &Stored) -> bool {
         let definition = self.target.resource_type.custom.as_ref();
         !self.keeps_stored_version()
@@ -46,7 +47,8 @@ impl Write<'_> {
             })
     }
 
-    /// The server's own changes of a custom resource do not depend on a conversion webhook.
+    /// Whether a custom resource stays in the version that it is stored in. That holds for the
+    /// server's own changes, so that they do not depend on a conversion webhook.
     pub(super) fn keeps_stored_version(&self) -> bool {
         let resource_type = &self.target.resource_type;
         self.origin == Origin::Server

@@ -1,4 +1,5 @@
-//! Finds the old object, and the webhooks and policies for the write.
+//! The first stage of a write. It loads the old object, and finds the admission webhooks and
+//! policies that apply.
 
 use std::borrow::Cow;
 
@@ -16,6 +17,8 @@ use crate::write::request::{Origin, Request, Verb};
 use crate::write::stored::{self, Stored};
 
 impl<'a> Write<'a> {
+    /// `review` caches the webhooks and policies between attempts, with the operation that they
+    /// were found for.
     pub(super) async fn load<'w: 'a>(
         writer: &'a Writer<'w>,
         request: Request<'a>,
@@ -46,9 +49,10 @@ impl<'a> Write<'a> {
         let mut stored = None;
         if let Some(entry) = entry {
             offload::reserve(entry.json.len()).await;
-            // Webhooks and policies see managedFields, which the cache lacks.
-            let is_whole = request.reads_managed_fields || review.is_some();
-            stored = Some(if is_whole || !stored::is_cacheable(target) {
+            // Webhooks and policies see managedFields, which the store's cache of decoded objects
+            // omits.
+            let needs_managed_fields = request.reads_managed_fields || review.is_some();
+            stored = Some(if needs_managed_fields || !stored::is_cacheable(target) {
                 let json = entry.json.clone();
                 let json =
                     conversion::read(&writer.pipeline.converter, &target.resource_type, json)

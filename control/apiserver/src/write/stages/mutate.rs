@@ -1,6 +1,7 @@
 //! Mutating admission: the built-in plugins, then policies and webhooks, and both again if those changed the object.
 //!
-//! It comes before the strategy prepares the object, so a mutation cannot set what a client cannot.
+//! This stage runs before the kind's strategy resets the fields that clients may not set, such as
+//! the status of a new object. So a mutation cannot set those fields either.
 
 use caravel_api::ApiError;
 use caravel_registry::Object;
@@ -21,7 +22,7 @@ impl Write<'_> {
         identity: &mut Identity,
     ) -> Result<(), ApiError> {
         if self.stored.is_none() {
-            // The plugins' messages name the object.
+            // Generate the name now, because the plugins' error messages include it.
             self.target.to_mut().name = identity.name(new.meta());
         }
         match self
@@ -60,7 +61,8 @@ impl Write<'_> {
         let old = self.stored.as_ref().map(|stored| stored.object.clone());
         let mut rounds = Rounds::default();
         set_managed_fields(&mut **new, &self.managed_fields)?;
-        // The plugins come last too, so that they see every change of a webhook.
+        // The built-in plugins run before each round of webhooks and once after the last one, so
+        // that they see every change that a webhook makes.
         for round in 0..=Rounds::COUNT {
             let before = new.clone_object();
             self.run_plugins(&mut **new).await?;
@@ -76,16 +78,17 @@ impl Write<'_> {
             else {
                 break;
             };
-            // The server's own change is trusted, but a mutation of it is not.
+            // The server's own changes skip most validation. Once a webhook or policy has changed
+            // the object, it must be validated like a client's.
             if self.origin == Origin::Server && !resource.same(&*mutated, &**new) {
                 self.origin = Origin::Client;
             }
             *new = mutated;
         }
-        // An empty list is decoded as one empty entry.
+        // Decoding turns an empty managedFields list into `[{}]`, so that also means no entries.
         let list = take_managed_fields(&mut **new)?.filter(|list| **list != *b"[{}]");
         self.managed_fields = list.unwrap_or(NO_OWNERS);
         self.default(&mut **new);
-        self.identify(new.meta_mut())
+        self.check_identity(new.meta_mut())
     }
 }

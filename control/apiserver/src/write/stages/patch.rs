@@ -1,4 +1,6 @@
-//! Produces the new object with the caller's edit, checks that it is the one that the request names, and gives it its defaults.
+//! The stage of a write that produces the new object. It calls the caller's *edit*, a function that
+//! returns the request's object or patches the old one. It then checks that the result is the
+//! object that the request names, and applies defaults.
 
 use caravel_api::{ApiError, FieldError, FieldErrors, ObjectMetaExt, Path, Revision};
 use caravel_registry::meta::dedup_owners;
@@ -21,9 +23,11 @@ impl Write<'_> {
         self.origin = origin;
         let meta = new.meta_mut();
         if matches!(verb, Verb::Create) {
-            self.has_stray_version = given(&meta.resource_version).is_some();
+            self.has_stray_version = non_empty(&meta.resource_version).is_some();
         } else if self.stored.is_none() {
-            take_name(meta, &self.target)?;
+            ensure_name(meta, &self.target)?;
+            // A PUT of a stale copy, which still has its UID, must not recreate a deleted object
+            // that grants access, such as a Role.
             if origin == Origin::Client && self.target.resource().grants_access() {
                 check_uid(&self.target, meta.uid.as_deref(), "")?;
             }
@@ -35,11 +39,12 @@ impl Write<'_> {
             let warnings = tolerated::warnings(&*new, self.old(), self.target.subresource);
             self.warnings.extend(warnings);
         }
-        // Upstream tracks the fields of a patch with its repeated references. `prepare` removes those.
+        // For a patch, Kubernetes records managedFields before it removes duplicate owner
+        // references. So in that case the later stage `prepare` removes them.
         if origin == Origin::Client {
             self.warnings.extend(dedup_owners(new.meta_mut()));
         }
-        self.identify(new.meta_mut())?;
+        self.check_identity(new.meta_mut())?;
         Ok(new)
     }
 
@@ -51,11 +56,11 @@ impl Write<'_> {
             self.origin == Origin::Patch && !self.target.resource().allow_unconditional_update();
         #[rustfmt::skip]
         let cases = [
-            (old.is_none() && given(&meta.uid).is_some(), "uid: ignored, because no object has it"),
-            (self.origin == Origin::Patch && given(&meta.name).is_none(), "name: the patch removes it"),
+            (old.is_none() && non_empty(&meta.uid).is_some(), "uid: ignored, because no object has it"),
+            (self.origin == Origin::Patch && non_empty(&meta.name).is_none(), "name: the patch removes it"),
             (is_live && meta.deletion_timestamp.is_some(), "deletionTimestamp: ignored, because only a deletion sets it"),
             (is_live && meta.deletion_grace_period_seconds.is_some(), "deletionGracePeriodSeconds: ignored, because only a deletion sets it"),
-            (needs_version && matches!(given(&meta.resource_version), None | Some("0")), "resourceVersion: the patch removes it"),
+            (needs_version && matches!(non_empty(&meta.resource_version), None | Some("0")), "resourceVersion: the patch removes it"),
         ];
         let found = cases.into_iter().filter(|(applies, _)| *applies);
         found
@@ -70,9 +75,9 @@ impl Write<'_> {
     }
 
     /// Checks the preconditions of an update. From a new object, it removes what only the server may set.
-    pub(super) fn identify(&self, meta: &mut ObjectMeta) -> Result<(), ApiError> {
+    pub(super) fn check_identity(&self, meta: &mut ObjectMeta) -> Result<(), ApiError> {
         if let Some(stored) = &self.stored {
-            take_name(meta, &self.target)?;
+            ensure_name(meta, &self.target)?;
             if matches!(self.origin, Origin::Client | Origin::Server) {
                 check_uid(&self.target, meta.uid.as_deref(), &stored.entry.meta.uid)?;
             }
@@ -84,16 +89,17 @@ impl Write<'_> {
             (meta.creation_timestamp, meta.deletion_timestamp) = (None, None);
             meta.deletion_grace_period_seconds = None;
         }
-        take_namespace(meta, &self.target)
+        ensure_namespace(meta, &self.target)
     }
 }
 
-fn given(text: &Option<String>) -> Option<&str> {
+fn non_empty(text: &Option<String>) -> Option<&str> {
     text.as_deref().filter(|text| !text.is_empty())
 }
 
-fn take_name(meta: &mut ObjectMeta, target: &Target) -> Result<(), ApiError> {
-    match given(&meta.name) {
+/// Fills in a missing name from the URL, and refuses a different one.
+fn ensure_name(meta: &mut ObjectMeta, target: &Target) -> Result<(), ApiError> {
+    match non_empty(&meta.name) {
         Some(name) if name != target.name => {
             return Err(ApiError::bad_request(format!(
                 "the name of the object ({name}) does not match the name on the URL ({})",
@@ -106,10 +112,12 @@ fn take_name(meta: &mut ObjectMeta, target: &Target) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// A cluster-scoped object loses the namespace that a chart has given it. Upstream: `EnsureObjectNamespaceMatchesRequestNamespace`.
-fn take_namespace(meta: &mut ObjectMeta, target: &Target) -> Result<(), ApiError> {
-    let given = meta.namespace();
-    if !given.is_empty() && !target.namespace.is_empty() && given != target.namespace {
+/// Sets the namespace from the URL, and refuses a different one. For a cluster-scoped object, it
+/// removes the namespace, which Helm charts often set.
+/// Upstream: `EnsureObjectNamespaceMatchesRequestNamespace`.
+fn ensure_namespace(meta: &mut ObjectMeta, target: &Target) -> Result<(), ApiError> {
+    let sent = meta.namespace();
+    if !sent.is_empty() && !target.namespace.is_empty() && sent != target.namespace {
         return Err(ApiError::bad_request(
             "the namespace of the provided object does not match the namespace sent on the request",
         ));
@@ -118,7 +126,7 @@ fn take_namespace(meta: &mut ObjectMeta, target: &Target) -> Result<(), ApiError
     Ok(())
 }
 
-/// An empty UID is no precondition.
+/// Checks the precondition that the object's UID is `wanted`. An empty `wanted` always passes.
 pub(crate) fn check_uid(
     target: &Target,
     wanted: Option<&str>,
@@ -134,7 +142,7 @@ pub(crate) fn check_uid(
 
 fn check_version(meta: &ObjectMeta, entry: &Entry, target: &Target) -> Result<(), ApiError> {
     let (resource_type, name) = (&target.resource_type, &target.name);
-    let Some(version) = given(&meta.resource_version) else {
+    let Some(version) = non_empty(&meta.resource_version) else {
         return Ok(());
     };
     match version.parse().map(Revision) {

@@ -1,4 +1,5 @@
-//! The strategy resets what this writer may not change, and fills in what the server decides.
+//! The stage of a write in which the kind's strategy resets the fields that this writer may not
+//! change, and the server fills in those that it chooses, such as the UID or a cluster IP.
 //!
 //! Upstream: `PrepareForCreate` and `PrepareForUpdate`, with `BeginCreate` and `BeginUpdate` for allocations.
 
@@ -13,7 +14,8 @@ use crate::write::autoscaled;
 use crate::write::request::Origin;
 use crate::write::transaction::Transaction;
 
-/// What the server chooses for a new object. It stays the same in every attempt.
+/// The UID, creation time and generated name of a new object. They stay the same in every attempt
+/// of a write.
 #[derive(Default)]
 pub(super) struct Identity {
     uid_and_time: Option<(String, Time)>,
@@ -22,6 +24,7 @@ pub(super) struct Identity {
 }
 
 impl Identity {
+    /// The object's name. If it has only a `generateName`, a name is generated and remembered.
     pub(super) fn name(&mut self, meta: &ObjectMeta) -> String {
         let prefix = meta.generate_name.as_deref().unwrap_or_default();
         self.generated
@@ -33,7 +36,7 @@ impl Identity {
         self.generated.get_or_insert_with(generate).1.clone()
     }
 
-    /// Returns whether there was one.
+    /// Makes the next attempt generate another name. Returns whether a name had been generated.
     pub(super) fn forget_generated_name(&mut self) -> bool {
         self.generated.take().is_some()
     }
@@ -61,7 +64,9 @@ impl Write<'_> {
         }
     }
 
-    /// Runs the hooks that need the cluster's state. Returns the object as it was, if another attempt must start from that.
+    /// Runs the admission plugins that fill in values from the cluster's state, such as a free
+    /// cluster IP. If a retry may choose other values, it returns a copy of the object without
+    /// them.
     pub(super) fn allocate(
         &self,
         transaction: &mut Transaction<'_>,
@@ -70,7 +75,8 @@ impl Write<'_> {
         let unallocated = lists::allocates_for(new).then(|| new.clone_object());
         lists::allocate(&mut transaction.admission, Some(&mut *new), self.old())?;
         if self.stored.is_none() {
-            // Upstream defaults what the strategy has added when it reads the object again.
+            // The strategy may have added fields that lack their defaults. Kubernetes fills those
+            // in when it reads the object back, so they are applied here.
             self.default(new);
         }
         Ok(unallocated)

@@ -1,6 +1,9 @@
-//! Records in managedFields what the writer changed. It owns what it sent and the defaults, and nothing that a later stage adds.
+//! The stage of a write that records in managedFields which fields the writer changed. The writer
+//! owns the fields that it sent and their defaults, but nothing that admission or the server adds
+//! later.
 //!
-//! The same comparison finds equal values that the two objects spell differently, such as `1Gi` and `1073741824`.
+//! The same comparison finds *respellings*: equal values that the old and the new object write
+//! differently, such as `1Gi` and `1073741824`.
 
 use bytes::Bytes;
 use caravel_api::ApiError;
@@ -15,7 +18,7 @@ use crate::write::stored::{NO_OWNERS, Stored};
 use crate::write::{Target, Writer, encode};
 
 impl Writer<'_> {
-    /// This writer, as managedFields name it.
+    /// The field manager under which this writer's changes are recorded.
     pub(crate) fn manager<'a>(
         &'a self,
         target: &Target,
@@ -83,7 +86,8 @@ fn compare<T>(
     ))
 }
 
-/// Gives equal values one spelling, so that the strategies' `==` is semantic equality. Returns the old object if that has changed.
+/// Gives equal values the same spelling in both objects, so that later stages can compare them with
+/// `==`. Returns a changed copy of the old object if that had to be respelled.
 fn respell(
     resource: &dyn Resource,
     respellings: Vec<Respelling>,
@@ -102,6 +106,7 @@ fn respell(
     Ok(old.and_then(|_| resource.from_value(old_value).ok()))
 }
 
+/// Builds a `Tape`, which is an index for walking JSON without decoding it.
 fn index(json: &[u8]) -> Result<Tape<'_>, ApiError> {
     Tape::new(json).ok_or_else(|| ApiError::bad_request("the object is nested too deeply"))
 }

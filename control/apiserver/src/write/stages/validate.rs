@@ -1,4 +1,6 @@
-//! Validation by the strategy, the built-in plugins, policies and webhooks. A valid write then reserves its share of the quotas.
+//! The stages of a write that validate the object: by its kind's strategy, the built-in admission
+//! plugins, policies and webhooks. A valid write then adds its quota usage and its preconditions to
+//! the transaction.
 
 use caravel_api::{ApiError, FieldErrors};
 use caravel_registry::Object;
@@ -29,17 +31,18 @@ impl Write<'_> {
         }
         lists::validate(&mut transaction.admission, Some(&mut *new), self.old()).await?;
 
-        // Another attempt is reviewed again only if it stores something else, such as another cluster IP.
+        // In a retry, webhooks and policies run again only if the object differs from the one that
+        // they accepted, for example in its cluster IP.
         let is_known = |known: &dyn Object| resource.same(known, new);
         if let Some(review) = self.review
             && !results.validated.as_deref().is_some_and(is_known)
         {
-            let mut whole = new.clone_object();
-            set_managed_fields(&mut *whole, &self.managed_fields)?;
+            let mut with_managed_fields = new.clone_object();
+            set_managed_fields(&mut *with_managed_fields, &self.managed_fields)?;
             let old = self.stored.as_ref().map(|stored| &*stored.object);
-            transaction.end_turn();
-            Box::pin(review.validate(Some(&*whole), old)).await?;
-            results.validated = Some(whole);
+            transaction.unlock_namespace();
+            Box::pin(review.validate(Some(&*with_managed_fields), old)).await?;
+            results.validated = Some(with_managed_fields);
         }
         Ok(())
     }
@@ -56,8 +59,9 @@ impl Write<'_> {
         if errors.is_empty() || self.target.resource_type.custom.is_some() {
             return errors;
         }
-        // A default that the stored object lacks is not a change. The object may be from an earlier release, or from a CRD of a kind
-        // that is now built in.
+        // Validate again with defaults applied to the old object, so that a default that it lacks
+        // does not count as a change of an immutable field. It may lack defaults if an earlier
+        // release stored it, or if its kind was a CRD before it became built in.
         let mut old = old.clone_object();
         resource.apply_defaults(&mut *old);
         resource.validate_update_of(self.target.subresource, new, &*old)

@@ -1,5 +1,5 @@
-//! Checks that the fast decoders give the general decoder's object, warnings and errors, for random bodies of every built-in
-//! kind.
+//! Tests the single-pass decoders of JSON and protobuf against the slower general decoder. For
+//! random bodies of every built-in kind, they must give the same object, warnings and errors.
 
 use super::*;
 use crate::endpoints::verbs::decode_general;
@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::Pod;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+/// Unusual or invalid JSON that the generator puts in place of a value.
 const ODD: &[&str] = &[
     "null",
     "[]",
@@ -29,7 +30,8 @@ const ODD: &[&str] = &[
 
 struct Generator {
     random: StdRng,
-    /// The probability of each kind of flaw.
+    /// The probability of each kind of flaw: an odd value, a null in a map, a duplicate key or an
+    /// unknown field.
     flaws: f64,
 }
 
@@ -72,6 +74,8 @@ impl Generator {
     }
 
     fn members(&mut self, ty: TypeRef<'_>, depth: usize) -> Vec<String> {
+        // These are the possible keys, about how many of them to set, and the probability of a
+        // null.
         let (names, expected, nulls) = match ty.shape() {
             Shape::Struct { fields, .. } => {
                 (fields.iter().map(|field| &*field.name).collect(), 4, 0.05)
@@ -112,6 +116,7 @@ impl Generator {
     }
 }
 
+/// Decodes protobuf the slow way, by converting it to JSON first.
 fn transcoded(
     kind: &ResourceType,
     bytes: &[u8],
@@ -120,20 +125,27 @@ fn transcoded(
     decode_general(kind, &protobuf_to_json(bytes)?, validation)
 }
 
+/// Describes how the results of the fast and the general decoder differ, if they do.
 fn difference(kind: &ResourceType, bytes: &[u8], decoders: [Decoder; 2]) -> Option<String> {
     let results = decoders.map(|decoder| decoder(kind, bytes, Validation::Warn));
     let is_equal = match &results {
-        [Ok((new, _)), Ok((old, _))] => caravel_registry::resource(kind).same(&**new, &**old),
+        [Ok((fast, _)), Ok((general, _))] => {
+            caravel_registry::resource(kind).same(&**fast, &**general)
+        }
         _ => true,
     };
-    let [new, old] = results.map(|result| {
+    let [fast, general] = results.map(|result| {
         format!(
             "{:?}",
             result.map(|(object, warnings)| (String::from_utf8(object.to_vec()), warnings))
         )
     });
-    (!is_equal || new != old)
-        .then(|| format!("{}\n  new: {new}\n  old: {old}", bytes.escape_ascii()))
+    (!is_equal || fast != general).then(|| {
+        format!(
+            "{}\n  fast: {fast}\n  general: {general}",
+            bytes.escape_ascii()
+        )
+    })
 }
 
 /// Whether the single-pass decoder accepts the object as JSON, and as protobuf.
@@ -177,6 +189,8 @@ fn every_kind_decodes_as_with_the_general_decoder() {
     differences.sort_by_key(String::len);
     differences.truncate(20);
     assert!(differences.is_empty(), "{}", differences.join("\n"));
+    // The comparison means little unless the fast decoders accept a good part of the bodies, in
+    // both JSON (0) and protobuf (1).
     for format in 0..2 {
         let single = passes.iter().filter(|both| both[format]).count();
         assert!(

@@ -24,12 +24,15 @@ pub(super) async fn apply(
 ) -> Result<Response<Body>, ApiError> {
     let resource_type = &target.resource_type;
     check_applied(&patch.value, target)?;
-    // Upstream always refuses these. Earlier releases did not, so they get a warning, even with `fieldValidation=Ignore`.
+    // Kubernetes always refuses unknown and duplicate fields in an apply. Earlier releases of
+    // Caravel accepted them, so they fail only under strict validation. Otherwise they get a
+    // warning, even with `fieldValidation=Ignore`.
     let unknown = caravel_registry::strict_violations(&target.version, &patch.bytes);
     if writer.options.validation == Validation::Strict && !unknown.is_empty() {
         return Err(undeclared(target, &unknown));
     }
-    // Convert to the typed version, so that a manager who applies in an older one owns the same fields under their current names.
+    // Convert to the kind's main API version, in which managedFields are recorded. A manager that
+    // applies in an older version then owns the same fields under their current names.
     let applied = &version::typed(&target.version, patch.value.clone())
         .map_err(|error| ApiError::bad_request(error.to_string()))?;
 

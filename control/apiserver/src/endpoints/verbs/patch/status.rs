@@ -1,5 +1,5 @@
-//! A fast path for patches of the status, as nodes send them. It decodes only the status, and patches only the members that are
-//! named.
+//! A fast path for patches of the status, as nodes send them. It decodes only the status, and
+//! within that only the fields that the patch names.
 //!
 //! It never returns an error or a warning. In any unusual case it returns `None`, and the caller patches the whole object, which
 //! produces the messages.
@@ -24,6 +24,7 @@ use crate::write::{Current, Target};
 const MAX_BYTES: usize = 48 << 10;
 const ORDER: &str = "$setElementOrder/";
 
+/// A patched status: the fields that the patch does not name, as stored, and the patched ones.
 #[derive(Serialize)]
 struct Patched<'a> {
     #[serde(flatten)]
@@ -33,6 +34,8 @@ struct Patched<'a> {
 }
 
 impl Patch {
+    /// Returns the patched object, or `None` if the fast path does not apply. It needs a stored
+    /// object that equals its decoded form (`is_verbatim`), because it copies stored JSON.
     pub(super) fn apply_to_status(
         &self,
         target: &Target,
@@ -76,11 +79,12 @@ impl Patch {
         let patch = &self.value["status"];
         let mut kept: BTreeMap<&str, &RawValue> = serde_json::from_slice(stored).ok()?;
         let mut named = Map::new();
-        // Keys are sorted, so a directive comes before its list.
+        // Keys are sorted, so a `$setElementOrder/` directive comes before the list that it orders.
         for (key, value) in patch.as_object()? {
             let ordered = key.strip_prefix(ORDER);
             let name = ordered.unwrap_or(key);
-            // Other directives can affect members that the patch does not name.
+            // Any other directive, such as `$patch`, is not a field, so this gives up. Such a
+            // directive can affect fields that the patch does not name.
             let field = ty.field(name)?;
             if let Some(old) = kept.remove(name)
                 && (field.merge || ordered.is_some() || value.is_object())
@@ -109,7 +113,8 @@ fn names_only_status(patch: &Map<String, Value>) -> bool {
         })
 }
 
-/// Whether the metadata has an empty map or list. Decoding the whole object would drop that, so the fast path would differ.
+/// Whether the metadata has an empty map or list. Decoding the whole object would drop it, while
+/// the fast path would keep it and give another result.
 fn has_empty_collection(meta: &ObjectMeta) -> bool {
     meta.labels
         .iter()

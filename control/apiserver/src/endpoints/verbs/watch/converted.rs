@@ -12,7 +12,8 @@ use caravel_store::{Event, EventKind, Gone, WatchItem};
 const BATCH_BYTES: usize = 256 * 1024;
 
 impl Stream {
-    /// Queues the next initial objects. Returns whether there were any to convert.
+    /// Converts and queues the next batch of the objects that existed when the watch began. Returns
+    /// whether there were any to convert.
     pub(super) async fn convert_initial(&mut self) -> bool {
         let Some(converter) = self
             .converter
@@ -45,9 +46,10 @@ impl Stream {
         true
     }
 
-    pub(super) async fn take_converted(&mut self, item: Result<WatchItem, Gone>) {
+    /// Queues the frame for an item from the store. The object of an event is converted first.
+    pub(super) async fn queue_converted_item(&mut self, item: Result<WatchItem, Gone>) {
         let (Some(converter), Ok(WatchItem::Event(event))) = (self.converter.clone(), &item) else {
-            return self.take(item).await;
+            return self.queue_item(item).await;
         };
         let convert = offload::run_future(
             event.entry.json.len(),
@@ -78,6 +80,8 @@ impl Stream {
         let mut before = previous
             .filter(|entry| selection.matches(entry))
             .map(|entry| entry.encoded().at(event.revision));
+        // The previous object is converted only if it is sent, in a DELETED event, or if the
+        // selector needs its converted fields.
         if let Some(json) = before.take_if(|_| now.is_none() || selection.needs_conversion()) {
             before = Some(conversion::read(converter, resource_type, json).await?)
                 .filter(|json| selection.matches_converted(json));

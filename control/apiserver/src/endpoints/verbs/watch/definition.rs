@@ -38,7 +38,8 @@ impl CrdWatch {
             &resource_type.version,
             &resource_type.plural,
         );
-        let basis = |custom: &CustomResourceInfo| {
+        // `source.since` is the revision at which the CRD's spec last changed.
+        let fingerprint = |custom: &CustomResourceInfo| {
             let definition = &custom.definition;
             let names = definition.status.accepted_names.clone();
             (definition.metadata.uid.clone(), custom.source.since, names)
@@ -47,10 +48,10 @@ impl CrdWatch {
             resource_type.custom.as_ref(),
             now.and_then(|resource_type| resource_type.custom.as_ref()),
         );
-        then.map(|custom| basis(custom)) == now.map(|custom| basis(custom))
+        then.map(|custom| fingerprint(custom)) == now.map(|custom| fingerprint(custom))
     }
 
-    /// Waits until the kind is served differently, or no longer. Cancel-safe.
+    /// Waits until the kind is served differently, or is no longer served. Cancel-safe.
     pub(super) async fn changed(&mut self) {
         while self.is_unchanged() {
             if self.changes.next().await.is_err() {

@@ -1,4 +1,5 @@
-//! Encodes the events and bookmarks of one watch: as objects, Table rows or metadata, in JSON or protobuf.
+//! Encodes the events and bookmarks of one watch: as objects, Table rows or metadata, in JSON or
+//! protobuf. An encoded event is called a *frame*.
 
 use crate::encoding::cached::Cacheable;
 use crate::encoding::cost::encoding_cost;
@@ -35,7 +36,7 @@ impl Form {
         })
     }
 
-    /// The cost of encoding an object's frame, in the units of [`crate::request::offload`].
+    /// The CPU cost of encoding an object's frame. One unit is the time to decode one byte of JSON.
     pub(super) fn cost(&self, entry: &Entry) -> usize {
         let accepted = Accepted {
             encoding: self.encoding,
@@ -45,7 +46,7 @@ impl Form {
         encoding_cost(&self.resource_type, accepted, entry)
     }
 
-    /// As [`cost`](Self::cost), unless another watcher has encoded the frame already.
+    /// As [`cost`](Self::cost), but 0 if another watcher has encoded the same frame already.
     pub(super) fn shared_cost(&self, event: &Event) -> usize {
         let is_encoded = match self.encoding {
             Encoding::Protobuf => event.has_protobuf_frame(),
@@ -58,10 +59,13 @@ impl Form {
         }
     }
 
+    /// Whether this watch can use the frame that is cached in the event. It must want whole
+    /// objects, and the stored object must need no conversion (`shows_as_it_lies`).
     fn is_shared(&self, event: &Event) -> bool {
         self.shape == Shape::Object && self.resource_type.shows_as_it_lies(event.entry.revision)
     }
 
+    /// Encodes an event for an object that was stored at the revision `written`.
     pub(super) fn frame(
         &mut self,
         kind: EventKind,
@@ -104,7 +108,9 @@ impl Form {
         self.frame(kind, &entry.json, entry.revision)
     }
 
-    /// The frame of an event whose type the selection does not change. All watchers share it if their format allows that.
+    /// The frame of an event that is sent with its original type, because the object neither
+    /// entered nor left the watch's selection. All watchers share the frame if their format allows
+    /// that.
     pub(super) fn shared(&mut self, event: &Event) -> Result<Bytes, ApiError> {
         if self.is_shared(event) {
             let Entry { json, revision, .. } = &*event.entry;
@@ -112,6 +118,7 @@ impl Form {
                 if shape::is_served_as_stored(&self.resource_type, json, *revision) {
                     json.clone()
                 } else {
+                    // This adds the keys that Kubernetes' Go types write even when they are unset.
                     shape::completed(json.clone())
                 }
             });
@@ -119,6 +126,7 @@ impl Form {
         self.frame(event.kind, &event.entry.json, event.entry.revision)
     }
 
+    /// Encodes a bookmark. With `end`, it marks the end of the initial events.
     pub(super) fn bookmark(&mut self, revision: Revision, end: bool) -> Result<Bytes, ApiError> {
         let mut metadata =
             json!({ "resourceVersion": revision.to_string(), "creationTimestamp": null });

@@ -6,7 +6,8 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
 
-/// There are few words, so that the keys of list items collide. Escaping changes their sort order.
+/// The strings that values and map keys are chosen from. There are few, so that the keys of list
+/// items collide. Some sort differently once they are escaped for JSON.
 pub(super) const WORDS: [&str; 8] = ["a", "a\"", "a#", "a\n", "a\\", "é\u{1}", ".", ""];
 
 pub(super) struct Generator {
@@ -94,10 +95,12 @@ impl Generator {
     }
 }
 
+/// Whether the generator may set or edit the field `name` of `ty`.
 fn is_generated(ty: TypeRef<'_>, name: &str) -> bool {
     match name {
         "apiVersion" | "kind" => ty.field("metadata").is_none(),
-        // These are floating-point numbers, which would send the whole CRD down the tree path.
+        // These fields of a CRD are floating-point numbers. The encoder's fast path declines those,
+        // so the test would not cover it for CRDs.
         "maximum" | "minimum" | "multipleOf" => false,
         _ => name != "managedFields",
     }
