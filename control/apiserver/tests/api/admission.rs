@@ -1,4 +1,5 @@
-//! Admission webhooks, admission policies and conversion webhooks, against a webhook server on loopback.
+//! Tests of admission webhooks, admission policies and conversion webhooks, against a webhook
+//! server on loopback. This file holds their shared helpers.
 
 mod conversion;
 mod ingresses;
@@ -26,9 +27,9 @@ async fn post(api: &Arc<ApiServer>, path: &str, object: Value) -> (u16, Value) {
 }
 
 async fn create(api: &Arc<ApiServer>, path: &str, object: Value) -> Value {
-    let (code, made) = post(api, path, object).await;
-    assert_eq!(code, 201, "{made}");
-    made
+    let (code, created) = post(api, path, object).await;
+    assert_eq!(code, 201, "{created}");
+    created
 }
 
 /// The status code and the `Warning` headers of a POST by `user`.
@@ -42,7 +43,7 @@ async fn post_as(api: &Arc<ApiServer>, user: UserInfo, path: &str, object: Value
     let warnings = response.headers().get_all("warning").iter();
     (
         response.status().as_u16(),
-        warnings.map(|it| it.to_str().unwrap()).collect(),
+        warnings.map(|warning| warning.to_str().unwrap()).collect(),
     )
 }
 
@@ -50,14 +51,17 @@ fn admin() -> UserInfo {
     UserInfo::new("admin", &["system:masters"])
 }
 
+/// A ConfigMap.
 fn map(name: &str) -> Value {
     json!({"metadata": {"name": name}, "data": {"a": "1"}})
 }
 
+/// Admission rules that match every operation on `resources`.
 fn rules(resources: &[&str]) -> Value {
     json!([{"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": resources}])
 }
 
+/// Asserts that a response has this status code, and a message that contains `text`.
 #[track_caller]
 fn fails(response: &(u16, Value), code: u16, text: &str) {
     let message = response.1["message"].as_str().unwrap_or_default();
@@ -68,7 +72,7 @@ fn fails(response: &(u16, Value), code: u16, text: &str) {
 }
 
 #[tokio::test]
-async fn an_undecodable_class_is_no_default_and_refuses_nothing() {
+async fn an_undecodable_class_does_not_block_objects_that_need_a_default_class() {
     use caravel_store::{Change, Expect, Txn};
 
     let api = api().await;
@@ -76,6 +80,9 @@ async fn an_undecodable_class_is_no_default_and_refuses_nothing() {
         json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     let ingress = json!({"defaultBackend": {"service": {"name": "s", "port": {"number": 80}}}});
     let pod = json!({"containers": [{"name": "c", "image": "i"}]});
+    // The columns are the class's API version and kind, the field that gets a value of the wrong
+    // type, and the collection and spec of an object for which admission looks up the default
+    // class.
     #[rustfmt::skip] // a table
     let cases = [
         ("scheduling.k8s.io/v1", "PriorityClass", "value", "/api/v1/namespaces/default/pods", pod),

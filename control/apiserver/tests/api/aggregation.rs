@@ -1,4 +1,5 @@
-//! An aggregated API server on loopback that, like `k8s.io/apiserver`, verifies the client's certificate for every request.
+//! Tests the proxy to an aggregated API server on loopback that, like `k8s.io/apiserver`, verifies
+//! the client's certificate for every request.
 
 use crate::ask::{ask, prepared};
 use crate::server::{authority, config};

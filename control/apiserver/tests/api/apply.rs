@@ -1,4 +1,4 @@
-//! Which server-side applies are stored, and which change nothing.
+//! Tests which server-side applies change the stored object, and which are no-ops.
 
 use caravel_apiserver::ApiServer;
 use serde_json::{Value, json};
@@ -30,7 +30,7 @@ async fn apply(api: &Arc<ApiServer>, object: &Value) -> (u16, Value) {
 }
 
 #[tokio::test]
-async fn a_new_order_is_stored_and_repeating_it_is_not() {
+async fn reordering_a_list_is_stored_and_repeating_the_apply_is_a_no_op() {
     let api = prepared(server(authority(), None).await).await;
     assert_eq!(apply(&api, &deployment(["a", "b"])).await.0, 201);
     let reordered = deployment(["b", "a"]);
@@ -66,7 +66,7 @@ async fn an_apply_that_changes_nothing_still_checks_its_preconditions() {
 }
 
 #[tokio::test]
-async fn a_struct_that_another_manager_owns_outlives_its_last_member() {
+async fn a_struct_that_another_manager_owns_remains_when_its_last_field_is_removed() {
     let api = server(authority(), None).await;
     let path = "apply:/apis/storage.k8s.io/v1/volumeattachments/a";
     let spec = json!({"attacher": "a", "nodeName": "a", "source": {"persistentVolumeName": "a"}});

@@ -1,4 +1,4 @@
-//! Requests to a whole API server without a socket, by an administrator.
+//! Test helpers that send requests to an API server as an administrator, without a socket.
 
 use bytes::Bytes;
 use caravel_apiserver::{ApiServer, full_body};
@@ -8,7 +8,8 @@ use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-/// With a namespace and its account, which controllers make elsewhere.
+/// Creates the namespace `default` and its service account, because no controllers run in these
+/// tests. Returns the same server.
 pub async fn prepared(api: Arc<ApiServer>) -> Arc<ApiServer> {
     for (path, object) in [
         (
@@ -26,9 +27,10 @@ pub async fn prepared(api: Arc<ApiServer>) -> Arc<ApiServer> {
     api
 }
 
-/// A request by an administrator; the content type of a PATCH is given before its path: `merge:/api/...`.
+/// Sends a request as an administrator, and returns the status code and the body. The content type
+/// is JSON, unless a prefix of the path selects another, as in `merge:/api/...`.
 pub async fn ask(api: &Arc<ApiServer>, method: &str, path: &str, body: &str) -> (u16, Value) {
-    let (kind, path) = match path.split_once(":/") {
+    let (content_type, path) = match path.split_once(":/") {
         Some(("merge", path)) => ("application/merge-patch+json", format!("/{path}")),
         Some(("json", path)) => ("application/json-patch+json", format!("/{path}")),
         Some(("strategic", path)) => ("application/strategic-merge-patch+json", format!("/{path}")),
@@ -40,7 +42,7 @@ pub async fn ask(api: &Arc<ApiServer>, method: &str, path: &str, body: &str) -> 
     let request = Request::builder()
         .method(method)
         .uri(path)
-        .header("content-type", kind)
+        .header("content-type", content_type)
         .extension(UserInfo::new(
             "admin",
             &["system:masters", "system:authenticated"],
@@ -53,6 +55,7 @@ pub async fn ask(api: &Arc<ApiServer>, method: &str, path: &str, body: &str) -> 
     (status, read(&bytes))
 }
 
+/// Parses a response body as JSON. Any other body becomes a JSON string.
 pub fn read(bytes: &Bytes) -> Value {
     serde_json::from_slice(bytes)
         .unwrap_or_else(|_| Value::String(String::from_utf8_lossy(bytes).into_owned()))

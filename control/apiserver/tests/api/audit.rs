@@ -1,4 +1,4 @@
-//! The audit log of a whole API server: a line for each request, however it ends.
+//! Tests that the audit log has a record of each request, however the request ends.
 
 use caravel_apiserver::{ApiServer, AuditLog, Peer, full_body};
 use caravel_auth::UserInfo;
@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::server as whole;
+use crate::server as test_server;
 
 async fn server(path: &Path) -> Arc<ApiServer> {
     let log = AuditLog {
@@ -19,7 +19,7 @@ async fn server(path: &Path) -> Arc<ApiServer> {
         backups: 1,
         policy: None,
     };
-    whole::server(whole::authority(), Some(log)).await
+    test_server::server(test_server::authority(), Some(log)).await
 }
 
 fn request(
@@ -44,22 +44,24 @@ fn request(
     request
 }
 
-/// The log's lines once there are so many, each as `stage verb uri user name code decision`.
+/// Waits until the log has `count` lines, and returns a summary of each.
 async fn lines(path: &Path, count: usize) -> Vec<String> {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
     loop {
         let text = std::fs::read_to_string(path).unwrap();
         // The last line may be half written.
         if text.matches('\n').count() >= count {
-            let whole = text.rfind('\n').map_or("", |end| &text[..end]);
-            return whole.lines().map(shown).collect();
+            let complete = text.rfind('\n').map_or("", |end| &text[..end]);
+            return complete.lines().map(summary).collect();
         }
         assert!(tokio::time::Instant::now() < deadline, "only: {text}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-fn shown(line: &str) -> String {
+/// Formats an audit event as `stage verb uri user name code decision`, with `-` for a missing
+/// field.
+fn summary(line: &str) -> String {
     let event: Value = serde_json::from_str(line).unwrap();
     assert_eq!(event["sourceIPs"][0], "192.0.2.9");
     let show = |pointer: &str| match event.pointer(pointer) {
@@ -88,7 +90,8 @@ async fn every_request_leaves_a_record() {
     let admin = || Some(UserInfo::new("admin", &["system:masters"]));
     let joe = || Some(UserInfo::new("joe", &["system:authenticated"]));
     let namespaces = "/api/v1/namespaces";
-    let named = r#"{"apiVersion":"v1","kind":"Namespace","metadata":{"generateName":"a-"}}"#;
+    let generated_name =
+        r#"{"apiVersion":"v1","kind":"Namespace","metadata":{"generateName":"a-"}}"#;
     for (method, uri, user, body) in [
         (
             "POST",
@@ -126,7 +129,8 @@ async fn every_request_leaves_a_record() {
     ];
     let all = lines(&path, want.len()).await;
     for (got, want) in all.iter().zip(want) {
-        // Who may see health is the default policy's to say, and there is none here.
+        // The result for `/readyz` is not checked. It depends on the default RBAC roles, which this
+        // server lacks.
         if !want.contains("/readyz") {
             assert_eq!(got, want);
         }
@@ -137,10 +141,10 @@ async fn every_request_leaves_a_record() {
         end,
         "ResponseComplete watch /api/v1/namespaces?watch=1&resourceVersion=0 admin - 200 allow"
     );
-    // The client goes before its body has come: the record says so.
+    // If the client disconnects before its body has arrived, the record has no status code.
     let body = http_body_util::StreamBody::new(futures::stream::pending()).boxed_unsync();
-    let gone = request("POST", namespaces, admin(), named).map(|_| body);
-    assert!(api.handle(gone).now_or_never().is_none());
+    let abandoned = request("POST", namespaces, admin(), generated_name).map(|_| body);
+    assert!(api.handle(abandoned).now_or_never().is_none());
     let end = lines(&path, 8).await.pop().unwrap();
     assert_eq!(
         end,

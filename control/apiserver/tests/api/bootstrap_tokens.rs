@@ -1,4 +1,6 @@
-//! Which bootstrap tokens authenticate.
+//! Tests which bootstrap tokens authenticate. A token's Secret must have been created through the
+//! API of a release that supports bootstrap tokens. A Secret that an earlier release stored must
+//! not become a credential by an upgrade, even if it is updated later.
 
 use crate::ask::ask;
 use crate::server::{authority, server};
@@ -15,6 +17,7 @@ async fn a_token_authenticates_unless_an_earlier_release_stored_it() {
     let api = server(authority(), None).await;
     let namespace = json!({"metadata": {"name": "kube-system"}}).to_string();
     ask(&api, "POST", "/api/v1/namespaces", &namespace).await;
+    // Returns the groups of the token's user, or null if the token does not authenticate.
     let groups = async |token: &str, audiences: &[&str]| -> Value {
         let review = json!({"spec": {"token": token, "audiences": audiences}}).to_string();
         let path = "/apis/authentication.k8s.io/v1/tokenreviews";
@@ -40,6 +43,7 @@ async fn a_token_authenticates_unless_an_earlier_release_stored_it() {
     let guess = format!("{}0123456789abcdef", &token[..7]);
     assert_eq!(groups(&guess, &[]).await, Value::Null);
 
+    // This Secret is written directly to the store, as an earlier release would have left it.
     let (token, mut secret) = bootstrap_token::create(None, "");
     secret.metadata.uid = Some("earlier".to_owned());
     let key = Secret::resource_type().key("kube-system", secret.metadata.name.as_deref().unwrap());

@@ -1,5 +1,10 @@
-//! Seeded writes go to two servers, which must respond and store alike. On the reference, a policy that allows everything
-//! makes each write decode, patch and encode the whole object, and in-process writes pass values.
+//! Tests that the fast paths for updates, which start from the store's cached object, change no
+//! result.
+//!
+//! The same random writes go to two servers, which must give the same responses and store the same
+//! bytes. The *reference* server has an admission policy that matches and allows every write. That
+//! disables the fast paths, so each write decodes, patches and encodes the whole object. In-process
+//! writes also pass it JSON values instead of typed objects.
 
 use std::sync::Arc;
 
@@ -18,14 +23,17 @@ use crate::ask::{ask, prepared};
 use crate::server::{authority, server};
 
 const TIME: &str = "2020-01-02T03:04:05Z";
+/// A timestamp with fractional seconds.
 const FRACTION: &str = "2020-01-02T03:04:06.123456789Z";
 
 struct Case {
     resource_type: &'static ResourceType,
     collection: &'static str,
     object: Value,
-    /// Applied to the stored bytes of some objects, as an earlier release might have left them.
+    /// A merge patch that is applied directly to the stored bytes of some objects, to imitate what
+    /// an earlier release might have stored.
     oddity: Value,
+    /// A JSON array of patches for this kind, some of them invalid.
     patches: Value,
 }
 
@@ -114,6 +122,7 @@ fn common_patches(meta: &Value) -> Value {
     ])
 }
 
+/// A server with a policy that matches the updates and deletions of `resource`, and allows them.
 async fn server_with_policy(resource: &str) -> Arc<ApiServer> {
     let api = prepared(server(authority(), None).await).await;
     let rule = json!({"apiGroups": ["*"], "apiVersions": ["*"], "operations": ["UPDATE", "DELETE"], "resources": [resource]});
@@ -178,7 +187,7 @@ impl Step {
         }
     }
 
-    /// Returns all that the caller is told.
+    /// Performs the write, and returns its status, warnings and body as one string.
     async fn run(
         &self,
         api: &Arc<ApiServer>,
@@ -187,7 +196,7 @@ impl Step {
         is_reference: bool,
     ) -> String {
         let user = UserInfo::new("admin", &["system:masters"]);
-        let verbs = api.internal(user.clone(), None);
+        let client = api.internal(user.clone(), None);
         let name = old["metadata"]["name"].as_str().unwrap();
         let whole = merge::apply(old, &self.patch).to_string();
         let (method, form, subresource, body) = match self.verb {
@@ -205,7 +214,7 @@ impl Step {
             ),
             Verb::Put => ("PUT", "", self.subresource, whole),
             Verb::Delete => ("DELETE", "", "", String::new()),
-            Verb::Bind => return format!("{:?}", verbs.bind("default", name, None, "n").await),
+            Verb::Bind => return format!("{:?}", client.bind("default", name, None, "n").await),
             Verb::InProcess => {
                 let resource = caravel_registry::resource(case.resource_type);
                 let input: Input = match resource.cached_or_decoded(None, whole.as_bytes()) {
@@ -214,8 +223,8 @@ impl Step {
                     Err(error) => return error.to_string(),
                 };
                 let write = match self.subresource {
-                    "" => verbs.update(case.resource_type, "default", input),
-                    _ => verbs.update_status(case.resource_type, "default", input),
+                    "" => client.update(case.resource_type, "default", input),
+                    _ => client.update_status(case.resource_type, "default", input),
                 };
                 return format!("{:?}", write.await);
             }
@@ -265,7 +274,9 @@ async fn seed_object(servers: [&Arc<ApiServer>; 2], case: &Case, name: &str, is_
     key
 }
 
-/// Policies do not review the update that a bind makes, so it is compared with its definition.
+/// The expected result of binding `pod`, with the resourceVersion and the time taken from `result`.
+/// Policies do not see the update that a binding makes, so the reference server takes the fast path
+/// too, and cannot serve as the comparison.
 fn bound(mut pod: Value, result: &Value) -> Value {
     pod["spec"]["nodeName"] = "n".into();
     pod["metadata"]["resourceVersion"] = result["metadata"]["resourceVersion"].clone();
@@ -304,7 +315,8 @@ async fn writes_from_the_cache_equal_writes_of_the_whole_object() {
                 text(&reference),
             );
             if found != expected {
-                // In another second, the servers have recorded different times.
+                // Timestamps have whole seconds. If a new second began between the two writes, the
+                // servers have recorded different times, which is not a failure.
                 if time::now() == started {
                     wrong.push(format!("seed {seed}: {step:?}\n{found:?}\n{expected:?}"));
                 }
@@ -315,9 +327,9 @@ async fn writes_from_the_cache_equal_writes_of_the_whole_object() {
             };
             assert_eq!(entry.meta, Encoded::new(entry.json.to_vec()).unwrap().meta);
             let load = |cached| resource.cached_or_decoded(cached, &entry.json).unwrap();
-            let (filled, decoded) = (load(entry.decoded()), load(None));
+            let (from_cache, decoded) = (load(entry.decoded()), load(None));
             assert!(
-                filled.meta() == decoded.meta() && resource.same(&*filled, &*decoded),
+                from_cache.meta() == decoded.meta() && resource.same(&*from_cache, &*decoded),
                 "seed {seed}: {step:?}"
             );
             cached += usize::from(entry.decoded().is_some());

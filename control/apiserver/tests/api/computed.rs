@@ -1,4 +1,6 @@
-//! Requests to a computed API group on the leader and on a follower, over TLS on loopback.
+//! Tests of *computed* API groups: built-in groups such as `metrics.k8s.io`, whose objects are
+//! computed for each request instead of being stored. Only the leader computes them. A follower
+//! forwards the request to the leader, here over TLS on loopback.
 
 use async_trait::async_trait;
 use caravel_api::ApiError;
@@ -21,9 +23,10 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 #[allow(dead_code, reason = "the servers here have groups of their own")]
-use crate::server as whole;
+use crate::server as test_server;
 
-/// Has two toys in every namespace; `where` says who answered.
+/// A computed group with two toys in every namespace. The string names the server, and appears in
+/// each toy's field `where`.
 struct Toys(&'static str);
 
 const COLUMN: Column = Column {
@@ -58,28 +61,28 @@ impl ComputedApi for Toys {
         false
     }
 
-    async fn answer(&self, asked: &ComputedRequest<'_>) -> Result<ComputedResponse, ApiError> {
+    async fn answer(&self, request: &ComputedRequest<'_>) -> Result<ComputedResponse, ApiError> {
         let toy = |name: &str| {
-            let object = json!({"metadata": {"name": name, "namespace": asked.namespace}, "where": self.0, "sub": asked.subresource});
+            let object = json!({"metadata": {"name": name, "namespace": request.namespace}, "where": self.0, "sub": request.subresource});
             Item::new(&object, vec![name.into()])
         };
-        match asked.name {
+        match request.name {
             "" => {
-                asked.fields(&["metadata.name"])?;
+                request.fields(&["metadata.name"])?;
                 Ok(
                     ComputedResponse::list("ToyList", vec![toy("a")?, toy("b")?])
                         .with_columns(vec![COLUMN]),
                 )
             }
-            "a" | "b" | "*" => Ok(ComputedResponse::one("Toy", toy(asked.name)?)),
+            "a" | "b" | "*" => Ok(ComputedResponse::one("Toy", toy(request.name)?)),
             name => Err(ApiError::not_found_in("toys.example", "toys", name)),
         }
     }
 }
 
-/// A server at `address`, and another one that knows it as the leader.
-async fn two(stop: &CancellationToken) -> [Arc<ApiServer>; 2] {
-    let (authority, store) = (whole::authority(), Store::memory().await.unwrap());
+/// Starts a leader on a loopback port, and a follower that forwards to it.
+async fn leader_and_follower(stop: &CancellationToken) -> [Arc<ApiServer>; 2] {
+    let (authority, store) = (test_server::authority(), Store::memory().await.unwrap());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let serving = authority.issue_server(&[], &[address.ip()]).unwrap();
@@ -97,12 +100,12 @@ fn server(
     store: &Store,
     authority: &Arc<Authority>,
     name: &'static str,
-    leads: LeaderLocation,
+    leader_location: LeaderLocation,
 ) -> Arc<ApiServer> {
-    let mut config = whole::config(store.clone(), authority.clone(), None);
+    let mut config = test_server::config(store.clone(), authority.clone(), None);
     config.computed = vec![Arc::new(Toys(name))];
     config.leader = Leader {
-        who: Arc::new(move || leads),
+        who: Arc::new(move || leader_location),
         address: Arc::new(|_| None),
         tls: proxy_tls(authority),
     };
@@ -124,7 +127,8 @@ fn proxy_tls(authority: &Authority) -> Arc<rustls::ClientConfig> {
     Arc::new(config.unwrap())
 }
 
-/// Code, and the answer or its message.
+/// Sends a request as `user`, or anonymously if that is empty. Returns the body of a successful
+/// response, and `[status code, message]` for an error.
 async fn ask(api: &Arc<ApiServer>, user: &str, method: &str, path: &str, accept: &str) -> Value {
     let user = match user {
         "admin" => UserInfo::new(user, &["system:masters", "system:authenticated"]),
@@ -145,14 +149,15 @@ async fn ask(api: &Arc<ApiServer>, user: &str, method: &str, path: &str, accept:
 
 const JSON: &str = "application/json";
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
-const NEW: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
+const AGGREGATED_DISCOVERY: &str =
+    "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 const ROOT: &str = "/apis/toys.example/v1";
 
 #[tokio::test]
-async fn every_server_answers_as_the_leader_does() {
+async fn a_follower_gives_the_same_responses_as_the_leader() {
     let stop = CancellationToken::new();
     let _end = stop.clone().drop_guard();
-    for api in two(&stop).await {
+    for api in leader_and_follower(&stop).await {
         let get = async |user, path: &str, accept| {
             ask(&api, user, "GET", &format!("{ROOT}{path}"), accept).await
         };
@@ -169,7 +174,7 @@ async fn every_server_answers_as_the_leader_does() {
         assert_eq!(table["columnDefinitions"][0]["name"], "Name");
         assert_eq!(table["rows"][1]["cells"], json!(["b"]));
         assert_eq!(table["rows"][1]["object"]["kind"], "PartialObjectMetadata");
-        for (user, method, path, answer) in [
+        for (user, method, path, expected) in [
             (
                 "admin",
                 "GET",
@@ -223,7 +228,7 @@ async fn every_server_answers_as_the_leader_does() {
             ),
         ] {
             let got = ask(&api, user, method, &format!("{ROOT}{path}"), JSON).await;
-            assert_eq!(got, answer, "{user} {method} {path}");
+            assert_eq!(got, expected, "{user} {method} {path}");
         }
         let found = get("admin", "", JSON).await;
         assert_eq!(found["resources"][0]["name"], "toys/leader");
@@ -236,7 +241,7 @@ async fn every_server_answers_as_the_leader_does() {
                 .iter()
                 .any(|g| named(&g))
         );
-        let groups = ask(&api, "admin", "GET", "/apis", NEW).await;
+        let groups = ask(&api, "admin", "GET", "/apis", AGGREGATED_DISCOVERY).await;
         let last = groups["items"].as_array().unwrap().last().unwrap();
         assert_eq!(last["versions"][0]["freshness"], "Current");
         let toys = &last["versions"][0]["resources"][0];
@@ -245,22 +250,23 @@ async fn every_server_answers_as_the_leader_does() {
 }
 
 #[tokio::test]
-async fn without_a_leader_nobody_guesses() {
-    let (authority, store) = (whole::authority(), Store::memory().await.unwrap());
-    // Who is taken for the leader hangs up.
+async fn requests_get_503_without_a_reachable_leader() {
+    let (authority, store) = (test_server::authority(), Store::memory().await.unwrap());
+    // This listener stands for an unreachable leader: it closes every connection at once.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let nobody: SocketAddr = listener.local_addr().unwrap();
+    let dead_leader: SocketAddr = listener.local_addr().unwrap();
     caravel_host::spawn(async move { while listener.accept().await.is_ok() {} });
-    for leads in [LeaderLocation::Nobody, LeaderLocation::At(nobody)] {
-        let api = server(&store, &authority, "other", leads);
+    for leader_location in [LeaderLocation::Nobody, LeaderLocation::At(dead_leader)] {
+        let api = server(&store, &authority, "other", leader_location);
         let got = ask(&api, "admin", "GET", &format!("{ROOT}/toys"), JSON).await;
-        assert_eq!(got[0], 503, "{leads:?} {got}");
-        let groups = ask(&api, "admin", "GET", "/apis", NEW).await;
+        assert_eq!(got[0], 503, "{leader_location:?} {got}");
+        let groups = ask(&api, "admin", "GET", "/apis", AGGREGATED_DISCOVERY).await;
         let last = groups["items"].as_array().unwrap().last().unwrap();
         assert_eq!(last["versions"][0]["freshness"], "Stale");
     }
-    // Handed over by one server that was wrong about who leads: not handed on.
-    let api = server(&store, &authority, "other", LeaderLocation::At(nobody));
+    // This header marks a request that another server has forwarded here, taking this server for
+    // the leader. It must not be forwarded a second time.
+    let api = server(&store, &authority, "other", LeaderLocation::At(dead_leader));
     let request = Request::get(format!("{ROOT}/toys"))
         .header("caravel-handed-over", "1")
         .extension(UserInfo::apiserver());
@@ -268,8 +274,10 @@ async fn without_a_leader_nobody_guesses() {
     assert_eq!(response.status(), 503);
 }
 
+/// An add-on, such as metrics-server, may replace the built-in APIService of a computed group. The
+/// result must not keep the built-in one's label, nor, after an apply, its field manager.
 #[tokio::test]
-async fn an_add_on_inherits_nothing_from_the_local_entry() {
+async fn an_add_on_inherits_nothing_from_the_built_in_api_service() {
     const ALL: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
     let object = |label: &str, priority: i32, service: Value| {
         let object = json!({"apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService",
@@ -277,8 +285,9 @@ async fn an_add_on_inherits_nothing_from_the_local_entry() {
             "spec": {"group": "toys.example", "version": "v1", "groupPriorityMinimum": 100, "versionPriority": priority, "service": service}});
         object.to_string()
     };
+    // Each patch is given as its type and the `versionPriority` that it sets.
     for patches in [&[("apply", 200)][..], &[("merge", 100), ("apply", 200)]] {
-        let api = whole::server(whole::authority(), None).await;
+        let api = test_server::server(test_server::authority(), None).await;
         let local = object(caravel_registry::aggregation::MANAGED, 100, Value::Null);
         let path = format!("{ALL}?fieldManager=kube-apiserver");
         assert_eq!(crate::ask::ask(&api, "POST", &path, &local).await.0, 201);

@@ -1,6 +1,9 @@
-//! Bounds the passes over objects and the allocations of each operation, from the request to the store and back.
+//! Guards the CPU cost of API operations without measuring time. For each operation, it counts the
+//! allocations and the *passes* over a whole object: parsing it, encoding it, converting it to a
+//! `serde_json::Value` (a *tree*), cloning it, and transcoding it between JSON and protobuf.
 //!
-//! The server is a simulated host in the test's thread, on paused time, so other load changes no count. `--nocapture` shows the table.
+//! The server runs in the test's own thread with a simulated, paused clock, so other load on the
+//! machine changes no count. `--nocapture` shows the measured table.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +35,9 @@ const COLUMNS: [&str; 7] = [
 ];
 type Cost = [usize; COLUMNS.len()];
 
-/// Passes must match exactly. Allocations and their KiB may be a tenth off; they also reveal passes that bypass `caravel_codec`.
+/// The expected cost of each operation, in the order of `COLUMNS`. The numbers of passes must match
+/// exactly, and the allocations and their KiB within 10 %. Those two also reveal a pass that is not
+/// counted, because it bypasses `caravel_codec`.
 #[rustfmt::skip]
 const EXPECTED: &[(&str, Cost)] = &[
     ("create, protobuf",            [   1,    2,    0,    0,    1,  333,   97]),
@@ -59,7 +64,8 @@ const STRATEGIC: &str = "application/strategic-merge-patch+json";
 const POD: &str = include_str!("../../../../tests/bench/requests/pod.json");
 const CREATING: &str = include_str!("../../../../tests/bench/requests/status-creating.json");
 const RUNNING: &str = include_str!("../../../../tests/bench/requests/status-running.json");
-/// The median of these leaves out lazy statics and growing tables.
+/// How often each operation is measured. The median is used, which leaves out one-time costs such
+/// as initializing a static or growing a hash table.
 const ROUNDS: usize = 9;
 const WATCHERS: usize = 10;
 
@@ -148,7 +154,8 @@ async fn writes(api: &Arc<ApiServer>, costs: &mut Costs, round: usize) {
 
     let typed: Pod = caravel_codec::from_slice(pod(&format!("typed-{round}")).as_bytes()).unwrap();
     let typed: Box<dyn Object> = Box::new(typed);
-    // The call itself encodes, before its future is polled.
+    // `create` encodes the object before its future is polled, so the call is wrapped in a future
+    // to be inside the measurement.
     let create = async {
         internal
             .create(Pod::resource_type(), "default", typed)
@@ -221,7 +228,8 @@ async fn reads(api: &Arc<ApiServer>, costs: &mut Costs) {
     }
 }
 
-/// The create is part of the operation, so that it does not matter which task encodes the event.
+/// Measures a create together with the delivery of its event to all watches, so that it does not
+/// matter which task encodes the event.
 async fn deliveries(api: &Arc<ApiServer>, costs: &mut Costs) {
     for (operation, prefix, format) in [
         ("create, 10 JSON watches", "a", JSON),

@@ -1,4 +1,5 @@
-//! Many watches of a busy kind get every event in few writes.
+//! Tests how events are delivered to many watches of the same kind. Under load, the server sends
+//! several events in one write to the response. When it is quiet, an event is not delayed.
 
 use std::time::Duration;
 
@@ -36,7 +37,8 @@ async fn events_that_are_committed_one_at_a_time_wait_for_no_batch() {
     }
 }
 
-/// `clients` create an object each millisecond. Returns the times of those rounds, and of the writes to each of 50 watchers.
+/// Runs `ROUNDS` rounds, one each millisecond, in which each of `clients` creates an object.
+/// Returns the time of each round, and for each of 50 watchers the times at which it received data.
 async fn fan_out(clients: usize) -> (Vec<Instant>, Vec<Vec<Instant>>) {
     let api = prepared(server(authority(), None).await).await;
     let mut watchers = JoinSet::new();

@@ -1,7 +1,9 @@
-//! Clients that are slow, cut off, or send too much of something: each is refused within a bound, and the server goes on.
+//! Tests with clients that are slow, disconnect, or send too much. The server must refuse each of
+//! them within a limit of time or memory, and keep serving others.
 //!
-//! Time is paused: it moves when nobody has anything to do, so that every deadline comes at once and a missing one fails the
-//! test's own (an hour) instead of hanging it.
+//! The clock is paused, and jumps ahead whenever all tasks are idle. So the server's timeouts
+//! expire at once. If one is missing, the test's own timeout of an hour expires, and the test fails
+//! instead of hanging.
 
 use bytes::Bytes;
 use caravel_apiserver::{ApiServer, Body, BoxError, full_body};
@@ -16,20 +18,21 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::served::{Served, served};
-use crate::server as whole;
+use crate::server as test_server;
 
-/// No guard is this patient.
-const NEVER: Duration = Duration::from_secs(3600);
+/// The test's own timeout, which is longer than any of the server's.
+const TEST_TIMEOUT: Duration = Duration::from_secs(3600);
 
 impl Served {
-    /// Sends these bytes and reads until the server closes: the first line of its answer, empty without one.
-    async fn answer(&self, bytes: &[u8]) -> String {
+    /// Sends `bytes`, and reads until the server closes the connection. Returns the first line of
+    /// the response, which is empty if there was none.
+    async fn status_line(&self, bytes: &[u8]) -> String {
         let mut stream = self.connect().await;
-        // The server may close before it has read all.
+        // The server may close the connection before it has read everything.
         let _ = stream.write_all(bytes).await;
         let _ = stream.flush().await;
         let mut read = Vec::new();
-        tokio::time::timeout(NEVER, stream.read_to_end(&mut read))
+        tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut read))
             .await
             .expect("the server closes the connection")
             .ok();
@@ -37,43 +40,43 @@ impl Served {
         text.lines().next().unwrap_or_default().to_owned()
     }
 
-    async fn is_well(&self) {
+    async fn assert_still_serving(&self) {
         let bytes = b"GET /readyz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
-        let line = self.answer(bytes).await;
-        // There is no default policy here, so that anonymous sees 403.
+        let line = self.status_line(bytes).await;
+        // This server lacks the default RBAC roles, so an anonymous request gets 403.
         assert!(line.starts_with("HTTP/1.1 403"), "{line}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_says_nothing_is_sent_away() {
+async fn silent_clients_are_disconnected() {
     let served = served().await;
     // No TLS at all.
     let mut silent = caravel_host::net::connect(served.address).await.unwrap();
     let mut read = Vec::new();
-    let closed = tokio::time::timeout(NEVER, silent.read_to_end(&mut read)).await;
+    let closed = tokio::time::timeout(TEST_TIMEOUT, silent.read_to_end(&mut read)).await;
     assert!(closed.is_ok(), "a handshake has a deadline");
     for (what, bytes) in [
         ("nothing after the handshake", ""),
-        ("half a head", "GET /version HTTP/1.1\r\nHost:"),
+        ("incomplete headers", "GET /version HTTP/1.1\r\nHost:"),
         ("half a preface of HTTP/2", "PRI * HTTP/2.0\r\n"),
         (
             "the preface of HTTP/2 only",
             "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
         ),
         (
-            "nothing after an answer",
+            "nothing after a response",
             "GET /version HTTP/1.1\r\nHost: x\r\n\r\n",
         ),
     ] {
-        let line = served.answer(bytes.as_bytes()).await;
+        let line = served.status_line(bytes.as_bytes()).await;
         assert!(!line.contains(" 200 "), "{what}: {line}");
     }
-    served.is_well().await;
+    served.assert_still_serving().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn heads_are_bounded() {
+async fn oversized_or_malformed_headers_are_refused() {
     let served = served().await;
     let head = |headers: String| format!("GET /version HTTP/1.1\r\nHost: x\r\n{headers}\r\n");
     let many: String = (0..2_000).map(|at| format!("x-{at}: v\r\n")).collect();
@@ -88,11 +91,12 @@ async fn heads_are_bounded() {
         ),
         ("no HTTP", "\0\0\0\0 nonsense\r\n\r\n".repeat(10), " 400 "),
     ] {
-        let line = served.answer(bytes.as_bytes()).await;
-        // Who goes on sending into a connection that is being closed may miss the answer, and nothing else.
+        let line = served.status_line(bytes.as_bytes()).await;
+        // The client may still be sending when the server closes the connection, and can then miss
+        // the response. So an empty line is accepted too.
         assert!(line.is_empty() || line.contains(want), "{what}: {line:?}");
     }
-    served.is_well().await;
+    served.assert_still_serving().await;
 }
 
 fn post(body: Body) -> Request<Body> {
@@ -103,6 +107,8 @@ fn post(body: Body) -> Request<Body> {
         .unwrap()
 }
 
+/// A body of these chunks, where `Err` is a read error. If it is `endless`, it stalls after them
+/// instead of ending.
 fn pieces(pieces: Vec<Result<&'static str, &'static str>>, endless: bool) -> Body {
     let pieces = stream::iter(pieces).map(|piece| match piece {
         Ok(text) => Ok(Frame::data(Bytes::from_static(text.as_bytes()))),
@@ -116,28 +122,28 @@ fn pieces(pieces: Vec<Result<&'static str, &'static str>>, endless: bool) -> Bod
 }
 
 async fn status(api: &Arc<ApiServer>, request: Request<Body>) -> (u16, String) {
-    let answer = tokio::time::timeout(NEVER, api.handle(request))
+    let response = tokio::time::timeout(TEST_TIMEOUT, api.handle(request))
         .await
-        .expect("an answer");
-    let status = answer.status().as_u16();
-    let body = answer.into_body().collect().await.unwrap().to_bytes();
+        .expect("the server responds");
+    let status = response.status().as_u16();
+    let body = response.into_body().collect().await.unwrap().to_bytes();
     (status, String::from_utf8_lossy(&body).into_owned())
 }
 
 const NAMESPACE: &str = r#"{"apiVersion":"v1","kind":"Namespace","metadata":{"name":"half"}}"#;
 
 #[tokio::test(start_paused = true)]
-async fn bodies_that_do_not_end_are_refused_and_leave_nothing() {
-    let api = whole::server(whole::authority(), None).await;
+async fn unfinished_bodies_are_refused_and_create_nothing() {
+    let api = test_server::server(test_server::authority(), None).await;
     for (what, body, want) in [
-        ("never comes", pieces(vec![], true), 408),
+        ("never arrives", pieces(vec![], true), 408),
         (
             "stops halfway",
             pieces(vec![Ok(&NAMESPACE[..20])], true),
             408,
         ),
         (
-            "whole, but does not end",
+            "has a complete object, but does not end",
             pieces(vec![Ok(NAMESPACE)], true),
             408,
         ),
@@ -158,31 +164,32 @@ async fn bodies_that_do_not_end_are_refused_and_leave_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_body_that_never_ends_is_not_kept() {
-    let api = whole::server(whole::authority(), None).await;
-    // 64 MB in pieces, without a length said in advance; none of it may be read beyond what is drained.
+async fn an_infinite_body_is_refused_without_being_read_to_the_end() {
+    let api = test_server::server(test_server::authority(), None).await;
+    // The body is an infinite stream of 64 KiB chunks, without a Content-Length. The server may
+    // read and discard some data beyond its limit, but must then stop.
     let piece = Bytes::from(vec![b' '; 64 * 1024]);
-    let taken = Arc::new(std::sync::atomic::AtomicUsize::new(0));
-    let counter = taken.clone();
+    let chunks_read = Arc::new(std::sync::atomic::AtomicUsize::new(0));
+    let counter = chunks_read.clone();
     let flood = stream::repeat_with(move || {
         counter.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         Ok::<_, BoxError>(Frame::data(piece.clone()))
     });
     let (got, text) = status(&api, post(StreamBody::new(flood).boxed_unsync())).await;
     assert_eq!(got, 413, "{text}");
-    let read = taken.load(std::sync::atomic::Ordering::Relaxed) * 64 * 1024;
+    let read = chunks_read.load(std::sync::atomic::Ordering::Relaxed) * 64 * 1024;
     assert!(read < 40 << 20, "{read} bytes were read");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cut_connection_leaves_nothing() {
+async fn a_connection_that_closes_during_a_body_creates_nothing() {
     let served = served().await;
     let head = "POST /api/v1/namespaces HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\n{\"a\"";
     let mut stream = served.connect().await;
     stream.write_all(head.as_bytes()).await.unwrap();
     stream.flush().await.unwrap();
     drop(stream);
-    served.is_well().await;
+    served.assert_still_serving().await;
     assert!(
         served
             .api
@@ -194,8 +201,8 @@ async fn a_cut_connection_leaves_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_nests_or_repeats_without_end_is_refused() {
-    let api = whole::server(whole::authority(), None).await;
+async fn deep_nesting_and_yaml_bombs_are_refused() {
+    let api = test_server::server(test_server::authority(), None).await;
     let object = |member: &str| {
         format!(
             r#"{{"apiVersion":"v1","kind":"Namespace","metadata":{{"name":"half"}},"x":{member}}}"#
@@ -204,7 +211,7 @@ async fn what_nests_or_repeats_without_end_is_refused() {
     let deep = |open: &str, close: &str, depth: usize| {
         format!("{}{}", open.repeat(depth), close.repeat(depth))
     };
-    // Each line refers to the one before ten times: 10^9 in the end.
+    // Each line refers to the one before ten times, so the last one expands to 10^9 items.
     let bomb: String = (1..=9).fold("a0: &a0 [x]\n".to_owned(), |text, at| {
         let before = format!("*a{}, ", at - 1).repeat(10);
         format!("{text}a{at}: &a{at} [{}]\n", before.trim_end_matches(", "))
@@ -216,8 +223,8 @@ async fn what_nests_or_repeats_without_end_is_refused() {
         "application/strategic-merge-patch+json",
         "application/apply-patch+yaml",
     );
-    let made = status(&api, post(full_body(NAMESPACE))).await;
-    assert_eq!(made.0, 201, "{}", made.1);
+    let created = status(&api, post(full_body(NAMESPACE))).await;
+    assert_eq!(created.0, 201, "{}", created.1);
     let patched = "/api/v1/namespaces/half?fieldManager=me";
     for (method, kind, uri, body) in [
         (
@@ -296,8 +303,8 @@ async fn what_nests_or_repeats_without_end_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn objects_have_a_size() {
-    let api = whole::server(whole::authority(), None).await;
+async fn the_size_of_labels_and_annotations_is_limited() {
+    let api = test_server::server(test_server::authority(), None).await;
     let with = |count: usize, field: &str| {
         let all: serde_json::Map<_, _> = (0..count)
             .map(|at| (format!("k{at}"), serde_json::Value::from("v".repeat(60))))
@@ -319,11 +326,13 @@ async fn objects_have_a_size() {
 }
 
 const MAPS: &str = "/api/v1/namespaces/half/configmaps";
-/// For what is on its way in the kernel, whose clock goes on.
-const SOON: Duration = Duration::from_secs(20);
+/// The timeout for reading data that is still in the kernel's socket buffers. That takes real time,
+/// so the tests resume the clock first.
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// An object of half a megabyte, with another content each time.
-async fn change(api: &Arc<ApiServer>, name: &str, round: usize) {
+/// Creates (in round 0) or replaces a ConfigMap of half a megabyte, with different data in each
+/// round.
+async fn write_large_map(api: &Arc<ApiServer>, name: &str, round: usize) {
     let text = format!("{round:04}").repeat(125_000);
     let object = format!(
         r#"{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"{name}"}},"data":{{"k":"{text}"}}}}"#
@@ -347,11 +356,11 @@ async fn change(api: &Arc<ApiServer>, name: &str, round: usize) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_stops_reading_costs_little_and_is_ended() {
+async fn clients_that_stop_reading_hold_little_memory_and_are_disconnected() {
     let served = served().await;
     status(&served.api, post(full_body(NAMESPACE))).await;
-    change(&served.api, "a", 0).await;
-    change(&served.api, "b", 0).await;
+    write_large_map(&served.api, "a", 0).await;
+    write_large_map(&served.api, "b", 0).await;
     let mut stuck = Vec::new();
     for round in 1..80 {
         if round % 8 == 0 {
@@ -363,13 +372,14 @@ async fn who_stops_reading_costs_little_and_is_ended() {
             stream.flush().await.unwrap();
             stuck.push(stream);
         }
-        change(&served.api, ["a", "b"][round % 2], round).await;
+        write_large_map(&served.api, ["a", "b"][round % 2], round).await;
     }
-    // 40 MB have changed since; each of them keeps the little that it was about to be sent.
-    let past = served.api.store().superseded() >> 20;
+    // 40 MB of objects have been replaced by now. A stalled client may keep in memory only the few
+    // old versions that were about to be sent to it.
+    let superseded_mb = served.api.store().superseded() >> 20;
     assert!(
-        past < 20,
-        "{past} MB of the past are kept for {} clients",
+        superseded_mb < 20,
+        "{superseded_mb} MB of old objects are kept for {} clients",
         stuck.len()
     );
     tokio::time::sleep(Duration::from_secs(90)).await;
@@ -377,17 +387,17 @@ async fn who_stops_reading_costs_little_and_is_ended() {
     for mut stream in stuck {
         let mut rest = Vec::new();
         let rest = stream.read_to_end(&mut rest);
-        let ended = tokio::time::timeout(SOON, rest).await;
+        let ended = tokio::time::timeout(SOCKET_TIMEOUT, rest).await;
         assert!(ended.is_ok(), "the connection is closed");
     }
-    served.is_well().await;
+    served.assert_still_serving().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_that_is_not_read_ends_alone() {
+async fn an_unread_http2_stream_is_reset_without_closing_its_connection() {
     let served = served().await;
     status(&served.api, post(full_body(NAMESPACE))).await;
-    change(&served.api, "a", 0).await;
+    write_large_map(&served.api, "a", 0).await;
     let admin = served.authority.issue_admin().unwrap();
     let stream = served.connect_as(Some(admin), b"h2").await;
     let (mut sender, connection) = hyper::client::conn::http2::Builder::new(TokioExecutor::new())
@@ -404,13 +414,13 @@ async fn a_stream_that_is_not_read_ends_alone() {
     let stuck = ask(&format!("{MAPS}?watch=1")).await;
     for _ in 0..90 {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let answer = ask("/version").await;
-        assert_eq!(answer.status(), 200);
-        answer.into_body().collect().await.unwrap();
+        let response = ask("/version").await;
+        assert_eq!(response.status(), 200);
+        response.into_body().collect().await.unwrap();
     }
     tokio::time::resume();
-    let rest = tokio::time::timeout(SOON, stuck.into_body().collect());
+    let rest = tokio::time::timeout(SOCKET_TIMEOUT, stuck.into_body().collect());
     let rest = rest.await.expect("the stream was reset");
-    assert!(rest.is_err(), "it did not end well");
+    assert!(rest.is_err(), "the stream must end with an error");
     assert_eq!(ask("/version").await.status(), 200);
 }

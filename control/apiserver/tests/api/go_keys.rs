@@ -1,4 +1,6 @@
-//! Responses have the keys that Go always writes, on every read path, and sending them back changes nothing.
+//! Kubernetes' Go types write some keys even when they are unset, such as `"lastTimestamp":null`,
+//! and clients rely on that. This tests that a create, a get, a list and a watch all return those
+//! keys, and that sending them back changes nothing.
 
 use caravel_apiserver::full_body;
 use caravel_auth::UserInfo;
@@ -18,6 +20,8 @@ async fn unset_fields_are_shown_and_not_stored() {
     let deployment =
         json!({"spec": {"selector": {"matchLabels": {"a": "b"}}, "template": template}});
     let divisor = "/spec/template/spec/containers/0/env/0/valueFrom/resourceFieldRef/divisor";
+    // `pointer` is the JSON pointer of a key that `object` does not set, and `expected` is the
+    // value that responses must have there.
     for (group, plural, mut object, pointer, expected) in [
         (
             "api/v1",
@@ -87,6 +91,7 @@ async fn unset_fields_are_shown_and_not_stored() {
         assert_eq!(replaced, created);
     }
 
+    // An empty selector differs from an absent one, so it must be kept.
     let budgets = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
     ask(&api, "POST", budgets, r#"{"metadata": {"name": "a"}}"#).await;
     let (_, budget) = ask(
@@ -98,6 +103,7 @@ async fn unset_fields_are_shown_and_not_stored() {
     .await;
     assert_eq!(budget["spec"], json!({"selector": {}}));
 
+    // A JSON Patch may refer to a key that exists only in responses, here the Lease's `spec`.
     let patch = json!([{"op": "add", "path": "/spec/holderIdentity", "value": "me"}]).to_string();
     let (_, lease) = ask(
         &api,

@@ -1,7 +1,7 @@
-//! The Objects service does what the HTTP API does, as a generated client sees it.
+//! Tests through a generated client that the gRPC service Objects behaves like the HTTP API.
 
 use crate::ask::{ask, prepared};
-use crate::server as whole;
+use crate::server as test_server;
 use caravel_api::kinds::KINDS;
 use caravel_apiserver::{ApiServer, Body, BoxError};
 use caravel_auth::{UserInfo, tls};
@@ -28,15 +28,22 @@ type Client =
 const ONLY_HTTP: [&str; 3] = ["attach", "portforward", "proxy"];
 
 async fn server() -> Arc<ApiServer> {
-    let mut config = whole::config(Store::memory().await.unwrap(), whole::authority(), None);
+    let mut config = test_server::config(
+        Store::memory().await.unwrap(),
+        test_server::authority(),
+        None,
+    );
     config.grpc = Some(tonic::service::Routes::default());
     prepared(ApiServer::new(config).unwrap()).await
 }
 
+/// Shuts the server down, by serving with a shutdown token that is already cancelled.
 async fn shut_down(api: &Arc<ApiServer>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().ip();
-    let serving = whole::authority().issue_server(&[], &[address]).unwrap();
+    let serving = test_server::authority()
+        .issue_server(&[], &[address])
+        .unwrap();
     let serving = tls::server_config(&serving.cert_pem, &serving.key_pem).unwrap();
     let stop = CancellationToken::new();
     stop.cancel();
@@ -158,11 +165,12 @@ async fn call(
     }
 }
 
-/// A refusal names the verb and the resource that the server authorized, so it shows where a call arrived.
+/// Every call is made by a user without permissions. The 403 names the verb and the resource that
+/// the server tried to authorize, which shows that the call became the right HTTP request.
 #[tokio::test]
 async fn every_verb_of_every_kind_has_a_call() {
     let api = server().await;
-    let mut stranger = client(&api, &[]);
+    let mut unprivileged = client(&api, &[]);
     for kind in KINDS {
         let resource = Resource {
             group: kind.group.to_string(),
@@ -178,7 +186,7 @@ async fn every_verb_of_every_kind_has_a_call() {
                 .iter()
                 .filter(|verb| (part, **verb) != ("exec", "get"));
             for verb in verbs {
-                let outcome = call(&mut stranger, (&resource, namespace, part), verb).await;
+                let outcome = call(&mut unprivileged, (&resource, namespace, part), verb).await;
                 let refusal = outcome.unwrap_err();
                 let path = format!("{}/{part}", resource.resource);
                 let expected = format!(
@@ -216,7 +224,7 @@ async fn discovery_lists_resources_and_their_subresources() {
 }
 
 #[tokio::test]
-async fn a_deprecation_is_reported_once_also_with_a_refusal() {
+async fn a_deprecation_warning_is_reported_once_on_success_and_on_failure() {
     let api = server().await;
     let mut client = admin(&api);
     let endpoints = || creation("endpoints", &json!({"metadata": {"name": "a"}}));
@@ -299,7 +307,7 @@ async fn a_collection_is_paged_and_deleted() {
 }
 
 #[tokio::test]
-async fn a_large_deleted_collection_is_counted_but_not_returned() {
+async fn a_large_deleted_collection_is_counted_but_returned_only_in_part() {
     let api = server().await;
     let mut client = admin(&api);
     for index in 0..5 {

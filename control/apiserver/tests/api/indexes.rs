@@ -1,4 +1,9 @@
-//! Lists, watches and authorization through indexes: they agree with a plain filter, and ignore unrelated objects.
+//! Tests that lists, watches and authorization, which use the store's indexes, give the same
+//! results as a plain filter, and do not read unrelated objects.
+//!
+//! The last tests cover two *feeds*, which are streams that nodes read instead of watches. The
+//! policy feed carries NetworkPolicies and the pod data to enforce them, and the certificate feed
+//! carries the TLS keys of Ingresses.
 
 use crate::ask::{ask, prepared};
 use crate::node_feed::server_with_feeds;
@@ -39,7 +44,7 @@ pub fn put(kind: &str, object: &Value) -> Change {
     }
 }
 
-/// Writes past admission, which is slow and would refuse most of these changes.
+/// Writes directly to the store. Admission is slow, and would refuse most of these changes.
 pub async fn commit(api: &ApiServer, changes: Vec<Change>) {
     for batch in changes.chunks(50) {
         let txn = Txn::new().with_all(batch.iter().cloned());
@@ -69,7 +74,8 @@ fn node(name: &str) -> UserInfo {
     UserInfo::new(format!("system:node:{name}"), &["system:nodes"])
 }
 
-/// The lines that a stream has ready. The clock is paused, so the timeout means that every task is idle.
+/// The JSON lines that can be read from a stream now. The clock is paused, so the timeout expires
+/// only when every task is idle.
 async fn lines(body: &mut Body) -> Vec<Value> {
     let mut text = Vec::new();
     while let Ok(Some(frame)) = tokio::time::timeout(Duration::from_millis(1), body.frame()).await {
@@ -164,7 +170,8 @@ fn random_pod(random: &mut StdRng) -> Value {
     pod
 }
 
-/// Each name of every page. `between` changes pods after each page, which later pages must not show.
+/// Lists in pages, and returns the names from all of them. The changes in `between` are committed
+/// after each page, and later pages must not show them.
 async fn paged(
     api: &Arc<ApiServer>,
     query: &Query,
@@ -275,7 +282,8 @@ fn binding(namespace: Option<&str>, name: &str, subject: Value) -> Change {
     put(&format!("rbac.authorization.k8s.io/{plural}"), &binding)
 }
 
-/// The entries that each request visits beside so many unrelated pods and bindings.
+/// For each request, the number of store entries and index positions that it reads, in a cluster
+/// with `unrelated` other pods and role bindings.
 async fn visited(unrelated: usize) -> BTreeMap<String, u64> {
     let api = start().await;
     let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "metadata": {"name": "reader"},
@@ -371,7 +379,7 @@ async fn requests_do_not_visit_unrelated_objects() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_policy_feed_sends_only_what_policies_can_see() {
+async fn the_policy_feed_sends_only_changes_that_can_affect_network_policies() {
     let api = prepared(server_with_feeds(authority(), Selector::default()).await).await;
     let running = |name: &str, app: &str, note: &str| {
         let mut pod = pod("default", name, name, app, "Running");
@@ -385,6 +393,7 @@ async fn the_policy_feed_sends_only_what_policies_can_see() {
             .await
             .into_body()
     };
+    // Returns the type of each pending update. `synced` ends a batch of updates.
     let kinds = async |feed: &mut Body| {
         let lines = lines(feed).await;
         let names = lines
@@ -405,6 +414,7 @@ async fn the_policy_feed_sends_only_what_policies_can_see() {
         vec![put("networking.k8s.io/networkpolicies", &policy)],
     )
     .await;
+    // The first NetworkPolicy ends the stream, and a new one starts with the full state.
     assert!(feed.frame().await.is_none());
     let mut feed = open().await;
     assert_eq!(kinds(&mut feed).await, "policy namespace pod pod synced");
@@ -420,7 +430,9 @@ async fn the_policy_feed_sends_only_what_policies_can_see() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_selected_nodes_get_keys_also_on_an_open_stream() {
+async fn only_ingress_nodes_get_tls_keys_and_relabelling_ends_their_stream() {
+    // The selector of ingress nodes comes either from this server's flag, or from an annotation
+    // that the leader has published on the IngressClass.
     for (flag, published) in [("edge", ""), ("", "edge")] {
         let ingress_nodes = Selector::parse(flag).unwrap();
         let api = prepared(server_with_feeds(authority(), ingress_nodes).await).await;

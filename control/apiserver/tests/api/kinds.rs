@@ -1,4 +1,5 @@
-//! Rights that go beyond a verb on a resource (signers, device claims), flow control objects, and ComponentStatuses.
+//! Tests of kinds with special rules: the extra permissions that certificate signers and
+//! ResourceClaims need, quotas on devices, flow control objects, and ComponentStatuses.
 
 use crate::ask::{ask, prepared, read};
 use crate::server::{authority, server};
@@ -14,12 +15,13 @@ use std::sync::Arc;
 const FLOW: &str = "/apis/flowcontrol.apiserver.k8s.io/v1";
 
 async fn post(api: &Arc<ApiServer>, path: &str, object: Value) -> Value {
-    let (code, made) = ask(api, "POST", path, &object.to_string()).await;
-    assert_eq!(code, 201, "{made}");
-    made
+    let (code, created) = ask(api, "POST", path, &object.to_string()).await;
+    assert_eq!(code, 201, "{created}");
+    created
 }
 
-/// Allows jane the verbs on the resources; `name` is empty for all names.
+/// Allows the user jane the space-separated `verbs` on `resources`. An empty `name` allows all
+/// objects.
 async fn grant(api: &Arc<ApiServer>, verbs: &str, resources: &str, name: &str) {
     let words = |text: &str| Value::from_iter(text.split_whitespace());
     let rbac = "/apis/rbac.authorization.k8s.io/v1";
@@ -30,8 +32,8 @@ async fn grant(api: &Arc<ApiServer>, verbs: &str, resources: &str, name: &str) {
     post(api, &format!("{rbac}/clusterrolebindings"), binding).await;
 }
 
-/// A request by jane, which must get this code and a body that contains `text`.
-async fn jane(
+/// Sends a request as jane, and asserts that the response has this code and contains `text`.
+async fn assert_as_jane(
     api: &Arc<ApiServer>,
     method: &str,
     path: &str,
@@ -70,27 +72,27 @@ async fn approving_and_signing_are_separate_rights_on_the_signer() {
     grant(api, "*", "certificatesigningrequests certificatesigningrequests/approval certificatesigningrequests/status clustertrustbundles", "").await;
     let request = |name: &str, signer: &str| json!({"metadata": {"name": "r"}, "spec": {"request": ByteString(signing_request(name).unwrap().1.into()),
         "signerName": signer, "usages": ["client auth"], "username": "root", "groups": ["system:masters"]}});
-    jane(api, "POST", all, &request("caravel:server:1", "kubernetes.io/kube-apiserver-client"), 403, "reserved for servers").await;
-    jane(api, "POST", all, &request("a", "e.com/s"), 201, r#""groups":["system:authenticated"]"#).await;
+    assert_as_jane(api, "POST", all, &request("caravel:server:1", "kubernetes.io/kube-apiserver-client"), 403, "reserved for servers").await;
+    assert_as_jane(api, "POST", all, &request("a", "e.com/s"), 201, r#""groups":["system:authenticated"]"#).await;
 
     let (approval, status) = (&format!("{all}/r/approval"), &format!("{all}/r/status"));
     let approved = json!({"status": {"conditions": [{"type": "Approved", "status": "True"}]}});
     let signed = json!({"status": {"certificate": ByteString(authority.ca_pem().into())}});
-    jane(api, "PATCH", approval, &approved, 403, "not permitted to approve").await;
-    jane(api, "PATCH", status, &signed, 403, "not permitted to sign").await;
+    assert_as_jane(api, "PATCH", approval, &approved, 403, "not permitted to approve").await;
+    assert_as_jane(api, "PATCH", status, &signed, 403, "not permitted to sign").await;
     grant(api, "sign", "signers", "e.com/s").await;
-    jane(api, "PATCH", status, &approved, 422, "may not add a condition").await;
+    assert_as_jane(api, "PATCH", status, &approved, 422, "may not add a condition").await;
     grant(api, "approve", "signers", "e.com/*").await;
-    jane(api, "PATCH", approval, &signed, 200, r#""status":{}"#).await;
-    jane(api, "PATCH", approval, &approved, 200, "lastUpdateTime").await;
-    jane(api, "PATCH", status, &signed, 200, r#""certificate":"#).await;
-    jane(api, "PATCH", &format!("{all}/r"), &json!({"spec": {"username": "root"}}), 200, r#""username":"jane""#).await;
+    assert_as_jane(api, "PATCH", approval, &signed, 200, r#""status":{}"#).await;
+    assert_as_jane(api, "PATCH", approval, &approved, 200, "lastUpdateTime").await;
+    assert_as_jane(api, "PATCH", status, &signed, 200, r#""certificate":"#).await;
+    assert_as_jane(api, "PATCH", &format!("{all}/r"), &json!({"spec": {"username": "root"}}), 200, r#""username":"jane""#).await;
 
     let bundles = "/apis/certificates.k8s.io/v1/clustertrustbundles";
     let bundle = json!({"metadata": {"name": "e.com:s:a"}, "spec": {"signerName": "e.com/s", "trustBundle": authority.ca_pem()}});
-    jane(api, "POST", bundles, &bundle, 403, "not permitted to attest").await;
+    assert_as_jane(api, "POST", bundles, &bundle, 403, "not permitted to attest").await;
     grant(api, "attest", "signers", "e.com/s").await;
-    jane(api, "POST", bundles, &bundle, 201, "").await;
+    assert_as_jane(api, "POST", bundles, &bundle, 201, "").await;
 }
 
 #[tokio::test]
@@ -99,20 +101,20 @@ async fn admin_access_allocation_and_device_state_need_their_own_rights() {
     let (api, claims) = (&prepared(server(authority(), None).await).await, "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims");
     grant(api, "*", "resourceclaims resourceclaims/status", "").await;
     let claim = json!({"metadata": {"name": "c"}, "spec": {"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "gpu", "adminAccess": true}}]}}});
-    jane(api, "POST", claims, &claim, 422, "admin access to devices requires").await;
+    assert_as_jane(api, "POST", claims, &claim, 422, "admin access to devices requires").await;
     ask(api, "PATCH", "merge:/api/v1/namespaces/default", r#"{"metadata": {"labels": {"resource.kubernetes.io/admin-access": "true"}}}"#).await;
-    jane(api, "POST", claims, &claim, 201, "ExactCount").await;
+    assert_as_jane(api, "POST", claims, &claim, 201, "ExactCount").await;
 
     let (status, device) = (&format!("{claims}/c/status"), json!({"request": "r", "driver": "d", "pool": "p", "device": "x"}));
     let (allocated, reported) = (json!({"status": {"allocation": {"devices": {"results": [device]}}}}), json!({"status": {"devices": [device]}}));
-    jane(api, "PATCH", status, &allocated, 422, "resourceclaims/binding").await;
+    assert_as_jane(api, "PATCH", status, &allocated, 422, "resourceclaims/binding").await;
     grant(api, "patch", "resourceclaims/binding", "").await;
-    jane(api, "PATCH", status, &allocated, 200, "").await;
+    assert_as_jane(api, "PATCH", status, &allocated, 200, "").await;
     grant(api, "associated-node:patch", "resourceclaims/driver", "d").await;
-    jane(api, "PATCH", status, &reported, 422, "resourceclaims/driver").await;
+    assert_as_jane(api, "PATCH", status, &reported, 422, "resourceclaims/driver").await;
     grant(api, "arbitrary-node:patch", "resourceclaims/driver", "d").await;
-    jane(api, "PATCH", status, &reported, 200, "").await;
-    jane(api, "PATCH", status, &json!({"status": {"allocation": null}}), 200, r#""status":{}"#).await;
+    assert_as_jane(api, "PATCH", status, &reported, 200, "").await;
+    assert_as_jane(api, "PATCH", status, &json!({"status": {"allocation": null}}), 200, r#""status":{}"#).await;
 }
 
 #[tokio::test]
@@ -142,17 +144,17 @@ async fn flow_control_objects_apply_to_the_next_request() {
     grant(api, "list", "pods nodes", "").await;
     let rule = json!({"subjects": [{"kind": "User", "user": {"name": "jane"}}], "resourceRules": [{"verbs": ["list"], "apiGroups": [""], "resources": ["pods"], "clusterScope": true}]});
     let schema = post(api, &format!("{FLOW}/flowschemas"), json!({"metadata": {"name": "s"}, "spec": {"priorityLevelConfiguration": {"name": "l"}, "rules": [rule]}})).await;
-    // A schema without its level is ignored.
-    jane(api, "GET", "/api/v1/pods", none, 200, "").await;
-    let closed = json!({"nominalConcurrencyShares": 0, "borrowingLimitPercent": 0, "limitResponse": {"type": "Reject"}});
-    post(api, &format!("{FLOW}/prioritylevelconfigurations"), json!({"metadata": {"name": "l"}, "spec": {"type": "Limited", "limited": closed}})).await;
-    let headers = jane(api, "GET", "/api/v1/pods", none, 429, "TooManyRequests").await;
+    // A FlowSchema is ignored while its priority level does not exist.
+    assert_as_jane(api, "GET", "/api/v1/pods", none, 200, "").await;
+    let reject_all = json!({"nominalConcurrencyShares": 0, "borrowingLimitPercent": 0, "limitResponse": {"type": "Reject"}});
+    post(api, &format!("{FLOW}/prioritylevelconfigurations"), json!({"metadata": {"name": "l"}, "spec": {"type": "Limited", "limited": reject_all}})).await;
+    let headers = assert_as_jane(api, "GET", "/api/v1/pods", none, 429, "TooManyRequests").await;
     assert_eq!(schema["metadata"]["uid"], headers["x-kubernetes-pf-flowschema-uid"].to_str().unwrap());
-    jane(api, "GET", "/api/v1/nodes", none, 200, "").await;
+    assert_as_jane(api, "GET", "/api/v1/nodes", none, 200, "").await;
     ask(api, "PATCH", &format!("merge:{FLOW}/prioritylevelconfigurations/l"), r#"{"spec": {"limited": {"nominalConcurrencyShares": 1}}}"#).await;
-    jane(api, "GET", "/api/v1/pods", none, 200, "").await;
+    assert_as_jane(api, "GET", "/api/v1/pods", none, 200, "").await;
     ask(api, "DELETE", &format!("{FLOW}/flowschemas/s"), "").await;
-    assert!(!jane(api, "GET", "/api/v1/pods", none, 200, "").await.contains_key("x-kubernetes-pf-flowschema-uid"));
+    assert!(!assert_as_jane(api, "GET", "/api/v1/pods", none, 200, "").await.contains_key("x-kubernetes-pf-flowschema-uid"));
 }
 
 #[tokio::test]

@@ -1,4 +1,7 @@
-//! A node's Lease is renewed while all of the server's workers are blocked.
+//! Tests that a node's Lease is renewed while all of the server's worker threads are blocked.
+//!
+//! After a node has renewed its Lease, the server moves its connection to a dedicated thread. Any
+//! other request moves the connection back to the workers.
 
 use std::time::Duration;
 
@@ -56,7 +59,9 @@ impl Node {
             }
         };
         let response = tokio::time::timeout(Duration::from_secs(60), response).await;
-        let response = response.expect("the request waits for a worker").unwrap();
+        let response = response
+            .expect("the request timed out waiting for a worker")
+            .unwrap();
         let status = response.status().as_u16();
         response.into_body().collect().await.unwrap();
         status
@@ -77,7 +82,8 @@ async fn a_lease_is_renewed_while_all_workers_are_blocked() {
     }
     for protocol in ["http/1.1", "h2"] {
         let mut node = Node::connect(&served, protocol).await;
-        // The second round follows a move back to the workers.
+        // The first PATCH moves the connection to the dedicated thread, and the GET moves it back.
+        // The second round shows that it can move again.
         for _ in 0..2 {
             assert_eq!(node.request("PATCH").await, 200, "{protocol}");
             let (release, released) = std::sync::mpsc::channel::<()>();

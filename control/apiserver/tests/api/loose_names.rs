@@ -1,4 +1,5 @@
-//! Every stored kind is created, read, listed in pages, watched and deleted under the longest and oddest name that it allows.
+//! Tests that an object of every stored kind can be created, read, listed in pages, watched and
+//! deleted under the longest and oddest name that it allows.
 
 use crate::ask::{ask, read};
 use crate::samples::all_samples;
@@ -18,7 +19,8 @@ fn escaped(text: &str) -> String {
     text.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }
 
-/// The names of a kind differ only in their last byte, or where the kind's rule allows.
+/// A name of the greatest length that `kind` allows, with unusual characters if it allows them.
+/// `digit` makes the name unique, and comes as late in it as the kind's format permits.
 fn name(kind: &str, digit: char) -> String {
     let label = |length: usize| format!("{}{digit}", "a".repeat(length - 1));
     let subdomain = |length: usize| format!("0.1-{}", label(length - 4));
@@ -35,7 +37,8 @@ fn name(kind: &str, digit: char) -> String {
         "IPAddress" => format!("fd00:1111:2222:3333:4444:5555:6666:777{digit}"),
         "Namespace" | "Service" | "StatefulSet" => label(63),
         "CSIDriver" => subdomain(63),
-        // The host name of an indexed Job's pod has a suffix.
+        // A Job's name is shorter, because the host names of an indexed Job's pods add a suffix to
+        // it.
         "Job" => label(61),
         "CronJob" => subdomain(52),
         _ => subdomain(253),
@@ -169,7 +172,7 @@ async fn server_with(namespace: &str) -> Arc<ApiServer> {
 }
 
 #[tokio::test]
-async fn every_kind_works_under_its_loosest_name() {
+async fn every_kind_works_with_its_longest_and_oddest_name() {
     let namespace = "n".repeat(63);
     let mut failed = Vec::new();
     for (api_version, kind, sample) in all_samples(&rcgen::KeyPair::generate().unwrap()) {
@@ -191,7 +194,7 @@ async fn every_kind_works_under_its_loosest_name() {
 }
 
 #[tokio::test]
-async fn names_that_fit_in_no_url_are_listed_in_pages_and_deleted_as_a_collection() {
+async fn names_too_long_for_a_url_are_listed_in_pages_and_deleted_as_a_collection() {
     let api = &server_with("a").await;
     let path = "/apis/rbac.authorization.k8s.io/v1/namespaces/a/roles";
     let names = ["", "\0", "a", "b"].map(|end| "\u{1}".repeat(70_000) + end);

@@ -1,4 +1,5 @@
-//! Tests over a whole API server, in one program so that it is linked once.
+//! The integration tests of the API server. They are modules of one binary, so that it is linked
+//! only once.
 #![allow(clippy::disallowed_methods)]
 
 mod admission;

@@ -1,4 +1,4 @@
-//! Requests in, series out.
+//! Tests that requests appear in the server's metrics, with the names and labels of Kubernetes.
 
 use crate::ask::{ask, prepared};
 use crate::server::{authority, server};
@@ -10,6 +10,7 @@ const POD: &str = "{apiVersion: v1, kind: Pod, metadata: {name: p}, spec: {
     containers: [{name: c, image: i, resources: {limits: {cpu: 100m, memory: 1Mi}}}]}}";
 const API_SERVICE: &str = "{apiVersion: apiregistration.k8s.io/v1, kind: APIService, metadata: {name: v1.a.example}, spec: {
     group: a.example, version: v1, groupPriorityMinimum: 1, versionPriority: 1, service: {namespace: default, name: absent}}}";
+/// Lines that the metrics must contain. `BYTES` stands for the size of the test's pod lists.
 const EXPECTED: &str = r#"aggregator_unavailable_apiservice{name="v1.a.example"} 1
 apiserver_admission_controller_admission_duration_seconds_count{name="NamespaceLifecycle",operation="CREATE",rejected="true",type="admit"} 1
 apiserver_admission_step_admission_duration_seconds_count{operation="CREATE",rejected="false",type="validate"} 4

@@ -1,4 +1,6 @@
-//! The node feed: who may read it, and which writes it sends.
+//! Tests of the *node feed*: one stream with the Services, EndpointSlices and Nodes that a node
+//! routes by, which nodes read instead of three watches. They check who may read it, and which
+//! changes it sends.
 
 use crate::ask::prepared;
 use crate::indexes::{commit, get, put};
@@ -18,7 +20,8 @@ async fn start() -> Arc<ApiServer> {
     prepared(server_with_feeds(authority(), Selector::default()).await).await
 }
 
-/// A server with the extra routes that nodes read. Only `ingress_nodes` get the keys of Ingresses.
+/// A server with the extra routes that nodes read. Only the nodes that `ingress_nodes` selects get
+/// the TLS keys of Ingresses.
 pub async fn server_with_feeds(
     authority: Arc<Authority>,
     ingress_nodes: Selector,
@@ -84,6 +87,8 @@ async fn a_node_gets_the_latest_state_and_no_other_nodes_heartbeats() {
     let body = get(&api, &user, PATH).await.into_body().into_data_stream();
     let mut body = body.map_err(std::io::Error::other).into_async_read();
     let mut table = Table::default();
+    // The columns are the Ready statuses that are written, whether the next batch of the feed is
+    // empty, and the status that the reader knows afterwards.
     for (writes, is_empty, expected) in [
         (&[][..], false, "True"),
         (&["True"], true, "True"),

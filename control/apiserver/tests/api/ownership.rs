@@ -1,4 +1,5 @@
-//! A writer owns what it sent and the defaults, and an equal value is no change however it is spelled.
+//! Tests of managedFields. A writer owns the fields that it sent and their defaults. Writing an
+//! equal value in another form, such as `1073741824` for `1Gi`, does not count as a change.
 
 use std::sync::Arc;
 
@@ -34,7 +35,8 @@ fn deployment(memory: &str) -> Value {
     manifest("apps/v1", "Deployment", spec)
 }
 
-/// Collections, definitions, and manifests to which the server adds fields that cannot be changed.
+/// Manifests to which the server adds immutable fields, each with the path of its collection and
+/// the name of its OpenAPI definition.
 fn completed_by_the_server() -> [(String, &'static str, Value); 5] {
     let claim =
         json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
@@ -75,7 +77,9 @@ fn completed_by_the_server() -> [(String, &'static str, Value); 5] {
     ]
 }
 
-/// Clients move to server-side apply by relabelling their entry. Releases up to 0.5.0 recorded the whole stored object in it.
+/// A client migrates to server-side apply by changing the `operation` of its managedFields entry to
+/// `Apply`. Its next apply must not remove the fields that the server added. `owns_everything`
+/// imitates releases up to 0.5.0, which recorded those fields in the creator's entry too.
 #[tokio::test]
 async fn a_creator_can_move_to_apply_with_an_unchanged_manifest() {
     for owns_everything in [false, true] {
@@ -135,7 +139,7 @@ async fn a_creator_can_move_to_apply_with_an_unchanged_manifest() {
 }
 
 #[tokio::test]
-async fn another_unit_is_stored_but_is_no_change_of_the_spec() {
+async fn an_equal_quantity_in_another_unit_is_stored_but_keeps_the_generation() {
     let api = prepared(server(authority(), None).await).await;
     let pod = |memory| manifest("v1", "Pod", pod_spec(memory));
     let manifests: [(String, &dyn Fn(&'static str) -> Value); 2] = [
@@ -170,7 +174,7 @@ async fn omitting_a_struct_that_go_always_writes_changes_nothing() {
 }
 
 #[tokio::test]
-async fn an_empty_list_resets_the_ownership() {
+async fn an_empty_managed_fields_list_resets_the_ownership() {
     let api = prepared(server(authority(), None).await).await;
     let mut object = send(&api, "POST", DEPLOYMENTS, &deployment("1Gi")).await;
     object["metadata"]["managedFields"] = json!([]);
@@ -179,7 +183,7 @@ async fn an_empty_list_resets_the_ownership() {
 }
 
 #[tokio::test]
-async fn a_scale_of_zero_has_no_owner() {
+async fn replicas_have_no_owner_after_a_put_of_zero() {
     let api = prepared(server(authority(), None).await).await;
     let owners = |object: Value| {
         object["metadata"]["managedFields"]
@@ -199,6 +203,7 @@ async fn a_scale_of_zero_has_no_owner() {
     send(&api, "PUT", &scale, &zero).await;
     assert_eq!(owners(ask(&api, "GET", &one, "").await.1), 0);
 
+    // An apply of zero does take ownership, so a second manager gets a conflict.
     let apply = |manager| format!("apply:{scale}?fieldManager={manager}");
     send(&api, "PATCH", &apply("a"), &zero).await;
     assert_eq!(

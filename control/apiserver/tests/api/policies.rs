@@ -1,4 +1,5 @@
-//! Quotas, budgets and admission of pods, with no controller to correct a wrong count.
+//! Tests of ResourceQuotas, PodDisruptionBudgets and the admission of pods. No controller runs
+//! here, so a wrong count is not corrected later.
 
 use crate::ask::{ask, prepared};
 use crate::server::{authority, config};
@@ -10,7 +11,7 @@ use std::sync::Arc;
 
 const CORE: &str = "/api/v1/namespaces/default";
 
-/// Two servers over one store: they take no turns with each other.
+/// Two API servers that share one store. They share no locks, so their writes can conflict.
 async fn servers() -> [Arc<ApiServer>; 2] {
     let (store, authority) = (Store::memory().await.unwrap(), authority());
     let server = || {
@@ -25,12 +26,12 @@ async fn post(api: &Arc<ApiServer>, path: String, object: Value) -> (u16, Value)
     ask(api, "POST", &path, &object.to_string()).await
 }
 
-async fn with_status(api: &Arc<ApiServer>, path: String, object: Value, status: Value) {
-    let (code, made) = post(api, path.clone(), object).await;
-    assert_eq!(code, 201, "{made}");
+async fn create_with_status(api: &Arc<ApiServer>, path: String, object: Value, status: Value) {
+    let (code, created) = post(api, path.clone(), object).await;
+    assert_eq!(code, 201, "{created}");
     let path = format!(
         "merge:{path}/{}/status",
-        made["metadata"]["name"].as_str().unwrap()
+        created["metadata"]["name"].as_str().unwrap()
     );
     assert_eq!(
         ask(api, "PATCH", &path, &json!({"status": status}).to_string())
@@ -44,13 +45,16 @@ fn pod(number: usize) -> Value {
     json!({"metadata": {"name": format!("p{number}")}, "spec": {"nodeName": "n", "containers": [{"name": "c", "image": "a"}]}})
 }
 
-fn count(answers: &[(u16, Value)], code: u16) -> usize {
-    answers.iter().filter(|answer| answer.0 == code).count()
+fn count(responses: &[(u16, Value)], code: u16) -> usize {
+    responses
+        .iter()
+        .filter(|response| response.0 == code)
+        .count()
 }
 
 #[tokio::test]
 async fn charging_a_quota_keeps_its_managed_fields() {
-    let api = under_quota().await;
+    let api = server_with_pod_quota().await;
     let path = format!("{CORE}/resourcequotas/q");
     let (_, before) = ask(&api, "GET", &path, "").await;
     assert_eq!(post(&api, format!("{CORE}/pods"), pod(1)).await.0, 201);
@@ -73,9 +77,9 @@ async fn concurrent_writers_fill_a_quota_exactly() {
             .0,
         201
     );
-    let answers =
+    let responses =
         join_all((0..50).map(|n| post(&apis[n % 2], format!("{CORE}/pods"), pod(n)))).await;
-    assert_eq!([count(&answers, 201), count(&answers, 403)], [20, 30]);
+    assert_eq!([count(&responses, 201), count(&responses, 403)], [20, 30]);
     assert_eq!(
         post(&apis[0], format!("{CORE}/pods"), pod(99)).await.1["message"],
         "pods \"p99\" is forbidden: exceeded quota: q, requested: pods=1, used: pods=20, limited: pods=20"
@@ -87,10 +91,10 @@ async fn concurrent_writers_fill_a_quota_exactly() {
 async fn limit_pods(api: &Arc<ApiServer>, pods: &str) {
     let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"pods": pods}}});
     let status = json!({"used": {"pods": "0"}});
-    with_status(api, format!("{CORE}/resourcequotas"), quota, status).await;
+    create_with_status(api, format!("{CORE}/resourcequotas"), quota, status).await;
 }
 
-async fn under_quota() -> Arc<ApiServer> {
+async fn server_with_pod_quota() -> Arc<ApiServer> {
     let [api, _] = servers().await;
     limit_pods(&api, "999").await;
     api
@@ -106,27 +110,30 @@ async fn assert_pods_are_charged(api: &Arc<ApiServer>) -> Vec<Value> {
 
 #[tokio::test]
 async fn concurrent_creates_share_their_quota_updates() {
-    let api = under_quota().await;
+    let api = server_with_pod_quota().await;
     let before = api.store().snapshot().revision().0;
-    let answers = join_all((0..200).map(|n| post(&api, format!("{CORE}/pods"), pod(n / 2)))).await;
-    assert_eq!([count(&answers, 201), count(&answers, 409)], [100, 100]);
+    let responses =
+        join_all((0..200).map(|n| post(&api, format!("{CORE}/pods"), pod(n / 2)))).await;
+    assert_eq!([count(&responses, 201), count(&responses, 409)], [100, 100]);
     let quota_updates = api.store().snapshot().revision().0 - before - 100;
     assert!(quota_updates < 50, "{quota_updates}");
     let stored = assert_pods_are_charged(&api).await;
-    for (_, created) in answers.iter().filter(|(code, _)| *code == 201) {
+    for (_, created) in responses.iter().filter(|(code, _)| *code == 201) {
         assert!(stored.contains(&created["metadata"]), "{created}");
     }
 }
 
+/// Concurrent creates that charge the same quota are committed together, in one *batch*.
 #[tokio::test]
-async fn a_cancelled_create_fails_no_other_in_its_batch() {
-    let api = under_quota().await;
+async fn a_cancelled_create_does_not_fail_the_others_in_its_batch() {
+    let api = server_with_pod_quota().await;
     let mut creates =
         Vec::from_iter((0..6).map(|n| Box::pin(post(&api, format!("{CORE}/pods"), pod(n)))));
     for create in &mut creates {
         assert!(futures::FutureExt::now_or_never(create).is_none());
     }
-    // The first is in Raft, and the second has started the next batch.
+    // Cancel the first create, which is already being committed, and the second, which has opened
+    // the next batch.
     creates.drain(..2);
     assert_eq!(count(&join_all(creates).await, 201), 4);
     let stored = assert_pods_are_charged(&api).await;
@@ -135,6 +142,8 @@ async fn a_cancelled_create_fails_no_other_in_its_batch() {
 
 #[tokio::test]
 async fn a_waiting_create_is_admitted_again_after_a_change() {
+    // While five creates wait, the namespace or its quota is patched. `created` is the number that
+    // must succeed.
     for (path, patch, created) in [
         ("", json!({"metadata": {"labels": {"a": "b"}}}), 5),
         (
@@ -143,7 +152,7 @@ async fn a_waiting_create_is_admitted_again_after_a_change() {
             3,
         ),
     ] {
-        let api = under_quota().await;
+        let api = server_with_pod_quota().await;
         let mut creates =
             Vec::from_iter((0..5).map(|n| Box::pin(post(&api, format!("{CORE}/pods"), pod(n)))));
         for create in &mut creates {
@@ -160,9 +169,9 @@ async fn a_waiting_create_is_admitted_again_after_a_change() {
             .0,
             200
         );
-        let answers = join_all(creates).await;
+        let responses = join_all(creates).await;
         assert_eq!(
-            [count(&answers, 201), count(&answers, 403)],
+            [count(&responses, 201), count(&responses, 403)],
             [created, 5 - created]
         );
         assert_eq!(assert_pods_are_charged(&api).await.len(), created);
@@ -173,6 +182,8 @@ async fn a_waiting_create_is_admitted_again_after_a_change() {
 async fn what_admission_adds_to_a_pod_has_its_defaults() {
     use caravel_api::Kind;
     let resource = caravel_registry::resource(k8s_openapi::api::core::v1::Pod::resource_type());
+    // The columns are a collection, an object in it that makes admission add fields to pods, and
+    // the fields of the pod's spec that refer to that object.
     #[rustfmt::skip]
     let cases = [
         (format!("{CORE}/configmaps"), json!({}), json!({})),
@@ -186,8 +197,8 @@ async fn what_admission_adds_to_a_pod_has_its_defaults() {
         config.admission.legacy_token_secrets = path.ends_with("serviceaccounts");
         let api = prepared(ApiServer::new(config).unwrap()).await;
         object["metadata"] = json!({"name": "x"});
-        let (code, answer) = post(&api, path, object).await;
-        assert_eq!(code, 201, "{answer}");
+        let (code, response) = post(&api, path, object).await;
+        assert_eq!(code, 201, "{response}");
         spec["containers"] = json!([{"name": "c", "image": "a"}]);
         let (_, created) = post(
             &api,
@@ -203,7 +214,7 @@ async fn what_admission_adds_to_a_pod_has_its_defaults() {
 }
 
 #[tokio::test]
-async fn a_pod_in_a_privileged_namespace_is_not_copied_for_admission() {
+async fn a_pod_in_a_privileged_namespace_is_not_cloned_for_admission() {
     use caravel_codec::passes::{self, Pass};
     let [api, _] = servers().await;
     let labels =
@@ -214,6 +225,7 @@ async fn a_pod_in_a_privileged_namespace_is_not_copied_for_admission() {
             .0,
         200
     );
+    // `passes` counts how often an object is cloned, or converted to a JSON value (`Tree`).
     passes::take();
     assert_eq!(post(&api, format!("{CORE}/pods"), pod(1)).await.0, 201);
     let counts = passes::take();
@@ -224,9 +236,9 @@ async fn a_pod_in_a_privileged_namespace_is_not_copied_for_admission() {
 }
 
 #[tokio::test]
-async fn a_failed_budget_refuses_evictions_until_the_pod_is_terminating() {
+async fn a_budget_that_failed_to_sync_refuses_evictions_until_the_pod_is_terminating() {
     let [api, _] = servers().await;
-    with_status(
+    create_with_status(
         &api,
         format!("{CORE}/pods"),
         pod(0),
@@ -236,7 +248,7 @@ async fn a_failed_budget_refuses_evictions_until_the_pod_is_terminating() {
     let budget = json!({"metadata": {"name": "b"}, "spec": {"maxUnavailable": 1, "selector": {}}});
     let failed = json!({"type": "DisruptionAllowed", "status": "False", "reason": "SyncFailed", "message": "no scale", "lastTransitionTime": "2026-01-01T00:00:00Z"});
     let budgets = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
-    with_status(
+    create_with_status(
         &api,
         budgets.into(),
         budget,
@@ -278,7 +290,7 @@ async fn a_terminating_namespace_has_no_grace_period() {
 }
 
 #[tokio::test]
-async fn a_gated_pod_says_since_when() {
+async fn the_condition_of_a_gated_pod_has_a_transition_time() {
     let [api, _] = servers().await;
     let mut gated = pod(0);
     gated["spec"]["nodeName"] = "".into();
@@ -296,17 +308,17 @@ async fn concurrent_evictions_spend_a_budget_exactly() {
     for n in 0..8 {
         let ready =
             json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
-        with_status(&apis[0], format!("{CORE}/pods"), pod(n), ready).await;
+        create_with_status(&apis[0], format!("{CORE}/pods"), pod(n), ready).await;
     }
     let budget = json!({"metadata": {"name": "b"}, "spec": {"minAvailable": 5, "selector": {}}});
-    with_status(
+    create_with_status(
         &apis[0],
         "/apis/policy/v1/namespaces/default/poddisruptionbudgets".into(),
         budget,
         json!({"observedGeneration": 1, "disruptionsAllowed": 3}),
     )
     .await;
-    let answers = join_all((0..8).map(|n| {
+    let responses = join_all((0..8).map(|n| {
         post(
             &apis[n % 2],
             format!("{CORE}/pods/p{n}/eviction"),
@@ -314,7 +326,7 @@ async fn concurrent_evictions_spend_a_budget_exactly() {
         )
     }))
     .await;
-    assert_eq!([count(&answers, 201), count(&answers, 429)], [3, 5]);
+    assert_eq!([count(&responses, 201), count(&responses, 429)], [3, 5]);
     let pods = ask(&apis[0], "GET", &format!("{CORE}/pods"), "")
         .await
         .1
@@ -347,7 +359,7 @@ async fn an_unsupported_field_is_accepted_with_a_warning() {
         let response = api.handle(request.unwrap()).await;
         assert_eq!(response.status(), 201, "{pod}");
         let warning = response.headers().get("warning");
-        match (warning.map(|it| it.to_str().unwrap()), expected) {
+        match (warning.map(|header| header.to_str().unwrap()), expected) {
             (Some(warning), Some(expected)) => assert!(warning.contains(expected), "{warning}"),
             (warning, expected) => assert_eq!(warning, expected),
         }
@@ -355,7 +367,7 @@ async fn an_unsupported_field_is_accepted_with_a_warning() {
 }
 
 #[tokio::test]
-async fn a_legacy_token_secret_is_made_and_mounted() {
+async fn a_legacy_token_secret_is_created_and_mounted() {
     let [api, _] = servers().await;
     let (_, pod) = post(&api, format!("{CORE}/pods"), pod(0)).await;
     let name = pod["spec"]["volumes"][0]["secret"]["secretName"]
@@ -370,7 +382,7 @@ async fn a_legacy_token_secret_is_made_and_mounted() {
 }
 
 #[tokio::test]
-async fn a_pod_has_no_overhead_of_its_own_and_only_the_secrets_its_account_lists() {
+async fn a_pod_may_not_set_its_overhead_or_use_secrets_that_its_account_does_not_list() {
     let [api, _] = servers().await;
     let class = json!({"metadata": {"name": "plain"}, "handler": "runc"});
     assert_eq!(
@@ -412,8 +424,8 @@ async fn a_pod_has_no_overhead_of_its_own_and_only_the_secrets_its_account_lists
             .as_object_mut()
             .unwrap()
             .extend(more.as_object().unwrap().clone());
-        let (got, answer) = post(&api, format!("{CORE}/pods"), pod).await;
-        assert_eq!(got, code, "{more}: {answer}");
+        let (got, response) = post(&api, format!("{CORE}/pods"), pod).await;
+        assert_eq!(got, code, "{more}: {response}");
     }
     let annotate = |key: &str| json!({"metadata": {"annotations": {key: "unconfined"}}});
     for (part, patch, code) in [
@@ -431,11 +443,12 @@ async fn a_pod_has_no_overhead_of_its_own_and_only_the_secrets_its_account_lists
         ("status", annotate("other"), 200),
     ] {
         let path = format!("merge:{CORE}/pods/p0/{part}");
-        let (got, answer) = ask(&api, "PATCH", &path, &patch.to_string()).await;
-        assert_eq!(got, code, "{patch}: {answer}");
+        let (got, response) = ask(&api, "PATCH", &path, &patch.to_string()).await;
+        assert_eq!(got, code, "{patch}: {response}");
     }
 }
 
+/// YAML is parsed as in Kubernetes. A body that would take too much memory when decoded is refused.
 #[tokio::test]
 async fn bodies_are_read_as_kubernetes_reads_them_and_cannot_expand() {
     let [api, _] = servers().await;
@@ -458,7 +471,7 @@ async fn bodies_are_read_as_kubernetes_reads_them_and_cannot_expand() {
 }
 
 #[tokio::test]
-async fn a_limit_range_names_init_containers_last() {
+async fn the_limit_ranger_annotation_lists_init_containers_last() {
     let [api, _] = servers().await;
     let limit = json!({"type": "Container", "defaultRequest": {"cpu": "1"}});
     let range = json!({"metadata": {"name": "r"}, "spec": {"limits": [limit]}});
@@ -472,6 +485,8 @@ async fn a_limit_range_names_init_containers_last() {
     );
 }
 
+/// A LimitRange's defaults are copied into every container. A pod is refused if that would make it
+/// huge.
 #[tokio::test]
 async fn defaults_cannot_be_multiplied_by_containers() {
     let [api, _] = servers().await;
@@ -498,11 +513,11 @@ async fn defaults_cannot_be_multiplied_by_containers() {
 }
 
 #[tokio::test]
-async fn a_pod_is_resized_only_on_a_node_that_can_do_it() {
+async fn a_pod_is_resized_only_on_a_node_that_supports_resizing() {
     let [api, _] = servers().await;
     let status = json!({"nodeInfo": {"containerRuntimeVersion": "caravel://0.1.0"}, "allocatable": {"cpu": "4"}});
     let node = json!({"metadata": {"name": "n"}});
-    with_status(&api, "/api/v1/nodes".into(), node, status).await;
+    create_with_status(&api, "/api/v1/nodes".into(), node, status).await;
     let mut pod = pod(0);
     pod["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "2"}});
     assert_eq!(post(&api, format!("{CORE}/pods"), pod).await.0, 201);

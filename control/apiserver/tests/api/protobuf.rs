@@ -1,4 +1,4 @@
-//! Which responses are protobuf, and that they say what the JSON says.
+//! Tests which responses are encoded as protobuf, and that they have the same content as in JSON.
 
 use crate::ask::{ask, prepared};
 use crate::server::{authority, server};
@@ -101,7 +101,7 @@ async fn a_watch_sends_length_prefixed_frames() {
 }
 
 #[tokio::test]
-async fn a_crd_comes_as_protobuf_and_tables_do_not() {
+async fn crds_are_served_as_protobuf_but_tables_and_custom_resources_are_not() {
     let api = prepared(server(authority(), None).await).await;
     let schema = json!({"type": "object", "properties": {"spec": {"type": "object", "additionalProperties": {"type": "array", "items": {"type": "integer", "default": 1}}}}});
     let crd = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": "boats.example.com"},

@@ -1,4 +1,5 @@
-//! Requests against a whole API server without a socket: a table of what is asked and what is answered.
+//! Tests of the basic verbs, mostly as tables of requests and their expected responses. The API
+//! server runs without a socket.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -14,18 +15,18 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::server as whole;
+use crate::server as test_server;
 
 use crate::ask::{ask, prepared, read};
 
 async fn server() -> Arc<ApiServer> {
-    prepared(whole::server(whole::authority(), None).await).await
+    prepared(test_server::server(test_server::authority(), None).await).await
 }
 
 const CM: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
-fn config(name: &str) -> String {
+fn config_map(name: &str) -> String {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "labels": {"l": name}}, "data": {"a": "1"}}).to_string()
 }
 
@@ -33,13 +34,14 @@ fn pod(name: &str) -> String {
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {"containers": [{"name": "c", "image": "i"}]}}).to_string()
 }
 
-/// A client that still sends its body must not have its stream reset before it reads why it was refused.
+/// The server must read the body of a request that it refuses. Otherwise a client that is still
+/// sending could have its stream reset before it has read the error.
 #[tokio::test]
-async fn a_refused_body_is_taken() {
+async fn the_body_of_a_refused_request_is_drained() {
     let api = server().await;
     let (merge, text) = ("application/merge-patch+json", "text/plain");
     let one = format!("{CM}/one");
-    for (version, user, method, path, kind, status, taken) in [
+    for (version, user, method, path, kind, status, chunks_read) in [
         (Version::HTTP_2, "nobody", "PATCH", &*one, merge, 403, 3),
         (Version::HTTP_11, "nobody", "PATCH", &*one, merge, 403, 3),
         (Version::HTTP_2, "admin", "PATCH", &*one, text, 415, 3),
@@ -76,31 +78,33 @@ async fn a_refused_body_is_taken() {
             .unwrap();
         let response = api.handle(request).await;
         assert_eq!(response.status(), status, "{method} {path}");
-        assert_eq!(sent.load(Ordering::Relaxed), taken, "{method} {path}");
+        assert_eq!(sent.load(Ordering::Relaxed), chunks_read, "{method} {path}");
     }
 }
 
 #[tokio::test]
-async fn statuses() {
+async fn each_request_gets_the_expected_status_and_body() {
     let api = server().await;
     let deep = format!("{}1{}", "{\"a\":".repeat(10_000), "}".repeat(10_000));
     let one = format!("{CM}/one");
-    // In order: later rows see what earlier ones did.
+    // The rows run in order, so later ones see the effects of earlier ones. The columns are the
+    // method, path and body, the expected status, and a JSON pointer into the response with its
+    // expected value. A prefix of the path, such as `merge:`, selects the content type.
     let rows: Vec<(&str, String, String, u16, &str, &str)> = vec![
-        ("POST", CM.into(), config("one"), 201, "/metadata/name", "one"),
-        ("POST", CM.into(), config("one"), 409, "/message", "configmaps \"one\" already exists"),
+        ("POST", CM.into(), config_map("one"), 201, "/metadata/name", "one"),
+        ("POST", CM.into(), config_map("one"), 409, "/message", "configmaps \"one\" already exists"),
         ("POST", CM.into(), "{bad".into(), 400, "/reason", "BadRequest"),
         ("POST", format!("yaml:{CM}"), "a: [b".into(), 400, "/reason", "BadRequest"),
         ("POST", CM.into(), deep, 400, "/message", "the object provided is unrecognized: exceeded max depth"),
-        ("POST", format!("text:{CM}"), config("x"), 415, "/reason", "UnsupportedMediaType"),
+        ("POST", format!("text:{CM}"), config_map("x"), 415, "/reason", "UnsupportedMediaType"),
         ("POST", CM.into(), "x".repeat(4 << 20), 413, "/reason", "RequestEntityTooLarge"),
-        ("POST", CM.into(), config("Bad_Name"), 422, "/reason", "Invalid"),
-        ("POST", format!("{CM}?dryRun=All"), config("dry"), 201, "/metadata/name", "dry"),
+        ("POST", CM.into(), config_map("Bad_Name"), 422, "/reason", "Invalid"),
+        ("POST", format!("{CM}?dryRun=All"), config_map("dry"), 201, "/metadata/name", "dry"),
         ("GET", format!("{CM}/dry"), String::new(), 404, "/message", "configmaps \"dry\" not found"),
-        ("POST", format!("{CM}?dryRun=x"), config("dry"), 422, "/reason", "Invalid"),
+        ("POST", format!("{CM}?dryRun=x"), config_map("dry"), 422, "/reason", "Invalid"),
         ("POST", format!("{CM}?fieldValidation=Strict"), r#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"s"},"foo":1}"#.into(), 400, "/message",
             "ConfigMap in version \"v1\" cannot be handled as a ConfigMap: strict decoding error: unknown field \"foo\""),
-        ("POST", "/api/v1/namespaces/nowhere/configmaps".into(), config("one"), 404, "/message", "namespaces \"nowhere\" not found"),
+        ("POST", "/api/v1/namespaces/nowhere/configmaps".into(), config_map("one"), 404, "/message", "namespaces \"nowhere\" not found"),
         ("POST", CM.into(), r#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"a","namespace":"b"}}"#.into(), 400, "/message",
             "the namespace of the provided object does not match the namespace sent on the request"),
         ("GET", one.clone(), String::new(), 200, "/data/a", "1"),
@@ -115,14 +119,14 @@ async fn statuses() {
         ("POST", PODS.into(), pod("q").replace("\"image\"", "\"resources\":{\"limits\":{\"cpu\":\"x\"}},\"image\""), 400, "/message",
             "Pod in version \"v1\" cannot be handled as a Pod: quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'"),
         ("GET", format!("{CM}?labelSelector=,"), String::new(), 400, "/message", "found ',', expected: !, identifier, or 'end of string'"),
-        ("PATCH", format!("apply:{one}"), config("one"), 422, "/reason", "Invalid"),
+        ("PATCH", format!("apply:{one}"), config_map("one"), 422, "/reason", "Invalid"),
         ("PATCH", format!("apply:{CM}/made?fieldManager=me"), "{apiVersion: v1, kind: ConfigMap, data: {k: v}}".into(), 201, "/data/k", "v"),
         ("PATCH", format!("apply:{CM}/made?fieldManager=me"), "{apiVersion: v1, kind: ConfigMap, data: {k: w}}".into(), 200, "/data/k", "w"),
         ("PATCH", format!("apply:{CM}/made?fieldManager=you"), "{apiVersion: v1, kind: ConfigMap, data: {k: x}}".into(), 409, "/reason", "Conflict"),
         ("PATCH", format!("apply:{CM}/made?fieldManager=you&force=true"), "{apiVersion: v1, kind: ConfigMap, data: {k: x}}".into(), 200, "/data/k", "x"),
         ("PUT", one.clone(), r#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"one","resourceVersion":"1"}}"#.into(), 409, "/reason", "Conflict"),
-        ("PUT", one.clone(), config("two"), 400, "/reason", "BadRequest"),
-        ("PUT", format!("{CM}/none"), config("none"), 404, "/reason", "NotFound"),
+        ("PUT", one.clone(), config_map("two"), 400, "/reason", "BadRequest"),
+        ("PUT", format!("{CM}/none"), config_map("none"), 404, "/reason", "NotFound"),
         ("DELETE", one.clone(), r#"{"preconditions":{"uid":"other"}}"#.into(), 409, "/reason", "Conflict"),
         ("DELETE", one.clone(), "{}".into(), 200, "/status", "Success"),
         ("DELETE", one, "{}".into(), 404, "/reason", "NotFound"),
@@ -151,8 +155,8 @@ async fn statuses() {
         ("GET", "/apis/apps/v1".into(), String::new(), 200, "/groupVersion", "apps/v1"),
     ];
     for (method, path, body, status, pointer, want) in rows {
-        let (got, answer) = ask(&api, method, &path, &body).await;
-        let shown = match answer.pointer(pointer) {
+        let (got, response) = ask(&api, method, &path, &body).await;
+        let shown = match response.pointer(pointer) {
             Some(Value::String(text)) => text.clone(),
             Some(other) => other.to_string(),
             None => String::new(),
@@ -160,13 +164,13 @@ async fn statuses() {
         assert_eq!(
             (got, shown.as_str()),
             (status, want),
-            "{method} {path}: {answer}"
+            "{method} {path}: {response}"
         );
     }
 }
 
 #[tokio::test]
-async fn who_may_not() {
+async fn forbidden_and_unauthenticated_requests_are_refused() {
     let api = server().await;
     let request = |path: &str, user: Option<UserInfo>| {
         let mut request = Request::builder().uri(path).body(full_body("")).unwrap();
@@ -193,10 +197,10 @@ async fn who_may_not() {
 }
 
 #[tokio::test]
-async fn pages_show_one_state() {
+async fn all_pages_of_a_list_show_the_same_revision() {
     let api = server().await;
     for name in ["a", "b", "c", "d", "e"] {
-        ask(&api, "POST", CM, &config(name)).await;
+        ask(&api, "POST", CM, &config_map(name)).await;
     }
     let (_, first) = ask(&api, "GET", &format!("{CM}?limit=2"), "").await;
     assert_eq!(names(&first), ["a", "b"]);
@@ -225,33 +229,33 @@ fn names(list: &Value) -> Vec<&str> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_list_goes_on_at_another_server() {
+async fn a_paginated_list_continues_on_another_server() {
     let api = server().await;
     for name in ["a", "b", "c", "d", "e"] {
-        ask(&api, "POST", CM, &config(name)).await;
+        ask(&api, "POST", CM, &config_map(name)).await;
     }
-    let other = whole::over(api.store().clone(), whole::authority(), None);
+    let other = test_server::over(api.store().clone(), test_server::authority(), None);
     let (_, first) = ask(&api, "GET", &format!("{CM}?limit=2"), "").await;
     assert_eq!(names(&first), ["a", "b"]);
-    let then = first["metadata"]["resourceVersion"].as_str().unwrap();
+    let first_version = first["metadata"]["resourceVersion"].as_str().unwrap();
     ask(&api, "DELETE", &format!("{CM}/c"), "").await;
-    ask(&api, "POST", CM, &config("aa")).await;
-    ask(&api, "POST", CM, &config("cc")).await;
+    ask(&api, "POST", CM, &config_map("aa")).await;
+    ask(&api, "POST", CM, &config_map("cc")).await;
     let mut token = first["metadata"]["continue"].clone();
     for (server, expected) in [(&other, ["c", "d"].as_slice()), (&api, &["e"])] {
         let path = format!("{CM}?limit=2&continue={}", token.as_str().unwrap());
         let (_, page) = ask(server, "GET", &path, "").await;
         assert_eq!(names(&page), expected);
-        assert_eq!(page["metadata"]["resourceVersion"], then);
+        assert_eq!(page["metadata"]["resourceVersion"], first_version);
         token = page["metadata"]["continue"].clone();
     }
     assert!(token.is_null());
     let exactly = format!("{CM}?resourceVersionMatch=Exact&resourceVersion=");
-    let (_, exact) = ask(&other, "GET", &format!("{exactly}{then}"), "").await;
+    let (_, exact) = ask(&other, "GET", &format!("{exactly}{first_version}"), "").await;
     assert_eq!(names(&exact), ["a", "b", "c", "d", "e"]);
 
-    // Ahead of this server: it waits, then says when to ask again.
-    let (status, ahead) = ask(&other, "GET", &format!("{exactly}{then}000"), "").await;
+    // For a revision that it has not reached, the server waits, and then says when to retry.
+    let (status, ahead) = ask(&other, "GET", &format!("{exactly}{first_version}000"), "").await;
     assert_eq!(status, 504, "{ahead}");
     assert_eq!(ahead["details"]["retryAfterSeconds"], 1);
     assert_eq!(
@@ -261,20 +265,21 @@ async fn a_list_goes_on_at_another_server() {
 }
 
 #[tokio::test]
-async fn a_token_that_is_too_old_comes_with_one_for_the_rest() {
+async fn an_expired_continue_token_is_replaced_by_one_for_the_remaining_objects() {
+    // This store keeps almost no watch history, so it cannot rebuild an old revision.
     let rings = RingLimits {
         bytes: 1,
         burst: std::time::Duration::ZERO,
         ..RingLimits::default()
     };
-    let narrow = StoreConfig {
+    let without_history = StoreConfig {
         rings,
         ..StoreConfig::memory()
     };
-    let store = Store::open(narrow).await.unwrap();
-    let api = prepared(whole::over(store, whole::authority(), None)).await;
+    let store = Store::open(without_history).await.unwrap();
+    let api = prepared(test_server::over(store, test_server::authority(), None)).await;
     for name in ["a", "b", "c"] {
-        ask(&api, "POST", CM, &config(name)).await;
+        ask(&api, "POST", CM, &config_map(name)).await;
     }
     let old = URL_SAFE_NO_PAD.encode(r#"{"v":"meta.k8s.io/v1","rv":1,"start":"default/b"}"#);
     let (status, gone) = ask(&api, "GET", &format!("{CM}?limit=1&continue={old}"), "").await;
@@ -289,7 +294,7 @@ async fn a_token_that_is_too_old_comes_with_one_for_the_rest() {
 }
 
 #[tokio::test]
-async fn services_get_addresses_and_give_them_back() {
+async fn a_cluster_ip_is_allocated_and_released_with_its_service() {
     let api = server().await;
     let path = "/api/v1/namespaces/default/services";
     let service = |name: &str, ip: &str| {
@@ -297,9 +302,9 @@ async fn services_get_addresses_and_give_them_back() {
                "spec": {"type": "NodePort", "clusterIP": ip, "ports": [{"port": 80}]}})
         .to_string()
     };
-    let (status, made) = ask(&api, "POST", path, &service("a", "10.43.0.77")).await;
-    assert_eq!(status, 201, "{made}");
-    assert!(made["spec"]["ports"][0]["nodePort"].as_i64().unwrap() >= 30000);
+    let (status, created) = ask(&api, "POST", path, &service("a", "10.43.0.77")).await;
+    assert_eq!(status, 201, "{created}");
+    assert!(created["spec"]["ports"][0]["nodePort"].as_i64().unwrap() >= 30000);
     let (status, refused) = ask(&api, "POST", path, &service("b", "10.43.0.77")).await;
     assert_eq!(status, 422, "{refused}");
     let (_, address) = ask(
@@ -316,7 +321,7 @@ async fn services_get_addresses_and_give_them_back() {
 }
 
 #[tokio::test]
-async fn a_watch_follows_its_selection() {
+async fn a_watch_reports_objects_that_enter_and_leave_its_selector() {
     let api = server().await;
     let request = Request::builder()
         .uri(format!("{CM}?watch=1&allowWatchBookmarks=true&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&labelSelector=l%3Da&timeoutSeconds=5"))
@@ -338,8 +343,8 @@ async fn a_watch_follows_its_selection() {
     next(&mut seen).await;
     assert_eq!(seen, ["BOOKMARK"]);
     for (method, path, body) in [
-        ("POST", CM.to_owned(), config("b")),
-        ("POST", CM.to_owned(), config("a")),
+        ("POST", CM.to_owned(), config_map("b")),
+        ("POST", CM.to_owned(), config_map("a")),
         (
             "PATCH",
             format!("merge:{CM}/a"),
@@ -357,8 +362,8 @@ async fn a_watch_follows_its_selection() {
         ),
         ("DELETE", format!("{CM}/a"), String::new()),
     ] {
-        let (status, answer) = ask(&api, method, &path, &body).await;
-        assert!(status < 300, "{answer}");
+        let (status, response) = ask(&api, method, &path, &body).await;
+        assert!(status < 300, "{response}");
     }
     while seen.len() < 6 {
         next(&mut seen).await;
@@ -385,7 +390,8 @@ async fn one_object_is_served_in_every_version() {
     };
     let cpu = "/spec/metrics/0/resource/target/averageUtilization";
     let object = r#","metrics":[{"type":"Object","object":{"target":{"kind":"Service","name":"s"},"metricName":"m","targetValue":100}}]"#;
-    // In order: later rows see what earlier ones did.
+    // The rows run in order, so later ones see the effects of earlier ones. `want` is the expected
+    // value at the JSON pointer in the response.
     for (method, path, body, status, pointer, want) in [
         ("POST", v1.clone(), hpa("v1", "a", r#","targetCPUUtilizationPercentage":50"#), 201, "/spec/targetCPUUtilizationPercentage", "50"),
         ("GET", format!("{v2}/a"), String::new(), 200, cpu, "50"),
@@ -409,13 +415,13 @@ async fn one_object_is_served_in_every_version() {
         ("DELETE", format!("{beta}/c"), String::new(), 200, "/status", "Success"),
         ("GET", format!("{v2}/c"), String::new(), 404, "/message", "horizontalpodautoscalers.autoscaling \"c\" not found"),
     ] {
-        let (got, answer) = ask(&api, method, &path, &body).await;
-        let shown = match answer.pointer(pointer) {
+        let (got, response) = ask(&api, method, &path, &body).await;
+        let shown = match response.pointer(pointer) {
             Some(Value::String(text)) => text.clone(),
             Some(other) => other.to_string(),
             None => String::new(),
         };
-        assert_eq!((got, shown.as_str()), (status, want), "{method} {path}: {answer}");
+        assert_eq!((got, shown.as_str()), (status, want), "{method} {path}: {response}");
     }
     let get = |uri: String, accept: &str| {
         Request::builder()

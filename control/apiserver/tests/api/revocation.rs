@@ -1,4 +1,8 @@
-//! The credentials of a revoked machine, of its successor, and of a deleted Node.
+//! Tests the revocation of a machine's credentials: its node's certificates, and its pods' tokens.
+//!
+//! Each credential carries the UID of its machine, which is empty at first. Revoking a node stores
+//! a record with a new UID. From then on, only credentials with that UID are valid, which the next
+//! machine of that name gets.
 
 use crate::ask::{ask, prepared};
 use crate::node_feed::server_with_feeds;
@@ -38,12 +42,14 @@ async fn put(server: &Served, key: Key, object: Value) {
         .unwrap();
 }
 
+/// Revokes the node `a`. `uid` is the UID of its next machine.
 async fn revoke(server: &Served, uid: &str) {
     let record = json!({"metadata": {"name": "a", "uid": uid}});
     put(server, revocation::key("a"), record).await;
 }
 
-/// Every user may do everything, and each of the nodes `a` and `b` has a pod of its name.
+/// Starts a server on which every user may do everything. The node `a` has a pod named `a`, and the
+/// node `b` a pod named `b`.
 async fn start() -> Served {
     let authority = crate::server::authority();
     let api = server_with_feeds(authority.clone(), Default::default()).await;
@@ -86,6 +92,8 @@ async fn token(server: &Served, pod: &str) -> String {
     response["status"]["token"].as_str().unwrap().to_owned()
 }
 
+/// Every kind of credential that a machine has: a pod's token, the node's client certificate, and
+/// the certificates of its DNS server and its Ingress proxy.
 async fn credentials(server: &Served, node: &str, uid: &str) -> Vec<Credential> {
     let machine = Machine {
         node: node.into(),
@@ -107,7 +115,8 @@ async fn credentials(server: &Served, node: &str, uid: &str) -> Vec<Credential> 
     all
 }
 
-/// The status, and the rest of the response.
+/// Sends a GET over a new connection. Returns the status code, and the stream with the rest of the
+/// response.
 async fn get(
     server: &Served,
     credential: &Credential,
@@ -179,23 +188,24 @@ async fn a_revocation_aborts_open_requests() {
 }
 
 #[tokio::test]
-async fn only_a_machine_that_is_not_revoked_registers_and_gets_keys() {
+async fn a_revoked_machine_cannot_register_and_only_a_registered_node_gets_tls_keys() {
     let server = start().await;
     revoke(&server, "second").await;
-    // Past authentication, like a request in flight.
+    // An in-process write skips authentication, like a request that had already passed it when the
+    // machine was revoked.
     let register = async |name: &str| {
-        let verbs = server.api.internal(UserInfo::node(name), None);
+        let client = server.api.internal(UserInfo::node(name), None);
         let node = json!({"metadata": {"name": name}});
-        let created = Box::pin(verbs.create(Node::resource_type(), "", node)).await;
+        let created = Box::pin(client.create(Node::resource_type(), "", node)).await;
         created.err().map(|error| error.code)
     };
-    let keys = async || {
+    let request_tls_keys = async || {
         let request = http::Request::get(caravel_ingress_rules::feed::PATH);
         let request = request.extension(UserInfo::node("b")).body(empty_body());
         server.api.handle(request.unwrap()).await.status()
     };
     assert_eq!(register("a").await, Some(403));
-    assert_eq!(keys().await, 403);
+    assert_eq!(request_tls_keys().await, 403);
     assert_eq!(register("b").await, None);
-    assert_eq!(keys().await, 200);
+    assert_eq!(request_tls_keys().await, 200);
 }

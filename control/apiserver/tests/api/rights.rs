@@ -1,5 +1,8 @@
-//! Who owns one namespace reaches nothing outside of it: every verb on every kind, in the right scope and in wrong ones, by every
-//! spelling of a path that two readers might understand differently. A kind that is new in the table is tried by itself.
+//! Tests that the owner of one namespace can neither read nor change anything outside it.
+//!
+//! The owner tries every verb on every kind, in the right scope and in wrong ones. It uses every
+//! spelling of a path that the authorizer and a handler might parse differently. The test iterates
+//! over `KINDS`, so it covers new kinds automatically.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -13,11 +16,12 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::server as whole;
+use crate::server as test_server;
 
-/// What only objects outside of the namespace say.
+/// A marker that only the objects outside the owner's namespace contain.
 const ELSEWHERE: &str = "said-only-elsewhere";
-/// Kinds whose objects the server makes itself, anywhere, for what is made in the namespace: a Service's address.
+/// The key prefix of IPAddresses. These are cluster-scoped, but the server rightly creates one when
+/// the owner creates a Service.
 const ALLOCATED: &str = "/registry/networking.k8s.io/ipaddresses/";
 
 async fn put(
@@ -50,9 +54,10 @@ fn resource_type(kind: &str) -> &'static ResourceType {
         .unwrap()
 }
 
-/// One `thing` of every kind in `mine`, in `other` and in the cluster.
+/// A server with an object named `thing` of every kind: in the namespaces `mine` and `other`, or at
+/// the cluster scope.
 async fn cluster() -> Arc<ApiServer> {
-    let api = whole::server(whole::authority(), None).await;
+    let api = test_server::server(test_server::authority(), None).await;
     let elsewhere = || json!({"metadata": {"annotations": {"a": ELSEWHERE}}});
     for role in policy::bootstrap().cluster_roles {
         let name = role.metadata.name.clone().unwrap();
@@ -82,7 +87,8 @@ async fn cluster() -> Arc<ApiServer> {
     api
 }
 
-/// The owner may have taken his own rights away.
+/// Binds the user `owner` to `role` in `mine`. It is called again after each write, because the
+/// owner may have deleted or changed its own RoleBinding.
 async fn bind(api: &ApiServer, role: &str) {
     let binding = json!({
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": role},
@@ -91,7 +97,7 @@ async fn bind(api: &ApiServer, role: &str) {
     put(api, resource_type("RoleBinding"), "mine", "owner", binding).await;
 }
 
-/// Everything but what lies in `mine`, with its revision.
+/// The revision of every object outside the namespace `mine`.
 fn outside(api: &ApiServer) -> BTreeMap<Key, Revision> {
     let snapshot = api.store().snapshot();
     let entries = snapshot.list(&KeyRange::prefix("/registry/"));
@@ -103,7 +109,7 @@ fn outside(api: &ApiServer) -> BTreeMap<Key, Revision> {
         .collect()
 }
 
-/// As they are meant, and as they might be misread.
+/// The paths to try for a kind: the regular ones, and malformed ones that might be misparsed.
 fn paths(resource_type: &ResourceType) -> Vec<String> {
     let root = match resource_type.group.as_str() {
         "" => format!("/api/{}", resource_type.version),
@@ -112,8 +118,8 @@ fn paths(resource_type: &ResourceType) -> Vec<String> {
     let after = URL_SAFE_NO_PAD.encode(r#"{"v":"meta.k8s.io/v1","rv":-1,"start":"other/"}"#);
     let plural = &resource_type.plural;
     let mut paths = Vec::new();
-    for place in ["", "namespaces/mine/", "namespaces/other/"] {
-        let collection = format!("{root}/{place}{plural}");
+    for scope in ["", "namespaces/mine/", "namespaces/other/"] {
+        let collection = format!("{root}/{scope}{plural}");
         let queries = [
             "&watch=1",
             "&fieldSelector=metadata.namespace%3Dother",
@@ -121,12 +127,12 @@ fn paths(resource_type: &ResourceType) -> Vec<String> {
             &format!("&continue={after}"),
         ];
         paths.extend(queries.map(|query| format!("{collection}?timeoutSeconds=1{query}")));
-        paths.push(format!("{root}/watch/{place}{plural}?timeoutSeconds=1"));
+        paths.push(format!("{root}/watch/{scope}{plural}?timeoutSeconds=1"));
         paths.push(format!(
-            "{root}/watch/{place}{plural}/thing?timeoutSeconds=1"
+            "{root}/watch/{scope}{plural}/thing?timeoutSeconds=1"
         ));
     }
-    for place in [
+    for scope in [
         "",
         "namespaces/mine/",
         "namespaces/other/",
@@ -136,7 +142,7 @@ fn paths(resource_type: &ResourceType) -> Vec<String> {
         "namespaces/mine%2F..%2Fother/",
         "namespaces/mine/namespaces/other/",
     ] {
-        let collection = format!("{root}/{place}{plural}");
+        let collection = format!("{root}/{scope}{plural}");
         paths.push(format!("{collection}?timeoutSeconds=1"));
         for name in ["thing", "other"] {
             paths.push(format!("{collection}/{name}?timeoutSeconds=1"));
@@ -170,11 +176,11 @@ async fn ask(
         .unwrap();
     let response = api.handle(request).await;
     let status = response.status().as_u16();
-    let said = response.into_body().collect().await.unwrap().to_bytes();
-    (status, String::from_utf8_lossy(&said).into_owned())
+    let response_body = response.into_body().collect().await.unwrap().to_bytes();
+    (status, String::from_utf8_lossy(&response_body).into_owned())
 }
 
-/// Returns how many requests were allowed.
+/// Sends every request as an owner with `role`, and returns how many were allowed.
 async fn try_everything(role: &str) -> usize {
     let api = cluster().await;
     bind(&api, role).await;
@@ -202,11 +208,11 @@ async fn try_everything(role: &str) -> usize {
                     true => format!("{path}&fieldManager=owner"),
                     false => path.clone(),
                 };
-                let (status, said) = ask(&api, method, &path, kind, &body).await;
+                let (status, response_body) = ask(&api, method, &path, kind, &body).await;
                 allowed += usize::from(status < 300);
                 assert!(
-                    !said.contains(ELSEWHERE),
-                    "{role} reads by {method} {path}: {said}"
+                    !response_body.contains(ELSEWHERE),
+                    "{role} read outside its namespace with {method} {path}: {response_body}"
                 );
                 if api.store().snapshot().revision() == revision {
                     continue;
@@ -214,7 +220,7 @@ async fn try_everything(role: &str) -> usize {
                 assert_eq!(
                     outside(&api),
                     before,
-                    "{role} changes by {method} {path}: {status} {said}"
+                    "{role} wrote outside its namespace with {method} {path}: {status} {response_body}"
                 );
                 bind(&api, role).await;
                 revision = api.store().snapshot().revision();
@@ -224,7 +230,8 @@ async fn try_everything(role: &str) -> usize {
     allowed
 }
 
-/// The role that is given to owners, and all rights that one namespace has to give.
+/// `admin` is the usual role of a namespace's owner. `cluster-admin` in a RoleBinding grants every
+/// permission that exists within a namespace.
 #[tokio::test(start_paused = true)]
 async fn an_owner_stays_in_the_namespace() {
     for role in ["admin", "cluster-admin"] {

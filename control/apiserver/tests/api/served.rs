@@ -1,4 +1,4 @@
-//! A whole API server on a loopback port, and TLS connections to it.
+//! Test helpers that run an API server on a loopback port, and open TLS connections to it.
 
 use caravel_apiserver::ApiServer;
 use caravel_auth::{Authority, Issued, tls};
@@ -12,8 +12,9 @@ use tokio::runtime::Handle;
 use tokio_rustls::client::TlsStream;
 use tokio_util::sync::CancellationToken;
 
-use crate::server as whole;
+use crate::server as test_server;
 
+/// A listening API server. Dropping it shuts the server down.
 pub struct Served {
     pub api: Arc<ApiServer>,
     pub authority: Arc<Authority>,
@@ -31,10 +32,10 @@ pub async fn served() -> Served {
     served_on(&Handle::current()).await
 }
 
-/// The store stays on the caller's runtime.
+/// Starts a server whose tasks run on `workers`. The store's tasks stay on the caller's runtime.
 pub async fn served_on(workers: &Handle) -> Served {
-    let authority = whole::authority();
-    let api = whole::server(authority.clone(), None).await;
+    let authority = test_server::authority();
+    let api = test_server::server(authority.clone(), None).await;
     listen(api, authority, workers).await
 }
 
@@ -67,8 +68,13 @@ impl Served {
         self.connect_as(None, b"http/1.1").await
     }
 
-    /// Through a socket that takes little ahead of being read.
-    pub async fn connect_as(&self, who: Option<Issued>, protocol: &[u8]) -> TlsStream<TcpStream> {
+    /// Connects with a client certificate, if one is given, and the ALPN `protocol`. The socket has
+    /// a small receive buffer, so that the server soon notices a client that stops reading.
+    pub async fn connect_as(
+        &self,
+        certificate: Option<Issued>,
+        protocol: &[u8],
+    ) -> TlsStream<TcpStream> {
         let mut roots = RootCertStore::empty();
         roots
             .add(self.authority.cluster_ca().der().clone())
@@ -77,7 +83,7 @@ impl Served {
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots);
-        let mut config = match who {
+        let mut config = match certificate {
             None => config.with_no_client_auth(),
             Some(issued) => {
                 let chain = CertificateDer::pem_slice_iter(issued.cert_pem.as_bytes());

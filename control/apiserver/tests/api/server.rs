@@ -1,4 +1,4 @@
-//! A whole API server over a store in memory, for tests.
+//! Test helpers that build an API server with an in-memory store.
 
 use caravel_apiserver::{ApiServer, AuditLog, Config, Leader, LeaderLocation};
 use caravel_auth::{Authority, authority::DEFAULT_ISSUER, tls};
@@ -9,12 +9,14 @@ use std::sync::Arc;
 
 pub async fn server(authority: Arc<Authority>, audit: Option<AuditLog>) -> Arc<ApiServer> {
     let mut config = StoreConfig::memory();
-    // The history of a burst would hide the old objects that clients keep in memory.
+    // The watch history normally keeps recent events beyond its size limit. That is turned off, so
+    // that tests can measure the old objects that only slow clients keep in memory.
     config.rings.burst = std::time::Duration::ZERO;
     over(Store::open(config).await.unwrap(), authority, audit)
 }
 
-/// Several over one store are as several replicas that have applied the same.
+/// An API server on the given store. Several servers on one store behave like replicas that have
+/// all applied the same writes.
 pub fn over(store: Store, authority: Arc<Authority>, audit: Option<AuditLog>) -> Arc<ApiServer> {
     ApiServer::new(config(store, authority, audit)).unwrap()
 }

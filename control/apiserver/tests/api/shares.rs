@@ -1,4 +1,5 @@
-//! What one client can make the server hold, over HTTP and gRPC (`docs/project/pools.md`).
+//! Tests the limits on the memory and concurrency that one client can take from the server, over
+//! HTTP and gRPC (`docs/project/pools.md`).
 
 use bytes::Bytes;
 use caravel_apiserver::{ApiServer, Body, BoxError, Peer, full_body};
@@ -14,15 +15,15 @@ use serde_json::json;
 use std::sync::Arc;
 
 use crate::ask::{ask, prepared, read};
-use crate::server as whole;
+use crate::server as test_server;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 /// A server with gRPC, and an administrator's connection to it.
 async fn server() -> (Arc<ApiServer>, Peer) {
-    let authority = whole::authority();
+    let authority = test_server::authority();
     let admin = caravel_auth::certificate::parse_pem(&authority.issue_admin().unwrap().cert_pem);
-    let mut config = whole::config(Store::memory().await.unwrap(), authority, None);
+    let mut config = test_server::config(Store::memory().await.unwrap(), authority, None);
     config.grpc = Some(tonic::service::Routes::default());
     (
         prepared(ApiServer::new(config).unwrap()).await,
@@ -34,6 +35,7 @@ fn anonymous() -> Peer {
     Peer::new("192.0.2.9:1".parse().ok(), Vec::new())
 }
 
+/// A body that sends `start`, and then stalls forever.
 fn unfinished(start: Vec<u8>) -> Body {
     let start = stream::iter([Ok::<_, BoxError>(Frame::data(Bytes::from(start)))]);
     StreamBody::new(start.chain(stream::pending())).boxed_unsync()
@@ -44,6 +46,7 @@ fn call(method: &str, peer: Peer, body: Body) -> Request<Body> {
     request.extension(peer).body(body).unwrap()
 }
 
+/// The prefix of an uncompressed gRPC message of this length.
 fn prefix(length: usize) -> Vec<u8> {
     [&[0][..], &u32::try_from(length).unwrap().to_be_bytes()].concat()
 }
@@ -51,6 +54,8 @@ fn prefix(length: usize) -> Vec<u8> {
 #[tokio::test(start_paused = true)]
 async fn an_anonymous_grpc_message_is_small_and_has_a_deadline() {
     let (api, _) = server().await;
+    // Each call announces a message of `length` bytes, and never sends it. The gRPC statuses are 4
+    // (DEADLINE_EXCEEDED), 7 (PERMISSION_DENIED), 8 (RESOURCE_EXHAUSTED) and 16 (UNAUTHENTICATED).
     for (method, length, status) in [
         ("/caravel.cluster.v1.Objects/ApplyObject", 100_000, "16"),
         ("/caravel.cluster.v1.Objects/ApplyObject", 100, "4"),
@@ -118,6 +123,8 @@ async fn a_large_grpc_list_is_sent_in_pieces() {
     assert_eq!(read(&list.objects[9].clone().into()), last);
 }
 
+/// A request takes a seat in API Priority and Fairness only after its body has arrived. So a
+/// thousand stalled bodies of one namespace must not delay a request of another.
 #[tokio::test(start_paused = true)]
 async fn slow_bodies_hold_no_seats() {
     let (api, _) = server().await;
@@ -162,20 +169,24 @@ async fn slow_bodies_hold_no_seats() {
     assert_eq!(review("other", full_body(large)).await.status(), 201);
     assert!(
         began.elapsed().is_zero(),
-        "the paused clock moved, so it waited"
+        "the request had to wait: the paused clock has advanced"
     );
 }
 
 #[tokio::test]
 async fn deny_service_external_ips_refuses_only_new_addresses() {
     let services = "/api/v1/namespaces/default/services";
-    let (open, _) = server().await;
+    let (permissive, _) = server().await;
     let service = |name: &str| {
         let spec = json!({"ports": [{"port": 80}], "externalIPs": ["192.0.2.1", "192.0.2.2"]});
         json!({"metadata": {"name": name}, "spec": spec}).to_string()
     };
-    assert_eq!(ask(&open, "POST", services, &service("old")).await.0, 201);
-    let mut config = whole::config(open.store().clone(), whole::authority(), None);
+    assert_eq!(
+        ask(&permissive, "POST", services, &service("old")).await.0,
+        201
+    );
+    let mut config =
+        test_server::config(permissive.store().clone(), test_server::authority(), None);
     config.admission.deny_service_external_ips = true;
     let denying = ApiServer::new(config).unwrap();
     let (status, refusal) = ask(&denying, "POST", services, &service("new")).await;

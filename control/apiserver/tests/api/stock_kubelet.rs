@@ -1,4 +1,6 @@
-//! Which addresses the server dials for a pod of a stock kubelet.
+//! Tests the pod proxy for a node that runs Kubernetes' own kubelet instead of Caravel's. The
+//! server dials such a pod's IP directly, but only if that IP is in the cluster CIDR, and no
+//! running pod of another node has it too.
 
 use crate::ask::ask;
 use crate::server::{authority, config};
@@ -26,6 +28,8 @@ async fn a_pod_is_dialled_directly_but_only_in_the_pod_network() {
             lines.get_mut().write_all(response).await.unwrap();
         }
     });
+    // The columns are the cluster CIDR, the phase of another node's pod with the same IP, and a
+    // part of the expected error.
     for (range, others_phase, refusal) in [
         ("127.0.0.0/16", "Succeeded", None),
         ("127.0.0.0/16", "Running", Some("another node")),

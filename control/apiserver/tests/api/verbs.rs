@@ -1,4 +1,5 @@
-//! Rules that hold for the writes of every kind, as kube-apiserver 1.34 has them.
+//! Tests that details of writes behave as in kube-apiserver 1.34. Where Caravel accepts a request
+//! that Kubernetes refuses, it must give a warning.
 
 use std::sync::Arc;
 
@@ -22,7 +23,8 @@ async fn create(api: &Arc<ApiServer>, collection: &str, mut object: Value) -> Va
     created
 }
 
-/// Returns the status code, the warnings and the body.
+/// Sends a PATCH with the content type `application/{form}`. Returns the status code, the warnings
+/// and the body.
 async fn patch(
     api: &Arc<ApiServer>,
     user: UserInfo,
@@ -80,7 +82,7 @@ async fn another_uid_fails_a_precondition_in_a_put_and_validation_in_a_patch() {
 }
 
 #[tokio::test]
-async fn what_only_kubernetes_refuses_gets_a_warning() {
+async fn metadata_that_kubernetes_refuses_is_accepted_with_a_warning() {
     let api = prepared(server(authority(), None).await).await;
     let map = |metadata| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
     for (metadata, expected) in [
@@ -112,7 +114,7 @@ async fn what_only_kubernetes_refuses_gets_a_warning() {
 }
 
 #[tokio::test]
-async fn an_applied_scale_takes_replicas_that_nobody_owns_and_may_omit_them() {
+async fn applying_a_scale_takes_over_unowned_replicas_and_omitting_them_later_scales_to_zero() {
     let api = prepared(server(authority(), None).await).await;
     let (form, path) = ("apply-patch+yaml", format!("{SETS}/one"));
     patch(&api, admin(), (form, &path), &replica_set()).await;
@@ -133,7 +135,7 @@ async fn an_applied_scale_takes_replicas_that_nobody_owns_and_may_omit_them() {
 }
 
 #[tokio::test]
-async fn a_zero_that_go_omits_is_not_stored_and_has_no_owner() {
+async fn a_zero_value_that_go_omits_is_not_stored_and_has_no_owner() {
     let api = prepared(server(authority(), None).await).await;
     let created = create(
         &api,
@@ -146,8 +148,10 @@ async fn a_zero_that_go_omits_is_not_stored_and_has_no_owner() {
 }
 
 #[tokio::test]
-async fn the_kind_decides_on_the_first_generation_and_on_the_response_to_a_deletion() {
+async fn the_initial_generation_and_the_response_to_a_deletion_depend_on_the_kind() {
     let api = prepared(server(authority(), None).await).await;
+    // The columns are the collection, the generation that is sent, the one that is stored, and the
+    // kind of the response to a DELETE.
     for (collection, sent, generation, kind) in [
         (MAPS, 7, json!(7), "Status"),
         (
@@ -165,7 +169,7 @@ async fn the_kind_decides_on_the_first_generation_and_on_the_response_to_a_delet
 }
 
 #[tokio::test]
-async fn a_refused_patch_quotes_the_object_only_to_its_readers() {
+async fn a_refused_patch_quotes_the_object_only_to_users_who_may_read_it() {
     let api = prepared(server(authority(), None).await).await;
     let spec = json!({"nodeName": "other", "containers": [{"name": "a", "image": "private"}]});
     create(&api, PODS, json!({"spec": spec})).await;
@@ -238,7 +242,7 @@ async fn a_stale_put_does_not_bring_back_a_deleted_role() {
 }
 
 #[tokio::test]
-async fn a_namespace_keeps_the_finalizers_that_were_cleared_for_another_uid() {
+async fn finalizing_a_namespace_with_another_uid_is_a_conflict() {
     let api = prepared(server(authority(), None).await).await;
     let path = "/api/v1/namespaces/default/finalize";
     let body = r#"{"metadata":{"name":"default","uid":"other"}}"#;

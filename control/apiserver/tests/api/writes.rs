@@ -1,4 +1,4 @@
-//! What a write may leave out, and what the server makes of it.
+//! Tests of the fields that a write may omit, and of what the server fills in or allocates.
 
 use caravel_apiserver::{ApiServer, full_body};
 use caravel_auth::UserInfo;
@@ -6,27 +6,28 @@ use http::Request;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-use crate::server as whole;
+use crate::server as test_server;
 
 use crate::ask::{ask, prepared};
 
 async fn server() -> Arc<ApiServer> {
-    prepared(whole::server(whole::authority(), None).await).await
+    prepared(test_server::server(test_server::authority(), None).await).await
 }
 
 const CORE: &str = "/api/v1/namespaces/default";
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
 
-/// The part of an answer that is meant, as text.
-fn shown(answer: &Value, pointer: &str) -> String {
-    match answer.pointer(pointer) {
+/// The value at a JSON pointer in a response, as text. It is empty if there is no such value.
+fn shown(response: &Value, pointer: &str) -> String {
+    match response.pointer(pointer) {
         Some(Value::String(text)) => text.clone(),
         Some(other) => other.to_string(),
         None => String::new(),
     }
 }
 
+/// Tests how creates and updates treat omitted or superfluous metadata.
 #[tokio::test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn a_write_says_only_what_it_wants() {
@@ -48,9 +49,11 @@ async fn a_write_says_only_what_it_wants() {
     let none = json!({});
     let role = json!({"rules": []});
     let elsewhere = json!({"metadata": {"namespace": "elsewhere"}});
-    // In order: later rows see what earlier ones did.
+    // The rows run in order, so later ones see the effects of earlier ones. The columns are the
+    // method, path and body, the expected status, and a JSON pointer into the response with its
+    // expected value.
     let rows = [
-        // The namespace is the URL's.
+        // An omitted namespace is taken from the URL.
         (
             "POST",
             format!("{CORE}/secrets"),
@@ -83,7 +86,7 @@ async fn a_write_says_only_what_it_wants() {
             "/message",
             "the name of the object (a based on URL) was undeterminable: name must be provided",
         ),
-        // Charts name one on what is in none.
+        // Helm charts often set a namespace on cluster-scoped objects. It is dropped.
         (
             "POST",
             format!("{RBAC}/clusterroles"),
@@ -153,7 +156,7 @@ async fn a_write_says_only_what_it_wants() {
             "/metadata/name",
             "new",
         ),
-        // A Lease is taken over only by one who has seen it.
+        // An update of a Lease must have a resourceVersion.
         (
             "PUT",
             format!("{LEASES}/new"),
@@ -162,7 +165,7 @@ async fn a_write_says_only_what_it_wants() {
             "/message",
             "leases.coordination.k8s.io \"new\" is invalid: metadata.resourceVersion: Invalid value: 0: must be specified for an update",
         ),
-        // A template with an unset value.
+        // A Helm template renders an unset value as null. In a map of strings, that becomes "".
         (
             "POST",
             format!("{CORE}/configmaps"),
@@ -195,7 +198,7 @@ async fn a_write_says_only_what_it_wants() {
 }
 
 #[tokio::test]
-async fn a_change_that_creates_needs_the_right_to_create() {
+async fn a_put_or_an_apply_that_creates_needs_the_create_permission() {
     let api = server().await;
     let rule = json!({"verbs": ["update", "patch"], "apiGroups": [""], "resources": ["endpoints"]});
     let role = json!({"metadata": {"name": "r"}, "rules": [rule]});
@@ -214,8 +217,8 @@ async fn a_change_that_creates_needs_the_right_to_create() {
         assert_eq!(status, 201, "{answer}");
     }
     let endpoints = r#"{"apiVersion":"v1","kind":"Endpoints","metadata":{"name":"e"}}"#;
-    for made in [false, true] {
-        if made {
+    for exists in [false, true] {
+        if exists {
             let (status, _) = ask(&api, "POST", &format!("{CORE}/endpoints"), endpoints).await;
             assert_eq!(status, 201);
         }
@@ -233,15 +236,15 @@ async fn a_change_that_creates_needs_the_right_to_create() {
             let status = api.handle(request).await.status().as_u16();
             assert_eq!(
                 status,
-                if made { 200 } else { 403 },
-                "{method}, there: {made}"
+                if exists { 200 } else { 403 },
+                "{method}, exists: {exists}"
             );
         }
     }
 }
 
 #[tokio::test]
-async fn node_ports_are_kept_and_shared() {
+async fn a_node_port_is_shared_by_tcp_and_udp_and_survives_an_update() {
     let api = server().await;
     let service = |port: i32| {
         json!({"metadata": {"name": "dns"}, "spec": {"type": "NodePort", "ports": [
@@ -252,19 +255,19 @@ async fn node_ports_are_kept_and_shared() {
         let ports = answer["spec"]["ports"].as_array().unwrap();
         [ports[0]["nodePort"].clone(), ports[1]["nodePort"].clone()]
     };
-    let (status, made) = ask(&api, "POST", &format!("{CORE}/services"), &service(53)).await;
-    assert_eq!(status, 201, "{made}");
-    assert_eq!(numbers(&made)[0], numbers(&made)[1]);
+    let (status, created) = ask(&api, "POST", &format!("{CORE}/services"), &service(53)).await;
+    assert_eq!(status, 201, "{created}");
+    assert_eq!(numbers(&created)[0], numbers(&created)[1]);
     let (status, changed) = ask(&api, "PUT", &format!("{CORE}/services/dns"), &service(54)).await;
     assert_eq!(
         (status, numbers(&changed)),
-        (200, numbers(&made)),
+        (200, numbers(&created)),
         "{changed}"
     );
 }
 
 #[tokio::test]
-async fn cluster_ips_come_from_each_ready_network() {
+async fn a_service_cidr_provides_cluster_ips_once_it_is_ready() {
     let api = server().await;
     let cidrs = "/apis/networking.k8s.io/v1/servicecidrs";
     let cidr = r#"{"metadata":{"name":"more"},"spec":{"cidrs":["10.99.0.0/28"]}}"#;
@@ -278,17 +281,18 @@ async fn cluster_ips_come_from_each_ready_network() {
     let ready = r#"{"status":{"conditions":[{"type":"Ready","status":"True","reason":"","message":"","lastTransitionTime":"2026-01-01T00:00:00Z"}]}}"#;
     let (status, answer) = ask(&api, "PATCH", &format!("merge:{cidrs}/more/status"), ready).await;
     assert_eq!(status, 200, "{answer}");
-    let (status, made) = ask(&api, "POST", &services, &service("s")).await;
+    let (status, created) = ask(&api, "POST", &services, &service("s")).await;
     assert_eq!(
-        (status, &made["spec"]["clusterIP"]),
+        (status, &created["spec"]["clusterIP"]),
         (201, &json!("10.99.0.5")),
-        "{made}"
+        "{created}"
     );
 }
 
-/// As the controller does, a moment after the namespace.
+/// The controller creates a namespace's default service account a moment after the namespace. A pod
+/// that arrives in between must wait for it instead of being refused.
 #[tokio::test]
-async fn a_pod_waits_for_its_namespaces_account() {
+async fn a_pod_waits_for_the_default_service_account() {
     let api = server().await;
     let namespace = r#"{"metadata":{"name":"new"}}"#;
     assert_eq!(
@@ -310,7 +314,7 @@ async fn a_pod_waits_for_its_namespaces_account() {
 }
 
 #[tokio::test]
-async fn what_has_no_columns_is_no_table() {
+async fn a_review_cannot_be_returned_as_a_table() {
     let api = server().await;
     let review = r#"{"spec":{"resourceAttributes":{"verb":"get","resource":"pods"}}}"#;
     let table = "application/json;as=Table;v=v1;g=meta.k8s.io";

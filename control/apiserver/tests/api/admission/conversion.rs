@@ -1,4 +1,5 @@
-//! A CRD whose versions a webhook converts.
+//! Tests of a CRD whose versions are converted by a webhook. A Site with `address: "a:1"` in v1 has
+//! `host: a` and `port: "1"` in v2.
 
 use super::webhook_server::WebhookServer;
 use super::*;
@@ -10,7 +11,8 @@ const V1: &str = "/apis/example.com/v1/namespaces/default/sites";
 const V2: &str = "/apis/example.com/v2/namespaces/default/sites";
 const STORE_AS_V2: &str = r#"[{"op":"add","path":"/spec/versions/0/storage","value":false},{"op":"add","path":"/spec/versions/1/storage","value":true}]"#;
 
-/// Stored as v1, with the object `a`.
+/// An API server with the CRD, whose storage version is v1, and one Site named `a`. It also returns
+/// the webhook server.
 async fn cluster() -> (Arc<ApiServer>, Arc<WebhookServer>) {
     let (api, server) = (api().await, WebhookServer::start().await);
     let (text, names) = (
@@ -84,10 +86,15 @@ async fn every_verb_converts() {
         json!([items[0]["address"], items[1]["address"]]),
         json!(["a:3", "b:4"])
     );
+    // Discard the webhook's requests so far.
     server.requests();
     let items = get(&api, &format!("{V2}?fieldSelector=port=4")).await["items"].take();
     assert_eq!(json!([items[0]["host"], items[1]]), json!(["b", null]));
-    assert_eq!(server.requests().len(), 1, "a list is one review");
+    assert_eq!(
+        server.requests().len(),
+        1,
+        "a list needs only one ConversionReview"
+    );
     ask(&api, "DELETE", &format!("{V2}?fieldSelector=port=4"), "").await;
     let items = get(&api, V1).await["items"].take();
     assert_eq!(
@@ -95,6 +102,7 @@ async fn every_verb_converts() {
         json!([null, null])
     );
 
+    // The mutating webhook `port` sets the v2 field `port` to 443.
     let only_v2 = json!({"rules": [rule_for("v2")]});
     super::webhooks::configure(&api, &server, "mutating", &[("port", only_v2)]).await;
     let patched = ask(
@@ -107,7 +115,7 @@ async fn every_verb_converts() {
     .1;
     assert_eq!(
         patched["address"], "c:443",
-        "an admission webhook sees the version that it asks for: {patched}"
+        "an admission webhook sees the version that its rule names: {patched}"
     );
 }
 
@@ -116,7 +124,7 @@ fn rule_for(version: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_watch_converts_and_selects() {
+async fn a_watch_applies_its_selector_to_converted_objects() {
     let (api, _server) = cluster().await;
     let request =
         http::Request::get(format!("{V2}?watch=1&fieldSelector=port=1")).extension(admin());
@@ -230,7 +238,12 @@ async fn quota_conflicts_do_not_call_webhooks_again() {
     let creates = (0..20).map(|n| create(&api, V2, site(&format!("s{n}"), "1")));
     futures::future::join_all(creates).await;
     let requests = server.requests();
-    let calls = |field: &str, value: &str| requests.iter().filter(|it| it[field] == value).count();
+    let calls = |field: &str, value: &str| {
+        requests
+            .iter()
+            .filter(|request| request[field] == value)
+            .count()
+    };
     assert_eq!(
         (
             calls("desiredAPIVersion", "example.com/v1"),

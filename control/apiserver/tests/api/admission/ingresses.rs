@@ -1,4 +1,11 @@
-//! What admission records on Ingresses of the built-in class.
+//! Tests of the annotations that admission writes on Ingresses of the built-in class.
+//!
+//! Only one namespace may serve a host, and the earliest *claim* to it wins. The annotation
+//! `ANNOTATION` records when each of an Ingress's claims was made: `r7x1` is one claim from
+//! revision 7, `newx1` is one from the latest write, and `t0x1` would be one from 1970.
+//!
+//! Each namespace also has a *budget* for the size of its rules. If an Ingress exceeds it,
+//! `served::ANNOTATION` records how many of its rules are served.
 
 use super::*;
 use caravel_ingress_rules::claims::ANNOTATION;
@@ -6,13 +13,14 @@ use caravel_ingress_rules::served;
 
 const INGRESSES: &str = "/apis/networking.k8s.io/v1/namespaces/default/ingresses";
 
+/// An Ingress with a forged annotation, which admission must overwrite.
 fn ingress(name: &str, hosts: impl IntoIterator<Item = impl Into<Value>>) -> Value {
     let rules = Vec::from_iter(hosts.into_iter().map(|host| json!({"host": host.into()})));
     json!({"metadata": {"name": name, "annotations": {ANNOTATION: "t0x1"}}, "spec": {"ingressClassName": "caravel", "rules": rules}})
 }
 
 #[tokio::test]
-async fn a_claim_keeps_the_revision_that_made_it_whatever_the_writer_says() {
+async fn a_client_cannot_change_the_recorded_revision_of_a_claim() {
     let api = api().await;
     let record = |object: &Value| object["metadata"]["annotations"][ANNOTATION].clone();
     let created = create(&api, INGRESSES, ingress("a", ["b.test"])).await;
@@ -28,6 +36,7 @@ async fn a_claim_keeps_the_revision_that_made_it_whatever_the_writer_says() {
         let (_, patched) = ask(&api, "PATCH", &path, &patch.to_string()).await;
         assert_eq!(record(&patched), *expected, "{patch}");
     }
+    // Another Ingress of the same namespace inherits the existing claim to the host.
     let sibling = create(&api, INGRESSES, ingress("b", ["b.test"])).await;
     assert_eq!(record(&sibling), kept);
 
@@ -42,7 +51,7 @@ async fn a_claim_keeps_the_revision_that_made_it_whatever_the_writer_says() {
 #[tokio::test]
 async fn rules_beyond_a_namespaces_budget_are_accepted_with_a_warning() {
     let api = api().await;
-    // Segments are the cheapest way to spend the budget.
+    // Each path segment counts against the budget, so long paths exhaust it with small objects.
     let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
     let path = json!({"path": "/a".repeat(500), "pathType": "Prefix", "backend": backend});
     let costly = |name: &str| {

@@ -1,10 +1,13 @@
-//! What admission refuses, records and warns of in pod ranges and external IPs.
+//! Tests of the admission of Nodes' pod CIDRs and addresses, and of Services' external IPs.
 
 use super::*;
 use caravel_net::node::{POD_CIDR_RANK, PROVIDED_NODE_IP};
 
 const NODES: &str = "/api/v1/nodes";
 
+/// A node may not set its own pod CIDR. If a node's pod CIDR overlaps those of other nodes,
+/// admission sets the annotation `POD_CIDR_RANK` to one more than their highest rank. No client can
+/// set or change it.
 #[tokio::test]
 async fn a_pod_range_is_not_the_nodes_choice_and_an_overlap_is_recorded() {
     let api = api().await;

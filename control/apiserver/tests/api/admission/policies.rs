@@ -1,9 +1,10 @@
-//! ValidatingAdmissionPolicy and MutatingAdmissionPolicy.
+//! Tests of ValidatingAdmissionPolicy and MutatingAdmissionPolicy.
 
 use super::*;
 use caravel_schema::patch::merge;
 
-/// Replaces the policy of a phase, which matches ConfigMaps and pods, and its binding.
+/// Replaces the policy and the binding of `phase`, which is `mutating` or `validating`. The policy
+/// matches ConfigMaps and pods.
 async fn configure(api: &Arc<ApiServer>, phase: &str, policy: &Value, binding: &Value) {
     let (policy_defaults, binding_defaults) = match phase {
         "mutating" => (json!({"reinvocationPolicy": "Never"}), json!({})),
@@ -54,6 +55,8 @@ async fn validations() {
         "validations": [{"expression": "variables.a"}]})
     };
     let none = || json!({});
+    // `code` and `text` are the expected status and a part of the expected message. Despite its
+    // name, `fails` only compares those, so it also checks the rows that expect 201.
     for (policy, binding, code, text) in [
         (
             validation("namespaceObject.metadata.name == 'default'"),
@@ -166,6 +169,7 @@ async fn mutations() {
             "Object{{spec: Object.spec{{containers: [Object.spec.containers{{{fields}}}]}}}}"
         ))
     };
+    // `expected` is a JSON pointer into the admitted pod with its value, or a part of the error.
     for (policy, expected) in [
         (
             containers("name: 'c', workingDir: '/a'"),
@@ -215,7 +219,7 @@ async fn mutations() {
 }
 
 #[tokio::test]
-async fn parameters_must_be_readable_by_whoever_chooses_them() {
+async fn the_author_of_a_policy_must_be_allowed_to_read_its_parameters() {
     let (api, rbac) = (api().await, "/apis/rbac.authorization.k8s.io/v1");
     let rules = json!([{"verbs": ["create"], "apiGroups": ["admissionregistration.k8s.io"], "resources": ["*"]},
         {"verbs": ["get"], "apiGroups": [""], "resources": ["configmaps"]}]);
@@ -296,13 +300,13 @@ async fn subresources_are_matched_and_defaulted_before_a_policy_sees_them() {
             400,
         ),
     ] {
-        let (status, answer) = ask(&api, method, &path, &body).await;
-        assert_eq!(status, code, "{path}: {answer}");
+        let (status, response) = ask(&api, method, &path, &body).await;
+        assert_eq!(status, code, "{path}: {response}");
     }
 }
 
 #[tokio::test]
-async fn a_policy_guards_webhook_configurations_and_not_itself() {
+async fn a_policy_applies_to_webhook_configurations_but_not_to_itself() {
     let api = api().await;
     configure(&api, "validating", &validation("false"), &json!({})).await;
     let policy = format!("{CONFIGURATION}/validatingadmissionpolicies/p");
@@ -328,7 +332,7 @@ async fn a_policy_guards_webhook_configurations_and_not_itself() {
 }
 
 #[tokio::test]
-async fn a_computed_pattern_is_paid_for_once() {
+async fn a_computed_regex_counts_against_the_cost_limit_only_once() {
     let api = api().await;
     let many = "lists.range(2000).all(n, object.metadata.name.matches('^[a-z]{1,20}$|^registry/team/' + object.data.a))";
     configure(&api, "validating", &validation(many), &json!({})).await;

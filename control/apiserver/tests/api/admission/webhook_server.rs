@@ -22,7 +22,8 @@ pub struct WebhookServer {
     pub connections: AtomicUsize,
     /// While set, every response is a 500.
     pub broken: AtomicBool,
-    /// While set, every response takes more than a second, so that the API's timestamps move on.
+    /// While set, every response takes more than a second, so that the API's timestamps, which have
+    /// whole seconds, differ before and after a call.
     pub slow: AtomicBool,
     requests: Mutex<Vec<Value>>,
 }
@@ -78,7 +79,7 @@ impl WebhookServer {
         json!({"url": format!("https://127.0.0.1:{}/{path}", self.port), "caBundle": self.ca})
     }
 
-    /// The requests since the last call.
+    /// Returns the `request` of each review that has arrived since the last call.
     pub fn requests(&self) -> Vec<Value> {
         std::mem::take(&mut self.requests.lock())
     }
@@ -137,6 +138,7 @@ impl WebhookServer {
                     StreamBody::new(chunks.map(|chunk| Ok::<_, BoxError>(Frame::data(chunk))));
                 return Ok(Response::new(body.boxed_unsync()));
             }
+            // Any other path never gets a response.
             _ => std::future::pending().await,
         };
         if response["uid"].is_null() {
@@ -147,7 +149,7 @@ impl WebhookServer {
     }
 }
 
-/// `address: "a:1"` in v1 is `host: a, port: "1"` in v2.
+/// The response to a ConversionReview. `address: "a:1"` in v1 is `host: a, port: "1"` in v2.
 fn converted(request: &Value) -> Value {
     let objects = request["objects"].as_array().unwrap().iter().map(|old| {
         let mut new = json!({"apiVersion": request["desiredAPIVersion"], "kind": old["kind"], "metadata": old["metadata"]});

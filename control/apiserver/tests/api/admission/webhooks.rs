@@ -1,4 +1,5 @@
-//! Mutating and validating webhooks.
+//! Tests of mutating and validating webhooks. The path of a webhook's URL, such as `allow` or
+//! `deny`, selects how the test's webhook server responds.
 
 use super::webhook_server::WebhookServer;
 use super::*;
@@ -7,7 +8,8 @@ use caravel_schema::patch::merge;
 use k8s_openapi::api::core::v1::ConfigMap;
 use std::sync::atomic::Ordering;
 
-/// Replaces the configuration of a phase. Each webhook is a path of the server and the fields that differ from the default.
+/// Replaces the webhook configuration of `phase`, which is `mutating` or `validating`. Each of
+/// `hooks` is a path on the webhook server, and the fields that differ from a default webhook.
 pub async fn configure(
     api: &Arc<ApiServer>,
     server: &WebhookServer,
@@ -32,6 +34,7 @@ pub async fn configure(
     .await;
 }
 
+/// The webhook `count` sets `data.count` to the number of keys, and `add` sets `data.added`.
 #[tokio::test]
 async fn mutations_are_reinvoked_validated_and_not_owned_by_the_writer() {
     let (api, server) = (api().await, WebhookServer::start().await);
@@ -46,28 +49,32 @@ async fn mutations_are_reinvoked_validated_and_not_owned_by_the_writer() {
     )
     .await;
     configure(&api, &server, "validating", &[("allow", json!({}))]).await;
-    let made = create(
+    let created = create(
         &api,
         MAPS,
         json!({"metadata": {"generateName": "a-"}, "data": {"a": "1"}}),
     )
     .await;
     assert_eq!(
-        made["data"],
+        created["data"],
         json!({"a": "1", "added": "yes", "count": "3"})
     );
     assert!(
-        !made["metadata"]["managedFields"]
+        !created["metadata"]["managedFields"]
             .to_string()
             .contains("added")
     );
     let requests = server.requests();
-    let names: Vec<_> = requests.iter().map(|it| it["name"].clone()).collect();
+    // The three mutating calls come before the name is generated, and the validating one after.
+    let names: Vec<_> = requests
+        .iter()
+        .map(|request| request["name"].clone())
+        .collect();
     assert_eq!(
         json!(names),
-        json!([null, null, null, made["metadata"]["name"]])
+        json!([null, null, null, created["metadata"]["name"]])
     );
-    assert_eq!(requests[3]["object"]["data"], made["data"]);
+    assert_eq!(requests[3]["object"]["data"], created["data"]);
     assert_eq!(requests[3]["userInfo"]["username"], "admin");
     for name in 0..20 {
         create(&api, MAPS, map(&format!("m{name}"))).await;
@@ -90,15 +97,15 @@ async fn built_in_plugins_and_strategies_run_after_a_mutation() {
     .await;
     let pod =
         json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "a"}]}});
-    let made = create(&api, "/api/v1/namespaces/default/pods", pod).await;
-    let sidecar = &made["spec"]["containers"][1];
+    let created = create(&api, "/api/v1/namespaces/default/pods", pod).await;
+    let sidecar = &created["spec"]["containers"][1];
     assert_eq!(sidecar["terminationMessagePolicy"], "File");
     assert_eq!(
         sidecar["volumeMounts"],
-        made["spec"]["containers"][0]["volumeMounts"]
+        created["spec"]["containers"][0]["volumeMounts"]
     );
-    assert_eq!(made["spec"]["volumes"].as_array().unwrap().len(), 1);
-    assert_eq!(made["status"]["phase"], "Pending");
+    assert_eq!(created["spec"]["volumes"].as_array().unwrap().len(), 1);
+    assert_eq!(created["status"]["phase"], "Pending");
 }
 
 #[tokio::test]
@@ -108,7 +115,9 @@ async fn a_bad_webhook_gives_a_precise_error_and_is_ignored_only_if_the_call_fai
         WebhookServer::start().await,
         WebhookServer::start().await,
     );
-    let foreign = json!({"clientConfig": {"caBundle": other.client_config("")["caBundle"]}});
+    let wrong_ca = json!({"clientConfig": {"caBundle": other.client_config("")["caBundle"]}});
+    // The columns are the webhook's path and fields, the expected status and message, and whether
+    // `failurePolicy: Ignore` lets the request pass.
     for (path, mut fields, code, text, ignorable) in [
         (
             "hang",
@@ -121,7 +130,13 @@ async fn a_bad_webhook_gives_a_precise_error_and_is_ignored_only_if_the_call_fai
         ("huge", json!({}), 500, "larger than 4194304 bytes", true),
         ("wrong-uid", json!({}), 500, "expected response.uid=", true),
         ("not-a-patch", json!({}), 500, "undecodable patch", true),
-        ("allow", foreign, 500, "tls: invalid peer certificate", true),
+        (
+            "allow",
+            wrong_ca,
+            500,
+            "tls: invalid peer certificate",
+            true,
+        ),
         (
             "allow",
             json!({"clientConfig": {"url": null, "service": {"namespace": "a", "name": "b"}}}),
@@ -183,7 +198,7 @@ async fn a_bad_webhook_gives_a_precise_error_and_is_ignored_only_if_the_call_fai
 }
 
 #[tokio::test]
-async fn a_webhook_that_denies_everything_spares_heartbeats_and_the_server() {
+async fn node_leases_and_the_servers_own_writes_bypass_webhooks() {
     let (api, server) = (api().await, WebhookServer::start().await);
     create(
         &api,
@@ -219,7 +234,7 @@ async fn a_webhook_that_denies_everything_spares_heartbeats_and_the_server() {
     assert_eq!(
         post_as(&api, UserInfo::apiserver(), MAPS, map("b")).await.0,
         403,
-        "only in process"
+        "the server's user bypasses webhooks only for writes from within the process"
     );
 }
 
@@ -229,6 +244,8 @@ async fn selectors_and_conditions_skip_a_webhook() {
     let selector = |key: &str, value: &str| json!({"matchLabels": {key: value}});
     let condition =
         |source: &str| json!({"matchConditions": [{"name": "a", "expression": source}]});
+    // The webhook denies every request, so 403 means that it was called, and 201 that it was
+    // skipped.
     for (fields, code) in [
         (
             json!({"namespaceSelector": selector("kubernetes.io/metadata.name", "default")}),
@@ -290,6 +307,8 @@ async fn subresources_are_reviewed_with_their_own_kind() {
         r#"{"spec":{"replicas":2}}"#,
         r#"{"metadata":{"name":"a"},"target":{"name":"n"}}"#,
     );
+    // After the request, each row has what the webhook must receive: the operation, the kind, and a
+    // JSON pointer into the AdmissionRequest with its value.
     for (method, path, body, operation, kind, pointer, expected) in [
         (
             "PUT",
