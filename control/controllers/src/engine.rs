@@ -1,10 +1,13 @@
 //! The machinery that all controllers share.
 //!
 //! - A *key* is the namespace and name that a controller reconciles, usually those of one object.
-//! - A *wake* maps a changed object to the keys to reconcile, as an informer's event handler does in client-go.
-//! - A *plan* is the result of one reconcile: a list of *actions* (writes), and an optional time to reconcile again.
+//! - A *wake* maps a changed object to the keys to reconcile, as an informer's event handler does
+//!   in client-go.
+//! - A *plan* is the result of one reconcile: a list of *actions* (writes), and an optional time to
+//!   reconcile again.
 //! - The *executor* applies an action through the API server. An action that fails is *refused*.
-//! - The *outcomes* of a plan, above all its refusals, are passed to the next reconcile of the same key.
+//! - The *outcomes* of a plan, mainly the errors of its refused actions, are passed to the next
+//!   reconcile of the same key.
 //!
 //! ```text
 //! pod web-x is deleted

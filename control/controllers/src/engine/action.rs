@@ -1,9 +1,10 @@
-//! Actions, the writes that a controller can request. A plan is a list of them, and one executor
-//! applies every plan.
+//! Actions and plans. An *action* is a write that a controller requests. A *plan* is the result of
+//! reconciling one key (the namespace and name of an object), and lists its actions in order. The
+//! *executor* applies them through the API server, and an action that fails is *refused*.
 //!
-//! Actions are values that can be printed and compared. They carry the revision or UID that they
-//! were decided on as a precondition, so a stale decision is refused and the key is reconciled
-//! again.
+//! Actions are values that can be printed and compared. They carry the revision or UID of the
+//! object that the controller read as a precondition. An action that is based on stale data is
+//! therefore refused, and the key is reconciled again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,6 +41,7 @@ pub struct Deletion {
 /// in `done` is replaced by the object's name, and `{error}` in `failed` by the error. An empty reason emits no Event.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Note {
+    /// The object that the Events are about (`involvedObject`).
     pub about: ObjectReference,
     pub done: (&'static str, String),
     pub failed: (&'static str, String),
@@ -48,11 +50,12 @@ pub struct Note {
 /// A cleanup of the objects that extension API servers store.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Operation {
-    /// Deletes their objects in a namespace. It is refused while any remain.
+    /// Deletes the extension servers' objects in a namespace. It is refused while any remain.
     Empty { namespace: String },
-    /// Removes an owner reference from their objects. It is refused unless all servers were reached.
+    /// Removes an owner reference from the extension servers' objects. It is refused unless all of
+    /// these servers were reached.
     Orphan { owner: Uid },
-    /// Deletes their objects whose owners no longer exist.
+    /// Deletes the extension servers' objects whose owners no longer exist.
     Collect,
 }
 
@@ -89,7 +92,8 @@ pub enum Action {
         resource_type: ResourceTypeRef,
         name: ObjectName,
     },
-    /// A cleanup of the objects of extension API servers, which snapshots do not contain.
+    /// A cleanup of the objects of extension API servers, which are not in this cluster's
+    /// datastore.
     Extensions(Operation),
     /// Removes finalizers from a namespace's spec (`namespaces/<name>/finalize`).
     Finalize { namespace: String, object: Value },
@@ -104,8 +108,8 @@ pub enum Action {
     Provision { node: NodeName, volume: Value },
     /// Removes a provisioned directory from a node, if it exists.
     Discard { node: NodeName, path: String },
-    /// Has a node create (if `exists`) or delete a volume's directory on a shared file system. The action is refused
-    /// with a conflict while that is in progress.
+    /// Asks a node to create (if `exists` is true) or to delete a volume's directory on a shared
+    /// file system. The action is refused with a conflict while that is in progress.
     SharedDirectory {
         node: NodeName,
         volume: Box<PersistentVolumeSpec>,
@@ -134,7 +138,8 @@ pub(crate) enum Batching {
 #[derive(Clone)]
 pub struct Deferred {
     pub(crate) batching: Batching,
-    /// Whether the object is large, so that it may be built only during a large-object turn (ADR 96).
+    /// Whether the object is so large that it may be built only while the plan holds one of the few
+    /// permits to keep large objects in memory.
     pub(crate) is_large: bool,
     pub(crate) build: Arc<dyn Fn() -> Action + Send + Sync>,
 }
@@ -212,7 +217,8 @@ impl Action {
         }
     }
 
-    /// Attaches the Events that report the result of a create or a delete. Other actions are left unchanged.
+    /// Attaches a [`Note`]: the Events that report the result of a create or a delete. Other
+    /// actions are left unchanged.
     pub fn noted(mut self, with: Note) -> Self {
         if let Action::Create { note, .. } | Action::Delete { note, .. } = &mut self {
             *note = Some(with);
@@ -257,7 +263,7 @@ pub fn reference<K: Kind>(object: &K) -> ObjectReference {
     }
 }
 
-/// One line, as tests and traces show it.
+/// Formats the action as one line, for tests and logs.
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -397,8 +403,12 @@ impl Plan {
         }
     }
 
-    /// Adds the status update of the reconciled object. It normally comes last, so that it delays nothing. After a
-    /// refusal it comes first, because it reports that refusal, which may happen again and stop this plan too.
+    /// Adds the status update of the reconciled object. It normally comes last, so that it delays
+    /// no other write.
+    ///
+    /// If the previous plan was refused (`after_refusal`), it comes first. The status then reports
+    /// that error, and would never be written if the same action failed again and stopped this
+    /// plan.
     pub fn report(&mut self, status: Action, after_refusal: bool) {
         if after_refusal {
             self.actions.insert(0, Action::Isolated(vec![status]));

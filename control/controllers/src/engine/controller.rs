@@ -1,5 +1,9 @@
-//! The definition of a controller: its name, the changes that wake it, and its reconcile function.
-//! [`crate::CONTROLLERS`] lists them all.
+//! The definition of a controller: its name, its event handlers and its reconcile function.
+//! [`crate::CONTROLLERS`] lists all controllers.
+//!
+//! A *key* is the namespace and name that a controller reconciles. A *wake* is an event handler,
+//! which maps a changed object to the keys to enqueue. A reconcile only returns a *plan*, the list
+//! of writes that the engine then applies.
 
 use caravel_api::{Kind, Meta, ObjectName, Revision};
 use caravel_store::{Entry, Undecodable};
@@ -13,7 +17,7 @@ use crate::settings::Settings;
 
 /// The inputs of a reconcile besides the cluster's state.
 pub struct ReconcileContext<'a> {
-    /// The outcomes of the previous plan for the same key.
+    /// The outcomes of the previous plan for the same key, such as the errors of its writes.
     pub last: &'a Outcomes,
     /// The current time, in whole seconds.
     pub now: Timestamp,
@@ -52,12 +56,14 @@ impl Changed<'_> {
 pub struct Wake {
     pub kind: fn() -> Option<&'static caravel_api::ResourceType>,
     pub keys: fn(&Changed<'_>) -> Vec<ObjectName>,
+    /// A kind of which at least one object must exist for this wake to run. See [`Wake::if_any`].
     needs: fn() -> Option<&'static caravel_api::ResourceType>,
 }
 
 impl Wake {
-    /// Skips this wake while the cluster has no `K`. Use it if the keys name a `K`, whose creation wakes the controller
-    /// anyway.
+    /// Skips this wake while the cluster has no object of kind `K`. Use it if the wake returns the
+    /// keys of `K` objects: there is nothing to reconcile until one is created, and that creation
+    /// enqueues its key anyway.
     pub const fn if_any<K: Kind>(self) -> Wake {
         Wake {
             needs: || Some(K::resource_type()),
@@ -122,7 +128,8 @@ pub struct Controller {
     pub name: &'static str,
     /// The service account in kube-system that the controller writes as. It is also the `source` of its Events.
     pub identity: &'static str,
-    /// The number of keys that are processed concurrently. The queue may add spare workers.
+    /// The number of keys that are processed concurrently. The work queue may exceed it, so that
+    /// the slow keys of one namespace do not block the others.
     pub workers: usize,
     pub wakes: &'static [Wake],
     pub reconcile: fn(&Cluster, &ObjectName, &ReconcileContext<'_>) -> Result<Plan, Undecodable>,
@@ -134,7 +141,8 @@ impl Controller {
         let kinds = self.wakes.iter().filter_map(|wake| (wake.kind)());
         let mut entries =
             kinds.filter_map(|kind| cluster.entry(&kind.key(&key.namespace, &key.name)));
-        // Only administrators write cluster-scoped objects.
+        // The limit on large objects guards against tenants. Cluster-scoped objects are exempt,
+        // because only administrators write them.
         !key.namespace.is_empty() && entries.any(|entry| entry.is_large())
     }
 }
@@ -147,7 +155,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_owner_is_woken_under_an_old_api_version() {
+    async fn an_owner_reference_with_an_old_api_version_enqueues_the_owner() {
         let pod = "{apiVersion: v1, kind: Pod, metadata: {name: p, namespace: a, ownerReferences: [{apiVersion: extensions/v1beta1, kind: ReplicaSet, name: r, uid: r, controller: true}]}}";
         let cluster = Cluster::from(crate::testing::cluster(&[pod]).await.0.snapshot());
         let changed = Changed {

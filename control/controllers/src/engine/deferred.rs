@@ -1,8 +1,9 @@
-//! Writes whose object is built only when its batch is executed.
+//! Constructors for deferred actions: writes whose object is built only just before it is sent.
 //!
-//! A template times its replicas can be gigabytes. A plan therefore holds one small closure per
-//! object, and execution builds one batch at a time. Every controller that writes many objects in
-//! one plan uses these constructors.
+//! A reconcile returns a plan, which is a list of writes. The pods for all replicas of a large
+//! template can take gigabytes, so a plan holds one small closure for each object instead. The
+//! engine sends the writes in batches, and builds the objects of one batch at a time. Every
+//! controller that writes many objects in one plan uses these constructors.
 
 use std::sync::Arc;
 
@@ -16,6 +17,7 @@ use crate::engine::action::{Action, Batching, Deferred};
 /// `BurstReplicas`.
 pub const BURST: usize = 500;
 
+/// Updates of pods are sent concurrently, and those of other kinds one at a time.
 fn update_batching<K: Kind>() -> Batching {
     if *K::resource_type() == *Pod::resource_type() {
         Batching::PodUpdate
@@ -43,7 +45,8 @@ impl Action {
         })
     }
 
-    /// As [`Action::update_later`], but the plan does not keep the object decoded.
+    /// As [`Action::update_later`], but the plan holds only the stored bytes of the object, and
+    /// decodes them when the update is built.
     pub fn update_stored<K: Kind>(
         entry: Arc<Entry>,
         change: impl Fn(&mut K) + Send + Sync + 'static,
@@ -51,7 +54,7 @@ impl Action {
         Self::write_stored(entry, update_batching::<K>(), change, Action::update)
     }
 
-    /// A deferred update of a pod's status. The plan does not keep the pod decoded.
+    /// A deferred update of a pod's status. The plan holds only the stored bytes of the pod.
     pub fn update_stored_status(pod: Arc<Entry>, status: Option<PodStatus>) -> Self {
         let change = move |pod: &mut Pod| pod.status.clone_from(&status);
         Self::write_stored(pod, Batching::Alone, change, Action::update_status)

@@ -103,25 +103,28 @@ pub enum EventWrite {
     Spam,
 }
 
-/// The spam filter's token bucket. `filled` is the time of its last refill.
+/// The spam filter's token bucket.
 #[derive(Debug)]
 struct Bucket {
     tokens: f64,
-    filled: Timestamp,
+    last_refill: Timestamp,
 }
 
 /// An Event that was already written, and how often it has occurred.
 #[derive(Debug)]
 struct RecordedEvent {
     count: i32,
-    /// The suffix of its name.
+    /// The number from which the suffix of the Event's name is derived.
     nonce: u64,
-    /// Its whole name, if the object's name is not valid as a prefix.
+    /// The Event's random name. It is used only if the involved object's name is not a valid prefix
+    /// for an Event's name.
     uuid: Option<Box<str>>,
     first: Timestamp,
 }
 
 impl RecordedEvent {
+    /// Returns the Event's name, which is normally `<object>.<nonce>`. A generated name without a
+    /// dot is a random UUID, and is stored so that repeats of the Event get the same one.
     fn name(&mut self, object: &str) -> String {
         let name = generate::event_name(object, self.nonce);
         if name.contains('.') {
@@ -158,7 +161,9 @@ impl Messages {
 /// Remembers recent events. Its entries outlive their objects, so they hold no names or messages.
 #[derive(Debug, Default)]
 pub struct Correlator {
+    /// The spam filter's bucket for each source, object and event type.
     buckets: BoundedMap<Bucket>,
+    /// The recent messages for each source, object, event type and reason.
     similar: BoundedMap<Messages>,
     seen: BoundedMap<RecordedEvent>,
     /// The maps store only hashes. They are randomly keyed, so that a user cannot cause a collision.
@@ -203,11 +208,11 @@ impl Correlator {
             .hash_one((record.source_and_object(), record.warning));
         let bucket = self.buckets.entry(object_key, || Bucket {
             tokens: SPAM_BURST,
-            filled: now,
+            last_refill: now,
         });
-        let elapsed = (now.as_second() - bucket.filled.as_second()).max(0);
+        let elapsed = (now.as_second() - bucket.last_refill.as_second()).max(0);
         bucket.tokens = (bucket.tokens + elapsed as f64 * SPAM_PER_SECOND).min(SPAM_BURST);
-        bucket.filled = now;
+        bucket.last_refill = now;
         let is_spam = bucket.tokens < 1.0;
         if !is_spam {
             bucket.tokens -= 1.0;
@@ -315,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_again_is_counted_and_many_alike_are_combined() {
+    fn a_repeated_event_is_counted_and_many_similar_ones_are_combined() {
         let mut correlator = Correlator::default();
         assert_eq!(correlated(&mut correlator, "a", 1), "new a");
         assert_eq!(correlated(&mut correlator, "a", 2), "again n/p.1 x2 a");

@@ -1,12 +1,15 @@
-//! Executes a plan, and records which actions were refused.
+//! Executes a plan, the list of actions (writes) that one reconcile returned, and records which
+//! actions the API server refused. A refusal stops the plan, unless it happens inside an *isolated
+//! group* of actions, in which case it stops only that group.
 //!
-//! Creates are sent in batches of 1, 2, 4, ... that stop at the first refusal (upstream's `slowStartBatch`), so that a
-//! quota refuses one pod and not five hundred. Deletes are sent concurrently, and so are updates of pods. Nothing is
-//! retried here: the key is reconciled again. Deferred actions are built one batch at a time, and a batch is also
+//! Creates are sent in batches of 1, 2, 4, ... that stop at the first refusal (upstream's
+//! `slowStartBatch`), so that a quota refuses one pod and not five hundred. Deletes are sent
+//! concurrently, and so are updates of pods. Nothing is retried here: the object is reconciled
+//! again. A *deferred* action builds its object only when its batch is sent, and a batch is also
 //! limited in bytes.
 //!
-//! A *turn* is a permit to hold large objects in memory (ADR 96). Few exist, so a plan that holds one has a deadline,
-//! at which it stops and leaves its remaining work to the next reconcile.
+//! A *turn* is a permit to hold large objects in memory. Few exist, so a plan that holds one has a
+//! deadline, at which it stops and leaves its remaining work to the next reconcile.
 
 use std::time::Duration;
 
@@ -38,7 +41,8 @@ pub struct Done {
     pub outcomes: Outcomes,
     /// The newest revision that was written. The next reconcile needs a snapshot that is at least this new.
     pub revision: Revision,
-    /// The outcome of a write is unknown: the next reconcile must wait for it.
+    /// Whether a write timed out and may still be committed. The next reconcile must wait until
+    /// that is decided.
     pub unknown: bool,
     /// The plan stopped because an object to update had been deleted. This does not count as a refusal.
     pub vanished: bool,
@@ -48,8 +52,9 @@ pub struct Done {
 }
 
 impl Done {
-    /// Whether the plan must stop before `next` because its turn has expired. It stops only after a write, so that it
-    /// makes progress, and only before an action of which it can have hundreds.
+    /// Whether the plan must stop before `next` because its turn has expired. It stops only after
+    /// at least one write, so that it makes progress. It stops only before a deferred action or a
+    /// delete, because only these occur by the hundreds in a plan.
     fn must_yield(&self, next: &Action) -> bool {
         self.revision > Revision(0)
             && matches!(next, Action::Deferred(_) | Action::Delete { .. })
@@ -57,7 +62,8 @@ impl Done {
     }
 }
 
-/// Applies plans for one controller, under the leader's epoch.
+/// Applies plans for one controller. Each write carries the leader's epoch, so it is refused once
+/// another server has become the leader.
 pub struct Execution<'a> {
     pub executor: &'a dyn Executor,
     pub epoch: Epoch,
@@ -75,9 +81,9 @@ impl Execution<'_> {
         self.resume(done, actions).await
     }
 
-    /// Executes a plan with large objects. The isolated groups at its start run at once if they have no large object,
-    /// so that one large pod does not delay the failover of a node's other pods. The rest waits for `turn`, which
-    /// yields the guard to hold and the turn's deadline.
+    /// Executes a plan with large objects. The isolated groups at its start run at once if they
+    /// have no large object, so that one large pod does not delay the failover of a node's other
+    /// pods. The rest waits for `turn`, a future that yields the permit and the turn's deadline.
     pub async fn plan_in_turn<T>(
         &self,
         mut actions: Vec<Action>,
@@ -105,14 +111,14 @@ impl Execution<'_> {
         let mut rest = actions.into_iter().peekable();
         while let Some(action) = rest.next() {
             let continues = if let Action::Isolated(group) = action {
-                self.sequence(group, &mut done).await;
+                self.apply_in_order(group, &mut done).await;
                 !done.unknown && !done.is_interrupted
             } else {
                 let mut actions = vec![action];
                 while let Some(next) = rest.next_if(|next| !matches!(next, Action::Isolated(_))) {
                     actions.push(next);
                 }
-                self.sequence(actions, &mut done).await
+                self.apply_in_order(actions, &mut done).await
             };
             if !continues {
                 break;
@@ -122,17 +128,17 @@ impl Execution<'_> {
     }
 
     /// Applies actions in order, and stops at the first refusal. Returns whether all were applied.
-    async fn sequence(&self, actions: Vec<Action>, done: &mut Done) -> bool {
+    async fn apply_in_order(&self, actions: Vec<Action>, done: &mut Done) -> bool {
         let mut rest = actions.into_iter().peekable();
         while let Some(action) = rest.next() {
             let batching = action.batching();
-            let goes_with =
+            let has_same_batching =
                 |next: &Action| batching != Batching::Alone && next.batching() == batching;
-            let mut together = vec![action];
-            while let Some(next) = rest.next_if(goes_with) {
-                together.push(next);
+            let mut same_batching = vec![action];
+            while let Some(next) = rest.next_if(has_same_batching) {
+                same_batching.push(next);
             }
-            if !self.together(together, done).await {
+            if !self.apply_in_batches(same_batching, done).await {
                 return false;
             }
         }
@@ -140,7 +146,7 @@ impl Execution<'_> {
     }
 
     /// Applies actions of one [`Batching`] in concurrent batches. Returns whether all were applied.
-    async fn together(&self, actions: Vec<Action>, done: &mut Done) -> bool {
+    async fn apply_in_batches(&self, actions: Vec<Action>, done: &mut Done) -> bool {
         let is_slow_start = actions[0].batching() == Batching::Create;
         let mut size = if is_slow_start { 1 } else { BATCH_SIZE };
         let mut rest = actions.into_iter();
@@ -159,7 +165,7 @@ impl Execution<'_> {
             } else {
                 batch(&mut rest, size)
             };
-            for result in join_all(batch.into_iter().map(|action| self.one(action))).await {
+            for result in join_all(batch.into_iter().map(|action| self.apply_one(action))).await {
                 match result {
                     Ok(Some(applied)) => done.revision = done.revision.max(applied.revision),
                     Ok(None) => {}
@@ -186,7 +192,10 @@ impl Execution<'_> {
     }
 
     /// Applies one action, and emits the Event of its [`Note`]. Returns `Ok(None)` if nothing was written.
-    async fn one(&self, mut action: Action) -> Result<Option<Applied>, (Attempt, Box<ApiError>)> {
+    async fn apply_one(
+        &self,
+        mut action: Action,
+    ) -> Result<Option<Applied>, (Attempt, Box<ApiError>)> {
         let note = match action {
             Action::Emit(record) => {
                 self.emit(record);
@@ -199,7 +208,7 @@ impl Execution<'_> {
         };
         let line = action.to_string();
         let attempt = Attempt::of(&action);
-        let is_lone_update = action.batching() == Batching::Alone
+        let is_unbatched_update = action.batching() == Batching::Alone
             && matches!(attempt.verb, Verb::Update | Verb::UpdateStatus);
         tracing::debug!(controller = self.identity, action = line, "carrying out");
         let result = timeout(
@@ -220,9 +229,13 @@ impl Execution<'_> {
                 }
                 Ok(Some(applied))
             }
-            // The rest of the plan may rely on this update.
-            Err(error) if is_lone_update && error.is_not_found() => Err((attempt, Box::new(error))),
-            // The object is already gone. That was the goal of a delete, and affects no other action otherwise.
+            // The object to update was deleted. The rest of the plan may rely on this update, so it
+            // must stop.
+            Err(error) if is_unbatched_update && error.is_not_found() => {
+                Err((attempt, Box::new(error)))
+            }
+            // The object no longer exists. For a delete, that was the goal. For the remaining
+            // verbs, such as a pod update, no later action depends on it.
             Err(error) if attempt.verb != Verb::Create && error.is_not_found() => Ok(None),
             Err(error) => {
                 if let Some(note) = note {
@@ -255,7 +268,8 @@ fn batch(rest: &mut impl Iterator<Item = Action>, size: usize) -> Vec<Action> {
         && bytes < BATCH_BYTES
         && let Some(action) = rest.next().map(Action::built)
     {
-        // Measuring an object encodes it, which is needless for the last one.
+        // Measuring an object encodes it. That is skipped for the last object of a batch, whose
+        // size decides nothing.
         if batch.len() + 1 < size
             && rest.size_hint().1 != Some(0)
             && let Action::Create { object, .. } | Action::Update { object, .. } = &action
@@ -309,8 +323,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn creates_start_slowly_and_end_with_the_first_refusal() {
-        for (refused, made, told) in [
+    async fn creates_start_slowly_and_stop_at_the_first_refusal() {
+        // The columns are the action that is refused, the number of creates that are sent, and the
+        // Events.
+        for (refused, attempts, expected_events) in [
             (
                 "create configmap a/m0",
                 1,
@@ -351,14 +367,14 @@ mod tests {
             }
             .plan(actions, None)
             .await;
-            assert_eq!(executor.log.lock().len(), made, "{refused}");
+            assert_eq!(executor.log.lock().len(), attempts, "{refused}");
             assert_eq!(done.outcomes.refused.is_empty(), refused == "nothing");
-            let mut heard: Vec<String> = std::iter::from_fn(|| records.try_recv().ok())
+            let mut emitted: Vec<String> = std::iter::from_fn(|| records.try_recv().ok())
                 .map(|record| record.to_string().replace("forbidden: ", ""))
                 .collect();
             // Concurrent creates emit their Events in any order.
-            heard.sort();
-            assert_eq!(heard, told);
+            emitted.sort();
+            assert_eq!(emitted, expected_events);
         }
     }
 
@@ -378,25 +394,25 @@ mod tests {
                 create(&format!("m{at}"))
             })
         });
-        let carry_out = Execution {
+        let execution = Execution {
             executor: &*executor,
             epoch: store.leadership().borrow().unwrap(),
             identity: "test",
             events: &mpsc::channel(64).0,
         };
-        carry_out.plan(actions.collect(), None).await;
+        execution.plan(actions.collect(), None).await;
         assert_eq!(built.load(Ordering::Relaxed), 1 + 2 + 4);
     }
 
     #[tokio::test]
-    async fn a_plan_ends_at_the_update_of_a_deleted_object() {
+    async fn a_plan_stops_at_the_update_of_a_deleted_object() {
         use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 
         let (mut volume, mut pod) = (PersistentVolume::default(), Pod::default());
         volume.metadata.name = Some("v".to_owned());
         pod.metadata.name = Some("p".to_owned());
         pod.metadata.namespace = Some("a".to_owned());
-        for (first, ends) in [
+        for (first, stops_the_plan) in [
             (Action::update(&volume), true),
             (Action::update_status(&volume), true),
             (Action::delete(&volume), false),
@@ -410,8 +426,8 @@ mod tests {
                 events: &mpsc::channel(64).0,
             };
             let done = execution.plan(vec![first.clone(), create("m")], None).await;
-            assert_eq!(done.vanished, ends, "{first}");
-            assert_eq!(executor.log.lock().len() == 1, ends, "{first}");
+            assert_eq!(done.vanished, stops_the_plan, "{first}");
+            assert_eq!(executor.log.lock().len() == 1, stops_the_plan, "{first}");
             assert!(done.outcomes.refused.is_empty(), "{first}");
         }
     }

@@ -1,8 +1,9 @@
-//! The trait through which controllers write: applies one action with the API's verbs, fenced by
-//! the leader's epoch.
+//! The trait through which controllers write. An executor applies one action, such as a create or a
+//! delete. The write carries the leader's epoch, so it is refused once another server has become
+//! the leader.
 //!
-//! The server implements it on the API server's in-process verbs (strategy, admission, validation,
-//! audit). [`crate::fake::FakeExecutor`] writes to an in-memory store.
+//! The server implements the trait by calling the API server in process, with the usual admission,
+//! validation and audit. [`crate::fake::FakeExecutor`] writes to an in-memory store.
 
 use async_trait::async_trait;
 use caravel_api::{ApiError, Revision};
@@ -13,7 +14,8 @@ use crate::engine::action::Action;
 /// The result of a successful action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// The revision of the write. The next reconcile of the key waits for it.
+    /// The revision of the write. The controller does not reconcile the same object again until it
+    /// can read this revision.
     pub revision: Revision,
     /// The object's name, which the server may have generated.
     pub name: String,

@@ -33,43 +33,51 @@ pub(super) struct Leadership {
     pub store: Store,
     pub executor: Arc<dyn Executor>,
     pub settings: Settings,
+    /// This leader's term. Writes carry it, and are refused once another leader has begun.
     pub epoch: Epoch,
+    /// When this server became the leader.
     pub since: Timestamp,
+    /// When this leader first saw each revision. It measures how long ago a node renewed its Lease.
     pub observations: RevisionClock,
     pub offload: Offload,
-    /// When each namespace stops being marked as slow. Until then, its keys do not join the batches of other
-    /// namespaces.
+    /// When each namespace stops being marked as slow. Several reconciles normally run one after
+    /// another on one thread. Those of a slow namespace get a thread of their own, so that they
+    /// delay no other namespace.
     pub slow: Mutex<BTreeMap<String, Instant>>,
     pub events: mpsc::Sender<EventRecord>,
     /// Signals that the system clock has jumped, which invalidates the delays of all requeued keys.
-    pub clock_set: watch::Sender<()>,
+    pub clock_jumped: watch::Sender<()>,
 }
 
 impl Leadership {
-    /// Keeps the revision clock current, and detects jumps of the system clock.
+    /// Records the newest revision in `observations` once a second, and detects jumps of the system
+    /// clock.
     ///
-    /// Nodes cannot renew their Leases without a quorum or with full disks, so that time does not count against them.
-    /// Each node gets a full grace period afterwards.
+    /// While the store has no quorum or its disks are full, nodes cannot renew their Leases. The
+    /// ages of all revisions are therefore reset during that time, and each node gets a full grace
+    /// period afterwards.
     pub async fn watch_clocks(self: Arc<Self>) {
         loop {
-            // Read before the clock, so that no revision counts as seen before it existed.
+            // Read the revision before the time, so that no revision counts as seen before it
+            // existed.
             let revision = self.store.snapshot().revision();
             let now = Instant::now();
             if self.store.takes_writes() {
                 self.observations.note(revision, now);
             } else {
-                self.observations.forgive(now);
+                self.observations.reset_ages(now);
             }
             self.slow.lock().retain(|_, until| *until > now);
             let before = clock::Reading::new(clock::system());
             sleep(TICK).await;
             if !clock::agree(before.now(), clock::system()) {
-                self.clock_set.send_replace(());
+                self.clock_jumped.send_replace(());
             }
         }
     }
 
-    /// Reconciles a key. Returns `None` if the reconcile fails or panics.
+    /// Runs a controller's reconcile function for the object named `key`, and returns the writes
+    /// that it plans. Returns `None` if the reconcile fails or panics.
     pub fn decide(
         &self,
         controller: &Controller,

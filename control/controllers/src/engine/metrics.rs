@@ -1,5 +1,5 @@
-//! The stable metrics of kube-controller-manager. Reconciles are pure, so the metrics are derived from plans and from
-//! successful writes.
+//! The stable metrics of kube-controller-manager. A reconcile has no side effects and only returns
+//! the actions (writes) to apply, so the metrics are derived from those actions and their results.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -84,7 +84,8 @@ impl Default for Metrics {
     }
 }
 
-/// The labels of a Job's reconcile that are known before its plan is executed.
+/// Returns the labels `completion_mode` and `action` for a reconcile of a Job, or `None` if the Job
+/// is finished or does not exist.
 pub(crate) fn job_sync(
     snapshot: &Snapshot,
     key: &ObjectName,
@@ -169,8 +170,9 @@ impl Metrics {
             .observe(took.as_secs_f64());
     }
 
-    /// Compares the action's object with the stored one. An update succeeds only at the revision that it was decided
-    /// on, so the stored object is the one that it replaces.
+    /// Computes the counter increments for an action, by comparing its object with the stored one.
+    /// An update succeeds only if the object has not changed since the controller read it, so the
+    /// stored object is the one that the update replaces.
     fn increments(&self, store: &Store, action: &Action) -> Option<Increments> {
         match action {
             Action::UpdateStatus {
@@ -179,7 +181,7 @@ impl Metrics {
                 object,
             } if resource_type.kind == "Job" => {
                 let old = store.snapshot().get::<Job>(name).ok()??;
-                Some(self.of_job(&old, object.typed::<Job>()?.status.as_ref()?))
+                Some(self.job_increments(&old, object.typed::<Job>()?.status.as_ref()?))
             }
             Action::Update {
                 resource_type,
@@ -195,7 +197,7 @@ impl Metrics {
         }
     }
 
-    fn of_job(&self, job: &Job, new: &JobStatus) -> Increments {
+    fn job_increments(&self, job: &Job, new: &JobStatus) -> Increments {
         let mode = completion_mode(job);
         let old = job.status.clone().unwrap_or_default();
         let mut increments = Vec::new();
@@ -223,7 +225,7 @@ impl Metrics {
         let parts = crate::node::fields::zone_of(|key| {
             Some(node.metadata.labels.as_ref()?.get(key)?.as_str())
         });
-        // Upstream's zone key.
+        // Upstream joins the region and the zone with this separator.
         let zone = parts.join(":\0:");
         let mut zones = self.zones.lock();
         if parts != ["", ""] && zones.len() < MAX_ZONES {
@@ -323,6 +325,8 @@ mod tests {
             store: store.clone(),
             metrics: metrics.clone(),
         };
+        // The columns are whether the writes fail, and the four `counts` below. The last round
+        // repeats the same writes, which must not count again.
         for (refuses, expected) in [(true, [0; 4]), (false, [2, 1, 1, 1]), (false, [2, 1, 1, 1])] {
             for action in &actions {
                 *fake.refuse.lock() =

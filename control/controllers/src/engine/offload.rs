@@ -1,5 +1,5 @@
-//! Runs reconciles and wakes on blocking threads. Users choose how large their objects are, so this work could
-//! otherwise stall the async workers.
+//! Runs the controllers' reconciles and event handlers on blocking threads. Users choose how large
+//! their objects are, so this work could otherwise stall the async workers.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

@@ -1,4 +1,7 @@
-//! The results of a key's previous plan, as values that the next reconcile can branch on.
+//! The results of an object's previous reconcile, as values that its next reconcile can branch on.
+//!
+//! A reconcile returns a *plan*, which is a list of actions (writes). An action that fails is
+//! *refused*.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,8 +33,8 @@ pub enum Verb {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Attempt {
     pub verb: Verb,
-    /// The target, for the verbs that apply to any kind. The name is empty for a create with
-    /// `generateName`.
+    /// The kind and name of the target. It is `None` for a verb that does not apply to every kind,
+    /// such as `Bind`. The name is empty for a create with `generateName`.
     pub object: Option<(ResourceTypeRef, ObjectName)>,
 }
 
@@ -82,30 +85,30 @@ impl Attempt {
                 (Verb::Provision, None)
             }
             Action::Discard { .. } | Action::SharedDirectory { .. } => (Verb::Discard, None),
-            // Neither reaches an executor.
+            // Neither is ever sent to the API server, so neither can be refused.
             Action::Emit(_) | Action::Isolated(_) => (Verb::Emit, None),
             Action::Deferred(deferred) => return Attempt::of(&deferred.build()),
         };
         Attempt { verb, object }
     }
 
-    /// The name of its object, if this was `verb` on a `K`.
+    /// Returns the target's name, if this attempt applied `verb` to an object of kind `K`.
     pub fn target<K: Kind>(&self, verb: Verb) -> Option<&ObjectName> {
         let (resource_type, name) = self.object.as_ref()?;
         (self.verb == verb && **resource_type == *K::resource_type()).then_some(name)
     }
 }
 
-/// The refusals of a key's previous plan, and the state that the plan carries over. They are kept
-/// in memory, and so are empty after a change of leader.
+/// The refusals of the previous plan, and the state that it passes to the next reconcile. They are
+/// kept in memory, and so are empty after a change of leader.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Outcomes {
     /// The actions that failed, each with its error.
     pub refused: Vec<(Attempt, ApiError)>,
-    /// The previous plan's `tried`.
+    /// The attempt counters that the previous plan set, for the controller's own back-off.
     pub tried: BTreeMap<String, Attempts>,
-    /// For each name in the previous plan's `waits`, how long it has been awaited without a break,
-    /// by the monotonic clock.
+    /// For each condition that the previous plan named in its `waits`, how long consecutive plans
+    /// have been waiting for it, by the monotonic clock.
     pub waited: BTreeMap<String, Duration>,
 }
 

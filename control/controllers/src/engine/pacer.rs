@@ -1,5 +1,5 @@
-//! Limits how often a loop iterates under sustained load, so that each round handles many changes for the cost of its
-//! thread switches.
+//! Limits how often a loop iterates under sustained load. Each round costs a few thread switches,
+//! so it is cheaper to let changes accumulate and to handle many in one round.
 
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ const BURST: u32 = 64;
 /// A token bucket that gains one round in each interval.
 pub struct Pacer {
     interval: Duration,
+    /// The time at which the bucket will be full again.
     full_at: Instant,
 }
 
@@ -41,6 +42,7 @@ mod tests {
     async fn only_sustained_load_is_delayed() {
         let interval = Duration::from_secs(1);
         let mut pacer = Pacer::new(interval);
+        // The columns are the idle seconds beforehand, the rounds, and the total delay in seconds.
         for (quiet, rounds, delay) in [(0, BURST, 0), (0, 10, 10), (1000, BURST + 1, 1)] {
             tokio::time::sleep(interval * quiet).await;
             let began = Instant::now();

@@ -1,4 +1,5 @@
-//! The object of a create or an update. A built-in kind reaches the API server as its Rust type.
+//! The object that a controller creates or updates. An object of a built-in kind is passed to the
+//! in-process API server as its Rust type, which saves encoding it as JSON.
 
 use std::fmt;
 

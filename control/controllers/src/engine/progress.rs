@@ -1,5 +1,6 @@
-//! Records whether the leader's loops have run, and whether they have caught a panic. The server survives such a panic,
-//! but an upgrade must treat it as a failure.
+//! Records whether the loops that run only on the leader, such as the controllers, have run, and
+//! whether they have caught a panic. The server survives such a panic, but an upgrade uses it as a
+//! sign that the new version is broken.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

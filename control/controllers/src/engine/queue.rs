@@ -1,9 +1,11 @@
-//! The work queue: keys are deduplicated, never reconciled concurrently, and retried with exponential back-off.
+//! A controller's work queue. A key is the namespace and name of an object. Keys are deduplicated,
+//! never reconciled concurrently, and retried with exponential back-off.
 //!
 //! - A key is *waiting* from when it is added until a worker takes it.
 //! - It is then *busy* until [`Queue::done`]. After a second, it also counts as *stalled*.
 //! - A busy key that is added again is *dirty*, and waits again as soon as it is done.
-//! - A *delayed* key is added at a later time, for a retry or because its plan set a timer.
+//! - A *delayed* key is added at a later time, for a retry or because its reconcile asked to be
+//!   requeued.
 //!
 //! ```text
 //! add(a), add(a)     a is waiting, once
@@ -14,9 +16,9 @@
 //! done(a, failure)   a is delayed by 5 ms, and by 10 ms if that retry fails too
 //! ```
 //!
-//! The queue is pure: the caller passes the time. It follows client-go's rate-limiting work queue, with a lower maximum
-//! delay. Its size is bounded by the number of objects. Namespaces are served round-robin, so a backlog in one does not
-//! delay the others.
+//! The queue is pure: the caller passes the time. It follows client-go's rate-limiting work queue,
+//! with a lower maximum delay. Its size is bounded by the number of objects. Namespaces are served
+//! round-robin, so a backlog in one does not delay the others.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
@@ -31,7 +33,7 @@ const FIRST_DELAY: Duration = Duration::from_millis(5);
 const LONGEST_DELAY: Duration = Duration::from_secs(60);
 /// A key that is busy for this long is stalled, typically on a slow admission webhook.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
-/// The maximum number of spare workers that stalled keys add.
+/// Each stalled key allows one more worker, up to this many.
 const MAX_STALLED: usize = 512;
 
 #[derive(Debug, Default)]
@@ -39,7 +41,7 @@ pub struct Queue {
     /// The waiting keys of each namespace, oldest first. No list is empty.
     ready: BTreeMap<String, VecDeque<ObjectName>>,
     /// The namespaces in `ready`, in the order in which they will be served.
-    turns: VecDeque<String>,
+    round_robin: VecDeque<String>,
     /// All keys in `ready`, for deduplication.
     waiting: BTreeSet<ObjectName>,
     busy: BTreeSet<ObjectName>,
@@ -62,6 +64,7 @@ pub struct Queue {
     now: Option<Instant>,
     /// When each key began to wait, or became busy. Only the metrics use it.
     since: BTreeMap<ObjectName, Instant>,
+    /// How long the most recently taken key had waited.
     last_wait: Duration,
 }
 
@@ -73,7 +76,7 @@ impl Queue {
         } else if self.waiting.insert(key.clone()) {
             let ready = self.ready.entry(key.namespace.clone()).or_default();
             if ready.is_empty() {
-                self.turns.push_back(key.namespace.clone());
+                self.round_robin.push_back(key.namespace.clone());
             }
             self.since.extend(self.now.map(|now| (key.clone(), now)));
             ready.push_back(key);
@@ -82,8 +85,9 @@ impl Queue {
 
     /// Takes the next key, which is then busy until [`Queue::done`].
     ///
-    /// Once `workers` keys are busy, only a namespace without a busy key gets a worker, so that another namespace's
-    /// slow keys do not hold it up. There are `workers` spare workers for this, plus one for each stalled key. A
+    /// Once `workers` keys are busy, further keys are taken only from namespaces that have no busy
+    /// key, so that the slow keys of one namespace do not hold up another. These keys use *spare*
+    /// workers. There are as many spare workers as regular ones, plus one for each stalled key. A
     /// controller with one worker relies on running serially, and has no spare.
     pub fn take(&mut self, workers: usize) -> Option<ObjectName> {
         self.take_if(workers, |_| true)
@@ -95,32 +99,34 @@ impl Queue {
         workers: usize,
         accepts: impl FnOnce(&str) -> bool,
     ) -> Option<ObjectName> {
-        // Cluster-scoped keys, such as Namespaces, belong to different tenants, so a stalled one must not block the
-        // rest.
-        let counts = |key: &&ObjectName| !(key.namespace.is_empty() && self.stalled.contains(*key));
+        // All cluster-scoped keys share the empty namespace, but they may belong to different
+        // tenants, as Namespaces do. A stalled one is therefore ignored here, so that it does not
+        // block the rest.
+        let occupies_its_namespace =
+            |key: &&ObjectName| !(key.namespace.is_empty() && self.stalled.contains(*key));
         let is_idle = |namespace: &String| {
             self.busy
                 .iter()
-                .filter(counts)
+                .filter(occupies_its_namespace)
                 .all(|key| key.namespace != *namespace)
         };
-        let turn = match self.busy.len() {
+        let position = match self.busy.len() {
             busy if busy < workers => 0,
             busy if workers > 1 && busy < 2 * workers + self.stalled.len().min(MAX_STALLED) => {
-                self.turns.iter().position(is_idle)?
+                self.round_robin.iter().position(is_idle)?
             }
             _ => return None,
         };
-        if !accepts(self.turns.get(turn)?) {
+        if !accepts(self.round_robin.get(position)?) {
             return None;
         }
-        let namespace = self.turns.remove(turn)?;
+        let namespace = self.round_robin.remove(position)?;
         let ready = self.ready.get_mut(&namespace)?;
         let key = ready.pop_front()?;
         if ready.is_empty() {
             self.ready.remove(&namespace);
         } else {
-            self.turns.push_back(namespace);
+            self.round_robin.push_back(namespace);
         }
         self.waiting.remove(&key);
         self.busy.insert(key.clone());
@@ -135,7 +141,8 @@ impl Queue {
         self.last_wait
     }
 
-    /// Finishes a busy key. A failure is retried with back-off. `again` is the time at which its plan wants a requeue.
+    /// Finishes a busy key. A failure is retried with back-off. `again` is the time at which the
+    /// reconcile asked to be requeued.
     pub fn done(&mut self, key: &ObjectName, success: bool, again: Option<Instant>, now: Instant) {
         self.now = Some(now);
         self.since.remove(key);
@@ -150,15 +157,16 @@ impl Queue {
         } else {
             let failures = self.failures.entry(key.clone()).or_default();
             let delay = Backoff::new(FIRST_DELAY, LONGEST_DELAY).delay(*failures + 1);
-            // Only a failed retry lengthens the back-off. Otherwise a burst of events would reach the longest delay
+            // If a retry is still scheduled, this attempt was caused by an event, and does not
+            // lengthen the back-off. Otherwise a burst of events would reach the longest delay
             // within milliseconds.
             if !self.delays.contains_key(key) {
                 *failures += 1;
             }
             self.retries += 1;
             self.later(key, now + delay);
-            // The plan's timer still applies after a refusal, unless it has already expired: that would defeat the
-            // back-off.
+            // The requested requeue time also applies after a failure. It is ignored if it has
+            // already passed, because an immediate retry would defeat the back-off.
             if let Some(at) = again.filter(|at| *at > now) {
                 self.later(key, at);
             }
@@ -252,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_write_keeps_the_timer_of_its_plan() {
+    fn a_failed_key_is_due_at_its_requeue_time_if_that_is_before_the_retry() {
         let now = Instant::now();
         let half = FIRST_DELAY / 2;
         for (timer, due) in [
@@ -277,7 +285,7 @@ mod tests {
         assert_eq!(queue.take(9), Some(key("b")));
         assert_eq!(queue.take(9), None, "a is busy");
         queue.done(&key("a"), true, None, now);
-        assert_eq!(queue.take(9), Some(key("a")), "it changed meanwhile");
+        assert_eq!(queue.take(9), Some(key("a")), "a was added while busy");
         queue.done(&key("a"), true, Some(now + Duration::from_secs(9)), now);
         assert_eq!(queue.take(9), None);
         queue.wake(now + Duration::from_secs(9));
@@ -285,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn all_delays_can_be_ended_at_once() {
+    fn all_delayed_keys_can_be_added_at_once() {
         let (mut queue, now) = (Queue::default(), Instant::now());
         for (name, seconds) in [("a", 9), ("b", 9_000_000)] {
             queue.add(key(name));

@@ -1,11 +1,14 @@
-//! One controller's loop, which takes keys from its queue, reconciles them and executes their plans.
+//! One controller's loop, which takes keys from its queue, reconciles them and executes their
+//! plans. A key is the namespace and name of an object, and a plan is the list of writes that a
+//! reconcile returns.
 //!
-//! - A *batch* reconciles keys one after another on a blocking thread. A batch that overruns its time takes no further
-//!   key, and another batch starts beside it.
-//! - A plan with writes is executed in a task of its own. Its key stays busy until those writes are visible in a
-//!   snapshot, so that the next reconcile does not repeat them.
-//! - A *turn* is a permit to hold large objects in memory (ADR 96). A reconcile and its plan hold several copies of
-//!   their object, so the key of a large object leaves its batch and waits for a turn.
+//! - A *batch* reconciles keys one after another on a blocking thread. A batch that overruns its
+//!   time takes no further key, and another batch starts beside it.
+//! - A plan with writes is executed in a task of its own. Its key stays *busy*, which means that
+//!   the queue does not hand it out again, until those writes are visible in a snapshot of the
+//!   store, so that the next reconcile does not repeat them.
+//! - A *turn* is a permit to hold large objects in memory. A reconcile and its plan hold several
+//!   copies of their object, so the key of a large object leaves its batch and waits for a turn.
 //!
 //! ```text
 //! a batch takes a, b and c
@@ -42,25 +45,27 @@ use crate::engine::wakes::Inbox;
 
 /// How long to wait for a plan's writes to appear in this replica's snapshot.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The requeue delay after a plan that stopped at a deleted object. It is not zero, since a webhook can return 404 for
-/// ever.
+/// The requeue delay after a plan stopped because an update returned 404. It is not zero, because a
+/// webhook that always returns 404 would then cause a busy loop.
 const REPLAN_AFTER: Duration = Duration::from_secs(1);
+/// The maximum number of keys in a batch.
 const BATCH_KEYS: usize = 256;
+/// The time after which a batch takes no further key.
 const BATCH_TIME: Duration = Duration::from_millis(10);
 /// How long a plan may hold a large-object turn. It then stops, and its key is reconciled again.
 const TURN: Duration = Duration::from_secs(1);
-/// How often the ages of running reconciles are published.
+/// How often the ages of running reconciles are published as metrics.
 const REFRESH: Duration = Duration::from_secs(1);
 
 /// The state that is kept for a key from one reconcile to the next.
 #[derive(Default)]
-struct Last {
+struct Carryover {
     outcomes: Outcomes,
-    /// When the wait began, for each name in the last plan's `waits`.
+    /// A plan can name conditions that it waits for (`waits`). This is when each wait began.
     since: BTreeMap<String, Instant>,
 }
 
-impl Last {
+impl Carryover {
     fn is_empty(&self) -> bool {
         self.outcomes == Outcomes::default() && self.since.is_empty()
     }
@@ -69,7 +74,9 @@ impl Last {
         let waited = self.since.iter();
         Outcomes {
             waited: waited
-                .map(|(what, since)| (what.clone(), now.saturating_duration_since(*since)))
+                .map(|(condition, since)| {
+                    (condition.clone(), now.saturating_duration_since(*since))
+                })
                 .collect(),
             ..self.outcomes.clone()
         }
@@ -77,19 +84,21 @@ impl Last {
 }
 
 /// A key that was taken from the queue.
-struct Taken {
+struct TakenKey {
     key: ObjectName,
-    last: Last,
+    last: Carryover,
     began: Instant,
 }
 
 /// A reconciled key and its plan, which has not been executed yet.
 struct Planned {
-    taken: Taken,
+    taken: TakenKey,
     plan: Plan,
+    /// When the plan wants its key to be requeued.
     again: Option<Instant>,
     /// The revision of the snapshot that was reconciled.
     revision: Revision,
+    /// The metric labels for this reconcile, if it is that of an unfinished Job.
     job_sync: Option<[&'static str; 2]>,
     turn: Option<Turn>,
 }
@@ -97,11 +106,11 @@ struct Planned {
 #[derive(Default)]
 struct State {
     queue: Queue,
-    last: BTreeMap<ObjectName, Last>,
+    last: BTreeMap<ObjectName, Carryover>,
     /// The plans for which the loop has yet to spawn a task. Their keys are busy, which bounds their number.
     planned: Vec<Planned>,
     /// The keys of large objects for which the loop has yet to spawn a task. They are busy too.
-    large: Vec<Taken>,
+    large: Vec<TakenKey>,
 }
 
 pub(super) struct Reconciler {
@@ -124,7 +133,7 @@ impl Reconciler {
     pub async fn run(self: Arc<Self>, inbox: Arc<Inbox>) -> Result<Infallible, JoinError> {
         let mut batches = JoinSet::new();
         let mut writes = JoinSet::new();
-        let mut clock_set = self.leader.clock_set.subscribe();
+        let mut clock_jumped = self.leader.clock_jumped.subscribe();
         // No further batch starts before this time, because the newest one still takes the waiting keys.
         let mut next_batch = Instant::now();
         loop {
@@ -173,39 +182,41 @@ impl Reconciler {
                     next_batch = now;
                 }
                 Some(ended) = writes.join_next() => ended?,
-                Ok(()) = clock_set.changed() => self.state.lock().queue.wake_all(),
+                Ok(()) = clock_jumped.changed() => self.state.lock().queue.wake_all(),
                 () = sleep_until(due.unwrap_or(now)), if due.is_some() => {}
             }
         }
     }
 
-    fn take(&self, accepts: impl FnOnce(&str) -> bool) -> Option<Taken> {
+    fn take(&self, accepts: impl FnOnce(&str) -> bool) -> Option<TakenKey> {
         let mut state = self.state.lock();
         let began = Instant::now();
         state.queue.wake(began);
         let key = state.queue.take_if(self.controller.workers, accepts)?;
         self.metric.waited(state.queue.last_wait());
         let last = state.last.remove(&key).unwrap_or_default();
-        Some(Taken { key, last, began })
+        Some(TakenKey { key, last, began })
     }
 
-    /// Runs a batch on a blocking thread. The supervisor watches `_round` for stalls. It excludes the writes, because
-    /// waiting for webhooks or a quorum is not a stall.
-    async fn offload_batch(self: Arc<Self>, first: Taken, _round: Busy) {
+    /// Runs a batch on a blocking thread. The supervisor reports a stall if `_busy` is held for too
+    /// long. It is not held during the writes, because waiting for webhooks or a quorum is not a
+    /// stall.
+    async fn offload_batch(self: Arc<Self>, first: TakenKey, _busy: Busy) {
         let leader = self.leader.clone();
         let namespace = first.key.namespace.clone();
         let ended = leader
             .offload
             .run(&namespace, move || self.batch(first))
             .await;
-        // Panics in reconciles are caught. Any other panic would leave a key busy for ever, so it restarts the
-        // controllers.
+        // Panics in reconciles are caught. Any other panic would leave a key busy for ever, so it
+        // is propagated, which restarts the controllers.
         assert!(ended.is_ok(), "a batch of reconciles panicked");
     }
 
-    /// Reconciles `first`, and then further keys until the batch's time is up. The thread was granted to the first
-    /// key's namespace, so a key of another namespace may join only if that namespace is not marked as slow.
-    fn batch(&self, first: Taken) {
+    /// Reconciles `first`, and then further keys until the batch's time is up. Threads are shared
+    /// fairly among namespaces, and this one was granted to the first key's. A key of another
+    /// namespace may therefore join only if that namespace has had no slow reconcile recently.
+    fn batch(&self, first: TakenKey) {
         let until = Instant::now() + BATCH_TIME;
         let own = first.key.namespace.clone();
         let may_join = |namespace: &str| {
@@ -218,19 +229,19 @@ impl Reconciler {
         }
     }
 
-    async fn reconcile_in_turn(self: Arc<Self>, taken: Taken) {
+    async fn reconcile_in_turn(self: Arc<Self>, taken: TakenKey) {
         let leader = self.leader.clone();
         let namespace = taken.key.namespace.clone();
         let turn = large_object_turn("controllers", &namespace).await;
-        let _round = busy();
+        let _busy = busy();
         let reconcile = move || self.reconcile(taken, Some(turn));
         let ended = leader.offload.run(&namespace, reconcile).await;
         assert!(ended.is_ok(), "a reconcile panicked outside its controller");
     }
 
     /// Reconciles one key on the newest snapshot, and queues its plan for execution.
-    fn reconcile(&self, taken: Taken, turn: Option<Turn>) {
-        let Taken { key, last, began } = &taken;
+    fn reconcile(&self, taken: TakenKey, turn: Option<Turn>) {
+        let TakenKey { key, last, began } = &taken;
         let cluster = Cluster::from(self.leader.store.snapshot());
         if turn.is_none() && self.controller.has_large_object(&cluster, key) {
             return self.state.lock().large.push(taken);
@@ -270,7 +281,7 @@ impl Reconciler {
         self.leader.settings.metrics.progress.record_panic();
         // The next reconcile must see whatever was written before the panic.
         self.leader.store.await_undecided_writes().await;
-        planned.taken.last = Last::default();
+        planned.taken.last = Carryover::default();
         self.release(planned.taken, false, None);
     }
 
@@ -323,14 +334,18 @@ impl Reconciler {
                 .metrics
                 .job_synced(labels, success, taken.began.elapsed());
         }
-        // The plan made progress before it hit a conflict. That is common for a key with many objects, so its back-off
-        // is reset.
+        // If the plan wrote something and failed only with conflicts, the back-off is reset.
+        // Conflicts are common for a key that owns many objects, and must not slow down its
+        // progress.
         if done.revision > revision && refused.iter().all(|(_, error)| error.is_conflict()) {
             self.state.lock().queue.forget(&taken.key);
         }
-        taken.last.since.retain(|what, _| plan.waits.contains(what));
-        for what in plan.waits {
-            taken.last.since.entry(what).or_insert(taken.began);
+        taken
+            .last
+            .since
+            .retain(|condition, _| plan.waits.contains(condition));
+        for condition in plan.waits {
+            taken.last.since.entry(condition).or_insert(taken.began);
         }
         taken.last.outcomes = Outcomes {
             tried: plan.tried,
@@ -345,7 +360,12 @@ impl Reconciler {
     }
 
     /// Reports to the queue that the key is no longer busy.
-    fn release(&self, Taken { key, last, began }: Taken, success: bool, again: Option<Instant>) {
+    fn release(
+        &self,
+        TakenKey { key, last, began }: TakenKey,
+        success: bool,
+        again: Option<Instant>,
+    ) {
         self.metric.worked(began.elapsed());
         self.leader.settings.metrics.progress.record_run();
         let mut state = self.state.lock();

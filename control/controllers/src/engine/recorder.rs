@@ -1,6 +1,8 @@
-//! The event recorder: correlates each record, then creates an Event or increments its count.
+//! The event recorder. Controllers send it *records*, which are events that have not been written
+//! yet. It deduplicates, aggregates and rate-limits them as client-go's correlator does, and then
+//! creates an Event or increments the count of an existing one.
 //!
-//! Events are best effort: a refused one is dropped, never retried, and never delays a controller.
+//! Events are best effort: a failed write is never retried, and never delays a controller.
 
 use std::collections::{HashMap, VecDeque};
 use std::panic::AssertUnwindSafe;
@@ -37,7 +39,8 @@ pub fn start(
     let recording = record(store.clone(), executor, epoch, records);
     tasks.spawn("events", async {
         recording.await;
-        // The loop that held the sender has failed. Never finish, so that its failure is the one that is reported.
+        // The sender is dropped only if the task that held it has failed. The first of `tasks` to
+        // end is reported as the cause, so this one must not end.
         std::future::pending::<()>().await;
     });
     events
@@ -152,7 +155,8 @@ mod tests {
     use crate::engine::executor::Applied;
     use k8s_openapi::api::core::v1::ObjectReference;
 
-    /// Never finishes a write of the component `stuck`, and reports the others.
+    /// Never finishes a write of the component `stuck`, and sends the names of all other writing
+    /// components to the channel.
     struct Stuck(mpsc::UnboundedSender<String>);
 
     #[async_trait::async_trait]

@@ -1,10 +1,12 @@
-//! Records when this leader first saw each revision.
+//! Records when this leader first saw each revision of the datastore.
 //!
-//! Clocks differ between machines and may jump, so a node's silence is measured from here and not from the times that it writes. Upstream's
-//! node lifecycle controller likewise counts from when it saw a Lease change.
+//! Clocks differ between machines and may jump, so the timestamps that a node writes cannot show
+//! how old its last heartbeat is. Instead, the age is measured from when the leader first saw the
+//! revision of that write. Upstream's node lifecycle controller likewise counts from when it saw a
+//! Lease change.
 //!
-//! An *observation* is the newest revision that was seen during one second. A revision's age counts from the end of the
-//! first observation that includes it, so it is never overestimated.
+//! An *observation* is the newest revision that was seen during one second. A revision's age counts
+//! from the end of the first observation that includes it, so it is never overestimated.
 //!
 //! ```text
 //! observations:   revision 100 at 0 s, revision 107 at 1 s, revision 120 at 2 s
@@ -45,7 +47,7 @@ struct Observations {
 }
 
 impl Observations {
-    fn forgive(&mut self, now: Instant) {
+    fn reset_ages(&mut self, now: Instant) {
         let newest = self.observations.back().copied();
         self.observations.clear();
         self.observations.extend(newest.map(|newest| Observation {
@@ -65,12 +67,12 @@ impl RevisionClock {
         }
     }
 
-    /// Resets all ages to zero. It is called while the store accepts no writes, so that this time counts against no
-    /// node.
-    pub fn forgive(&self, now: Instant) {
+    /// Resets all ages to zero. It is called while the store accepts no writes, because nodes
+    /// cannot send heartbeats then, and must not be considered unhealthy for that.
+    pub fn reset_ages(&self, now: Instant) {
         let mut known = self.known.lock();
         known.last_noted = Some(now);
-        known.forgive(now);
+        known.reset_ages(now);
     }
 
     /// Records that all revisions up to `revision` have been seen by `now`. Call it at least once a second.
@@ -78,7 +80,7 @@ impl RevisionClock {
         let mut known = self.known.lock();
         let last_noted = known.last_noted.replace(now);
         if last_noted.is_some_and(|last_noted| now.duration_since(last_noted) > MAX_GAP) {
-            known.forgive(now);
+            known.reset_ages(now);
         }
         let known = &mut known.observations;
         match known.back_mut() {
@@ -92,7 +94,8 @@ impl RevisionClock {
                 last: now,
             }),
         }
-        // Retain one observation that is older than `keep`, so that older revisions still get a sufficient age.
+        // Retain one observation that is older than `keep`, so that the revisions before it are
+        // still reported as at least that old.
         while known
             .get(1)
             .is_some_and(|next| now.duration_since(next.last) > self.keep)
@@ -104,7 +107,7 @@ impl RevisionClock {
     /// How long ago `revision` was first seen, or zero if it has not been. The result is never too large.
     pub fn age(&self, revision: Revision, now: Instant) -> Duration {
         let known = &self.known.lock().observations;
-        let first = known.partition_point(|sighting| sighting.revision < revision);
+        let first = known.partition_point(|observation| observation.revision < revision);
         known
             .get(first)
             .map_or(Duration::ZERO, |seen| now.duration_since(seen.last))
@@ -116,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_age_counts_from_the_first_sight_and_reaches_back_far_enough() {
+    fn an_age_counts_from_the_first_observation_and_is_capped_near_keep() {
         let begun = Instant::now();
         let at = |tenths: u64| begun + Duration::from_millis(100 * tenths);
         let seen = RevisionClock::new(Duration::from_secs(40));
@@ -126,10 +129,12 @@ mod tests {
             seen.note(Revision(100 + tenth), at(tenth));
         }
         seen.note(Revision(100), at(1000));
-        for (revision, least, most) in [(1, 40, 42), (100, 40, 42), (900, 19, 20), (1099, 0, 1)] {
+        for (revision, min_seconds, max_seconds) in
+            [(1, 40, 42), (100, 40, 42), (900, 19, 20), (1099, 0, 1)]
+        {
             let age = seen.age(Revision(revision), at(1000)).as_secs_f32();
             assert!(
-                (least as f32..=most as f32).contains(&age),
+                (min_seconds as f32..=max_seconds as f32).contains(&age),
                 "{revision}: {age}"
             );
         }
@@ -137,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn while_nobody_could_write_or_this_server_slept_nobody_was_silent() {
+    fn ages_are_reset_while_writes_are_impossible_and_after_a_pause() {
         let begun = Instant::now();
         let at = |second| begun + Duration::from_secs(second);
         let seen = RevisionClock::new(Duration::from_secs(40));
@@ -146,11 +151,11 @@ mod tests {
             seen.note(Revision(1 + second / 10), at(second));
         }
         assert_eq!(age(30), 30);
-        seen.forgive(at(31));
+        seen.reset_ages(at(31));
         assert_eq!(age(33), 2);
         seen.note(Revision(4), at(35));
         assert_eq!(age(35), 4);
-        // The server was paused until then.
+        // The server was paused from second 35 to second 95.
         seen.note(Revision(4), at(95));
         assert_eq!(age(96), 1);
     }

@@ -1,4 +1,5 @@
-//! Runs every controller on the leader, under its epoch.
+//! Starts the loops of all controllers on the server that is the leader. Their writes carry its
+//! epoch (its term as leader), so they are refused once another leader has begun.
 
 use std::sync::Arc;
 
@@ -44,7 +45,8 @@ pub async fn run_controllers(
         controllers = controllers.len(),
         "this server is the leader: starting the controllers"
     );
-    // After a restart in the same term, writes of the earlier run may still be committed.
+    // If the controllers were restarted under the same leader, writes of their earlier run may
+    // still be in flight. Wait until each has been committed or has failed.
     store.await_undecided_writes().await;
     let mut tasks = Tasks::default();
     let leader = Arc::new(Leadership {
@@ -61,7 +63,7 @@ pub async fn run_controllers(
         since: time::now(),
         offload: Offload::new(),
         slow: Default::default(),
-        clock_set: watch::Sender::new(()),
+        clock_jumped: watch::Sender::new(()),
     });
     tasks.spawn("clocks", leader.clone().watch_clocks());
     let mut wakes = Wakes::default();

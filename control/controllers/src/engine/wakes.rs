@@ -1,5 +1,8 @@
-//! Watches the whole store once for all controllers. Each change is passed to the wakes (event handlers) for its kind,
-//! and the keys that they return go to their controllers' inboxes.
+//! Watches the whole store once for all controllers, and tells each which objects to reconcile.
+//!
+//! A *wake* is a controller's event handler: it maps a changed object to the keys (namespaces and
+//! names) to reconcile. Each change is passed to the wakes for its kind, and the keys that they
+//! return are put into their controller's *inbox*, from which its loop collects them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -23,8 +26,8 @@ const INTERVAL: Duration = Duration::from_millis(10);
 /// The delay before a refused watch is retried.
 const WATCH_AGAIN: Duration = Duration::from_millis(200);
 
-/// The woken keys that a controller's loop has not collected yet. It is a set, so the number of objects bounds its
-/// size.
+/// The keys that a controller's loop has not collected yet. It is a set, so the number of objects
+/// bounds its size.
 #[derive(Default)]
 pub(crate) struct Inbox {
     keys: Mutex<BTreeSet<ObjectName>>,
@@ -38,7 +41,8 @@ impl Inbox {
     }
 }
 
-/// The wakes of all controllers, by the key prefix of their kind. The wakes for every kind are under the empty prefix.
+/// The wakes of all controllers, by the prefix under which their kind is stored. Wakes that handle
+/// all kinds are under the empty prefix.
 #[derive(Default)]
 pub(crate) struct Wakes(HashMap<String, Vec<(&'static Wake, Arc<Inbox>)>>);
 
@@ -67,30 +71,30 @@ impl Wakes {
                 continue;
             };
             let all = wakes.clone();
-            // Panics are caught for each wake.
             let everything = async {
-                let _round = caravel_supervisor::busy();
+                let _busy = caravel_supervisor::busy();
                 offload.run("", move || all.dispatch_all(&snapshot)).await
             };
             let changes = async {
                 let mut pacer = Pacer::new(INTERVAL);
                 while let Some(events) = next_batch(&mut watch).await {
                     let is_behind = events.len() == BATCH;
-                    let round = caravel_supervisor::busy();
+                    let busy = caravel_supervisor::busy();
                     let wakes = wakes.clone();
                     let cluster = Cluster::from(store.snapshot());
                     seen(cluster.revision());
                     let _ = offload
                         .run("", move || wakes.dispatch_events(&events, &cluster))
                         .await;
-                    drop(round);
+                    drop(busy);
                     if !is_behind {
                         pacer.pause().await;
                     }
                 }
             };
-            // Run both concurrently: in a large cluster, the watch would otherwise expire during the pass over all
-            // objects.
+            // Run both concurrently: in a large cluster, the watch would otherwise expire during
+            // the pass over all objects. The results are ignored, because `dispatch` catches the
+            // panics of wakes.
             let _ = tokio::join!(biased; everything, changes);
         }
     }
@@ -158,7 +162,8 @@ impl Wakes {
     }
 }
 
-/// Waits for an event, and adds those that are ready behind it. `None` when the watch has ended.
+/// Waits for an event, and returns it with any further ones that are already available. Returns
+/// `None` when the watch has ended.
 async fn next_batch(watch: &mut Watch) -> Option<Vec<Arc<Event>>> {
     let mut events = Vec::new();
     while events.is_empty() {

@@ -1,4 +1,5 @@
-//! Tests batches of reconciles, with controllers that are defined here.
+//! Tests a controller's loop, which reconciles a batch of keys (object names) one after another in
+//! one task. The controllers are defined here.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +11,7 @@ use super::*;
 use crate::engine::controller::{itself, on};
 use crate::testing::{cluster, eventually};
 
-/// Deletes the ConfigMaps whose names end in `delete`.
+/// Deletes the ConfigMaps whose names end in `delete`, and panics for those that end in `panic`.
 fn plan(cluster: &Cluster, key: &ObjectName) -> Result<Plan, Undecodable> {
     assert!(!key.name.ends_with("panic"), "injected");
     let found = cluster
@@ -29,6 +30,7 @@ const CONTROLLER: Controller = Controller {
     reconcile: |cluster, key, _| plan(cluster, key),
 };
 
+/// Creates a ConfigMap for each name, and runs the controllers until only `left` of them remain.
 async fn run_until(
     controllers: &'static [Controller],
     names: impl IntoIterator<Item = String>,

@@ -30,8 +30,7 @@ spec:
   template: {metadata: {labels: {app: web}}, spec: {containers: [{name: c, image: v1}]}}
 ";
 
-/// Acts as a kubelet: it reports every pod as running at once, and removes those that are
-/// terminating.
+/// Acts as a kubelet: it reports every pod as running and ready at once.
 async fn fake_kubelet(store: Store, executor: Arc<FakeExecutor>) {
     let mut revisions = store.revisions();
     let epoch = store.leadership().borrow().expect("a memory store leads");
@@ -79,7 +78,7 @@ fn deployment(snapshot: &Snapshot) -> Arc<Deployment> {
     snapshot.get(&ObjectName::new("a", "web")).unwrap().unwrap()
 }
 
-fn settled(snapshot: &Snapshot) -> bool {
+fn is_rolled_out(snapshot: &Snapshot) -> bool {
     let status = deployment(snapshot).status.clone().unwrap_or_default();
     let wanted = deployment(snapshot).spec.replicas;
     status.observed_generation == deployment(snapshot).metadata.generation
@@ -103,10 +102,10 @@ async fn a_deployment_starts_rolls_out_and_is_deleted_with_its_namespace() {
     let node = caravel_host::spawn(fake_kubelet(store.clone(), executor.clone()));
 
     eventually(&store, "three pods run", |snapshot| {
-        images(snapshot) == ["v1", "v1", "v1"] && settled(snapshot)
+        images(snapshot) == ["v1", "v1", "v1"] && is_rolled_out(snapshot)
     })
     .await;
-    eventually(&store, "the service shows them", |snapshot| {
+    eventually(&store, "the Endpoints list the three pods", |snapshot| {
         let endpoints = snapshot
             .get::<Endpoints>(&ObjectName::new("a", "web"))
             .unwrap();
@@ -128,7 +127,7 @@ async fn a_deployment_starts_rolls_out_and_is_deleted_with_its_namespace() {
             .is_some()
     })
     .await;
-    eventually(&store, "it is told", |snapshot| {
+    eventually(&store, "the Events are recorded", |snapshot| {
         let messages: Vec<String> = snapshot
             .all::<Event>(Some("a"))
             .filter_map(|event| event.unwrap().message.clone())
@@ -151,10 +150,10 @@ async fn a_deployment_starts_rolls_out_and_is_deleted_with_its_namespace() {
         .await
         .unwrap();
     eventually(&store, "the new image is rolled out", |snapshot| {
-        images(snapshot) == ["v2", "v2", "v2"] && settled(snapshot)
+        images(snapshot) == ["v2", "v2", "v2"] && is_rolled_out(snapshot)
     })
     .await;
-    eventually(&store, "the old set is kept at nothing", |snapshot| {
+    eventually(&store, "the old ReplicaSet is scaled to zero", |snapshot| {
         let mut sizes: Vec<_> = snapshot
             .all::<ReplicaSet>(Some("a"))
             .map(|set| set.unwrap().spec.replicas)
@@ -175,7 +174,7 @@ async fn a_deployment_starts_rolls_out_and_is_deleted_with_its_namespace() {
         .unwrap();
     eventually(
         &store,
-        "the namespace is gone with all that was in it",
+        "the namespace and its pods are deleted",
         |snapshot| {
             snapshot
                 .entry(&Namespace::resource_type().key("", "a"))
@@ -233,7 +232,7 @@ async fn a_refused_pod_is_reported_and_retried() {
     *executor.refuse.lock() = None;
     eventually(
         &store,
-        "the pods are made and the condition goes",
+        "the pods are created and the condition is removed",
         |snapshot| images(snapshot).len() == 3 && condition(snapshot).is_none(),
     )
     .await;

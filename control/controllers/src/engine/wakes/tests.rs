@@ -1,4 +1,5 @@
-//! The most frequent changes wake only the controllers that may have to act.
+//! Tests that the most frequent changes, those of pods and node Leases, *wake* (enqueue work for)
+//! only the controllers that may have to act.
 
 use super::*;
 use crate::CONTROLLERS;
@@ -30,6 +31,8 @@ async fn frequent_changes_wake_few_controllers() {
             "{{apiVersion: v1, kind: ResourceQuota, metadata: {{name: q, namespace: a}}}}\n---\n{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a, generation: {generation}}}, status: {{phase: {phase}}}}}"
         )
     };
+    // The columns are the changed object, whether it was updated (otherwise it was created), and
+    // the controllers that are woken.
     for (object, is_update, expected) in [
         (under_quota(1, "Running"), true, ""),
         (under_quota(1, "Running"), false, "resourcequota"),
