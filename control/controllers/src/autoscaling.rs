@@ -1,8 +1,9 @@
 //! The HorizontalPodAutoscaler controller. Follows `pkg/controller/podautoscaler`.
 //!
-//! An *evaluation* of one autoscaler has three steps. `observe` reads its target's scale, pods and metrics. [`decide`]
-//! is pure, and computes the new size, status and Events. [`runner`] writes them. Metrics and scales are read through
-//! the API, so it does not matter which server provides them.
+//! An *evaluation* is one reconcile of one autoscaler, and has three steps. `observe` reads its
+//! target's scale, pods and metrics. [`decide`] is pure, and computes the new size, status and
+//! Events. [`runner`] writes them. Metrics and scales are read through the API, so it does not
+//! matter which server provides them.
 
 mod api;
 mod busy;

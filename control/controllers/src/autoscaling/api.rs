@@ -18,7 +18,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::{Value, json};
 
 use super::decide::Scale;
-use super::measure::{Reading, shown};
+use super::measure::{Reading, go_style_selector};
 use super::pods::{Sample, Samples};
 
 /// In-process access to the cluster's API.
@@ -26,7 +26,8 @@ use super::pods::{Sample, Samples};
 pub trait Api: Send + Sync + 'static {
     /// Returns the JSON at a path, which may have a query.
     async fn get(&self, path: &str) -> Result<Value, ApiError>;
-    /// Replaces the object at a path. The write is fenced by the leader's epoch.
+    /// Replaces the object at a path. `epoch` is the leader's term: the write is refused once
+    /// another leader has begun.
     async fn put(&self, epoch: Epoch, path: &str, object: &Value) -> Result<(), ApiError>;
 }
 
@@ -44,15 +45,16 @@ pub async fn scale_path(
 ) -> Result<String, String> {
     let version = target.api_version.as_deref().unwrap_or_default();
     let (group, version) = kinds::split_api_version(version);
-    let (root, plural) = served(api, group, version, &target.kind).await?;
+    let (root, plural) = discover(api, group, version, &target.kind).await?;
     Ok(format!(
         "{root}/namespaces/{namespace}/{plural}/{}/scale",
         target.name
     ))
 }
 
-/// Finds the path of a group version that serves a kind, which need not be `version`, and the kind's plural.
-async fn served(
+/// Returns the path of a group version that serves `kind`, and the kind's plural. If `version` does
+/// not serve the kind, the group's other versions are tried.
+async fn discover(
     api: &dyn Api,
     group: &str,
     version: &str,
@@ -107,7 +109,7 @@ pub async fn scale(api: &dyn Api, path: &str) -> Result<Scale, ApiError> {
     let selector = scale.pointer("/status/selector").and_then(Value::as_str);
     Ok(Scale {
         asked: number("/spec/replicas"),
-        there: number("/status/replicas"),
+        status_replicas: number("/status/replicas"),
         selector: selector.unwrap_or_default().to_owned(),
         is_autoscaled_to_zero: scale["metadata"]["annotations"][AUTOSCALED_TO_ZERO] == "true",
         resource_version: scale["metadata"]["resourceVersion"]
@@ -116,7 +118,8 @@ pub async fn scale(api: &dyn Api, path: &str) -> Result<Scale, ApiError> {
     })
 }
 
-/// Sets a target's size, and annotates it if that is zero. `resource_version` is a precondition.
+/// Sets a target's replica count. For zero, it also sets the annotation [`AUTOSCALED_TO_ZERO`],
+/// which shows that an autoscaler did this and not a user. `resource_version` is a precondition.
 pub async fn rescale(
     api: &dyn Api,
     epoch: Epoch,
@@ -147,24 +150,24 @@ pub async fn read(
     selector: &Selector,
     spec: &MetricSpec,
 ) -> Result<Reading, String> {
-    let pods = percent::encode(&selector.to_string());
+    let pod_selector = percent::encode(&selector.to_string());
     if let Some(source) = &spec.resource {
-        return resource(api, namespace, &pods, &source.name, None).await;
+        return resource(api, namespace, &pod_selector, &source.name, None).await;
     }
     if let Some(source) = &spec.container_resource {
         let container = Some(source.container.as_str());
-        return resource(api, namespace, &pods, &source.name, container).await;
+        return resource(api, namespace, &pod_selector, &source.name, container).await;
     }
     if let Some(source) = &spec.pods {
         let metric = &source.metric;
         let labels = labels(metric.selector.as_ref())?;
         let path = format!(
-            "/namespaces/{namespace}/pods/*/{}?labelSelector={pods}&metricLabelSelector={labels}",
+            "/namespaces/{namespace}/pods/*/{}?labelSelector={pod_selector}&metricLabelSelector={labels}",
             percent::encode(&metric.name)
         );
         let found = custom(api, &path).await;
         return found
-            .and_then(|items| of_pods(&items))
+            .and_then(|items| pod_samples(&items))
             .map_err(|error| format!("unable to get metric {}: {error}", metric.name));
     }
     if let Some(source) = &spec.object {
@@ -188,7 +191,7 @@ pub async fn read(
     );
     let found = items(api, &path, "external", "external.metrics.k8s.io").await;
     found.and_then(|items| total(&items)).map_err(|error| {
-        let selector = shown(metric.selector.as_ref());
+        let selector = go_style_selector(metric.selector.as_ref());
         format!(
             "unable to get external metric {namespace}/{}/{selector}: {error}",
             metric.name
@@ -199,30 +202,35 @@ pub async fn read(
 async fn resource(
     api: &dyn Api,
     namespace: &str,
-    pods: &str,
+    pod_selector: &str,
     resource: &str,
     container: Option<&str>,
 ) -> Result<Reading, String> {
-    let path = format!("{RESOURCE}/namespaces/{namespace}/pods?labelSelector={pods}");
+    let path = format!("{RESOURCE}/namespaces/{namespace}/pods?labelSelector={pod_selector}");
     let found = items(api, &path, "resource", "pods.metrics.k8s.io").await;
     let found = found.and_then(|items| usage(&items, resource, container));
     found.map_err(|error| format!("unable to get metrics for resource {resource}: {error}"))
 }
 
-/// The usage of each pod, or of one container of each. A pod is omitted if any container in question has no value.
+/// Returns the usage of each pod, or only that of its `container` if one is named. A pod is omitted
+/// if one of the containers to sum has no value.
 fn usage(items: &[Value], resource: &str, container: Option<&str>) -> Result<Reading, String> {
     let mut samples = Samples::new();
     for item in items {
-        let parts = item["containers"].as_array().into_iter().flatten();
-        let parts: Vec<&Value> = parts
-            .filter(|part| container.is_none_or(|container| part["name"] == container))
+        let all = item["containers"].as_array().into_iter().flatten();
+        let containers: Vec<&Value> = all
+            .filter(|one| container.is_none_or(|container| one["name"] == container))
             .collect();
-        if parts.is_empty() || parts.iter().any(|part| part["usage"][resource].is_null()) {
+        if containers.is_empty()
+            || containers
+                .iter()
+                .any(|one| one["usage"][resource].is_null())
+        {
             continue;
         }
         let mut sum = 0i64;
-        for part in parts {
-            sum = sum.saturating_add(milli(&part["usage"][resource])?);
+        for one in containers {
+            sum = sum.saturating_add(milli(&one["usage"][resource])?);
         }
         let window = item["window"]
             .as_str()
@@ -239,7 +247,7 @@ fn usage(items: &[Value], resource: &str, container: Option<&str>) -> Result<Rea
     Ok(Reading::Pods(samples))
 }
 
-fn of_pods(items: &[Value]) -> Result<Reading, String> {
+fn pod_samples(items: &[Value]) -> Result<Reading, String> {
     let sample = |item: &Value| {
         let name = item
             .pointer("/describedObject/name")
@@ -272,7 +280,7 @@ async fn object(
         // An autoscaler may read only the metrics of its own namespace, whichever one it names.
         format!("/namespaces/{namespace}/metrics/{metric}?metricLabelSelector={labels}")
     } else {
-        let (_, plural) = served(api, group, version, &of.kind).await?;
+        let (_, plural) = discover(api, group, version, &of.kind).await?;
         let resource = if group.is_empty() {
             plural
         } else {
@@ -308,8 +316,8 @@ async fn custom(api: &dyn Api, path: &str) -> Result<Vec<Value>, String> {
     items(api, &path, "custom", CUSTOM).await
 }
 
-fn fetch_error(which: &str, why: impl std::fmt::Display) -> String {
-    format!("unable to fetch metrics from {which} metrics API: {why}")
+fn fetch_error(api_name: &str, why: impl std::fmt::Display) -> String {
+    format!("unable to fetch metrics from {api_name} metrics API: {why}")
 }
 
 /// The items of a metrics list, which must not be empty. `resource` is the name that client-go would put in an error
@@ -317,13 +325,13 @@ fn fetch_error(which: &str, why: impl std::fmt::Display) -> String {
 async fn items(
     api: &dyn Api,
     path: &str,
-    which: &str,
+    api_name: &str,
     resource: &str,
 ) -> Result<Vec<Value>, String> {
     let mut list = api.get(path).await.map_err(|error| {
         let served = !error.is_no_such_resource();
         fetch_error(
-            which,
+            api_name,
             if served {
                 error.to_string()
             } else {
@@ -333,7 +341,7 @@ async fn items(
     })?;
     match list["items"].take() {
         Value::Array(items) if !items.is_empty() => Ok(items),
-        _ => Err(format!("no metrics returned from {which} metrics API")),
+        _ => Err(format!("no metrics returned from {api_name} metrics API")),
     }
 }
 
@@ -346,6 +354,7 @@ fn total(items: &[Value]) -> Result<Reading, String> {
     Ok(Reading::Value(sum))
 }
 
+/// Parses a quantity, and returns it in thousandths.
 fn milli(value: &Value) -> Result<i64, String> {
     let text = match value {
         Value::String(text) => text.clone(),
@@ -363,6 +372,7 @@ fn timestamp(item: &Value) -> Result<Timestamp, String> {
         .map_err(|_| format!("a metric with the timestamp {text:?} was returned"))
 }
 
+/// Encodes a metric's selector as the value of a query parameter.
 fn labels(selector: Option<&LabelSelector>) -> Result<String, String> {
     let Some(selector) = selector else {
         return Ok(String::new());

@@ -1,6 +1,9 @@
-//! Tracks the pods that a scale-down deletes last: those with open requests, and before them those with load (ADR 62).
+//! Tracks which pods are busy, so that a scale-down deletes idle pods first. Pods that have load by
+//! an autoscaler's metrics are deleted next, and pods to which the Ingress proxy has open requests
+//! last.
 //!
-//! This is only a hint in the leader's memory. Nothing is stored, and without it pods are ranked as in upstream.
+//! This is only a hint in the leader's memory. Nothing is stored, and without it pods are ranked as
+//! in upstream.
 
 use crate::query::outline::Outline;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +24,9 @@ const LIFETIME: Duration = LOAD_PERIOD.saturating_mul(3);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Activity {
     Idle,
+    /// An autoscaler's metrics show that the pod has load.
     Loaded,
+    /// A node's Ingress proxy has open requests to the pod.
     Serving,
 }
 
@@ -44,8 +49,8 @@ impl BusyPods {
         }
     }
 
-    /// Records which of `pods` have load: those in `names`.
-    pub(super) fn measured(&self, pods: &[Outline<Pod>], names: &BTreeSet<String>) {
+    /// Records that the pods in `names` have load, and that the rest of `pods` do not.
+    pub(super) fn record_load(&self, pods: &[Outline<Pod>], names: &BTreeSet<String>) {
         let now = Instant::now();
         let mut loaded = self.loaded.lock();
         loaded.retain(|_, at| now < *at + LIFETIME);

@@ -1,8 +1,17 @@
-//! Decides on one autoscaler from what was observed: its target's new size if any, its status, and its Events. This
-//! module is pure.
+//! Decides on one HorizontalPodAutoscaler from what was observed: its target's new size (replica
+//! count) if any, its status, and its Events. This module is pure.
 //!
-//! The largest size that any metric proposes wins. While any metric is unavailable, the target is not scaled in.
-//! Follows `reconcileAutoscaler` of `pkg/controller/podautoscaler/horizontal.go`.
+//! The largest size that any metric proposes wins. While any metric is unavailable, the target is
+//! not scaled in. Follows `reconcileAutoscaler` of `pkg/controller/podautoscaler/horizontal.go`.
+//!
+//! Unlike in upstream, a target with `minReplicas: 0` can be scaled up from zero by HTTP requests:
+//!
+//! - The target is *asleep* while the built-in Ingress proxies hold the requests for its Services,
+//!   because it has no pod or is about to lose its last. An annotation of the autoscaler stores
+//!   this.
+//! - The *drain* is a short wait between falling asleep and scaling to zero. It gives the proxies
+//!   time to report requests that are already in flight.
+//! - A *wake-up* scales a sleeping target to one replica, because a proxy has reported a request.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,9 +41,10 @@ pub struct Scale {
     /// The target's `spec.replicas`.
     pub asked: i32,
     /// The target's `status.replicas`.
-    pub there: i32,
+    pub status_replicas: i32,
     pub selector: String,
-    /// Whether the target has the annotation that an autoscaler writes with zero replicas.
+    /// Whether the target has the annotation `caravel.io/autoscaled-to-zero`, which shows that an
+    /// autoscaler scaled it to zero and not a user.
     pub is_autoscaled_to_zero: bool,
     pub resource_version: Option<String>,
 }
@@ -88,7 +98,8 @@ pub struct Decision {
     pub sleep: Sleep,
     /// The names of the pods that have load by any metric.
     pub loaded: BTreeSet<String>,
-    /// Whether the target is at zero, but has a pod that its controller may yet delete. That pod must get no request.
+    /// Whether the target is at zero replicas, but still has a pod that its controller is about to
+    /// delete. That pod must get no request, so the target stays asleep until the pod is gone.
     has_doomed_pod: bool,
     draft: Draft,
     metrics: Vec<MetricStatus>,
@@ -97,13 +108,15 @@ pub struct Decision {
 /// The result of the checks that come before any metric is read.
 #[derive(Clone, Debug, PartialEq)]
 pub enum First {
+    /// The size must be computed from the metrics.
     Measure,
     /// A user scaled the target to zero, which disables autoscaling.
     Disabled,
-    /// The size follows without metrics, for this reason.
+    /// The new size is known without reading any metric. The text is the reason.
     Bound(i32, &'static str),
 }
 
+/// Runs the checks that need no metrics.
 pub fn first(seen: &Observed, scale: &Scale) -> First {
     let hpa = &seen.hpa;
     let (min, max) = (hpa.spec.min_replicas.unwrap_or(1), hpa.spec.max_replicas);
@@ -115,7 +128,7 @@ pub fn first(seen: &Observed, scale: &Scale) -> First {
         asked if asked < min => {
             First::Bound(min, "Current number of replicas below Spec.MinReplicas")
         }
-        // Like a bound, a wake-up needs no metrics and is subject to no scaling policy.
+        // Like `minReplicas`, a wake-up needs no metrics and is subject to no scaling policy.
         asked if seen.is_in_use && (asked == 0 || Sleep::of(hpa).is_asleep) => {
             First::Bound(asked.max(1), "A request is waiting for a pod")
         }
@@ -126,8 +139,8 @@ pub fn first(seen: &Observed, scale: &Scale) -> First {
     }
 }
 
-/// Makes the decision. `at` is the monotonic time for `memory`, and `now` is the wall-clock time for the status and the
-/// age of pods.
+/// Makes the decision. `memory` holds the autoscaler's recent recommendations and rescales. `at` is
+/// the monotonic time for it, and `now` is the wall-clock time for the status and the age of pods.
 pub fn decide(
     seen: &Observed,
     memory: &mut Memory,
@@ -172,8 +185,9 @@ pub fn decide(
     decision.sleep = sleep(scale.asked == 0);
     let mut pods = seen.pods.iter().flatten();
     decision.has_doomed_pod = scale.asked == 0 && pods.any(|pod| is_active(pod));
-    // Bounds are not applied to an ambiguous target: two autoscalers with different bounds would fight over it for
-    // ever.
+    // If another autoscaler selects the same pods, not even `minReplicas` and `maxReplicas` are
+    // enforced: two autoscalers with different bounds would undo each other for ever. Measuring
+    // fails in that case, and reports the conflict.
     let first = match &seen.pods {
         Err(why) if why.reason == AMBIGUOUS => First::Measure,
         _ => first(seen, scale),
@@ -195,7 +209,7 @@ pub fn decide(
         }
         First::Measure => match decision.measure(seen, scale, tuning, now) {
             Ok((wanted, metric)) => {
-                // Any demand needs at least one pod beyond those on unreachable nodes.
+                // Pods on unreachable nodes serve nothing, so any demand needs one pod more.
                 let wanted = if wanted > 0 || seen.is_in_use {
                     wanted.max(seen.stranded + 1)
                 } else {
@@ -214,7 +228,8 @@ pub fn decide(
         },
     };
     if to == 0 && scale.asked > 0 && !seen.services.is_empty() {
-        // The drain starts only once the annotation that makes the proxies hold requests is stored.
+        // The proxies hold requests only once the autoscaler's annotation says that it is asleep.
+        // Until that is stored, each evaluation restarts the drain.
         let since = draining.filter(|_| was_asleep).unwrap_or(at);
         decision.sleep = sleep(true);
         if at < since + DRAIN {
@@ -274,7 +289,8 @@ impl Decision {
         }
     }
 
-    /// The largest size that any metric proposes, and that metric's name.
+    /// Returns the largest size that any metric proposes, and that metric's name. It also records
+    /// the metrics' statuses, and the conditions and Events that result.
     fn measure(
         &mut self,
         seen: &Observed,
@@ -290,8 +306,8 @@ impl Decision {
         })?;
         let calculator = ReplicaCalculator {
             pods,
-            asked: scale.asked,
-            there: scale.there,
+            spec_replicas: scale.asked,
+            status_replicas: scale.status_replicas,
             tolerance: tolerance(&seen.hpa, tuning),
             tuning,
             now,
@@ -299,6 +315,8 @@ impl Decision {
         let specs = seen.hpa.spec.metrics.as_deref().unwrap_or_default();
         let unread = Err("the metric was not read".to_owned());
         let (mut largest, mut failed) = (None::<(i32, String)>, Vec::new());
+        // Whether something prevents scaling to zero: `minReplicas`, a metric that has reached its
+        // target, or one that proposes more pods than it would for an idle workload.
         let mut needs_pod = seen.hpa.spec.min_replicas != Some(0);
         for (index, spec) in specs.iter().enumerate() {
             match measure(
@@ -354,6 +372,8 @@ impl Decision {
         }
     }
 
+    /// Applies the stabilization windows, policies and bounds to the size that the metrics propose.
+    /// Returns the resulting size, and the reason for the rescale.
     fn limit(
         &mut self,
         hpa: &HorizontalPodAutoscaler,
@@ -384,8 +404,11 @@ impl Decision {
     }
 }
 
-/// Whether this metric proposes one pod even when that pod is idle, and so must not prevent scaling to zero. That holds
-/// for memory. It holds for CPU only if requests can wake the target, because CPU is otherwise the only sign of work.
+/// Whether this metric proposes one pod even when that pod is idle, and so must not prevent scaling
+/// to zero.
+///
+/// An idle pod still uses memory and a little CPU. Memory is always disregarded. CPU is disregarded
+/// only if requests can wake the target, because it is otherwise the only sign of work.
 fn measures_idle_pods(spec: &MetricSpec, seen: &Observed) -> bool {
     let of_pod = spec.resource.as_ref().map(|resource| &resource.name);
     let of_container = spec
@@ -396,17 +419,17 @@ fn measures_idle_pods(spec: &MetricSpec, seen: &Observed) -> bool {
     name.is_some_and(|name| name == "memory" || !seen.services.is_empty())
 }
 
-/// The autoscaler's own tolerances, and the cluster's where it has none.
+/// Returns the tolerances from the autoscaler's `spec.behavior`, or the cluster's default.
 fn tolerance(hpa: &HorizontalPodAutoscaler, tuning: &Tuning) -> Tolerance {
-    let own = |rules: Option<&HPAScalingRules>| {
-        let own = rules.and_then(|rules| rules.tolerance.as_ref());
-        let own = own.and_then(|own| Quantity::parse(&own.0).ok());
-        own.map_or(tuning.tolerance, |own| own.nanos() as f64 / 1e9)
+    let specified = |rules: Option<&HPAScalingRules>| {
+        let specified = rules.and_then(|rules| rules.tolerance.as_ref());
+        let specified = specified.and_then(|specified| Quantity::parse(&specified.0).ok());
+        specified.map_or(tuning.tolerance, |specified| specified.nanos() as f64 / 1e9)
     };
     let behavior = hpa.spec.behavior.as_ref();
     Tolerance {
-        down: own(behavior.and_then(|behavior| behavior.scale_down.as_ref())),
-        up: own(behavior.and_then(|behavior| behavior.scale_up.as_ref())),
+        down: specified(behavior.and_then(|behavior| behavior.scale_down.as_ref())),
+        up: specified(behavior.and_then(|behavior| behavior.scale_up.as_ref())),
     }
 }
 

@@ -1,5 +1,7 @@
-//! An [`Api`] for tests over an in-memory store. Scales come from the stored objects, and metrics from responses that
-//! the test sets.
+//! An [`Api`] for tests over an in-memory store. Scales come from the stored objects, and metrics
+//! from responses that the test sets.
+//!
+//! A request for a metric named `hanging` never returns.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,9 +19,9 @@ pub struct FakeApi {
     store: Store,
     executor: Arc<FakeExecutor>,
     /// The responses by path prefix. The longest matching prefix wins.
-    pub answers: Mutex<BTreeMap<String, Value>>,
+    pub responses: Mutex<BTreeMap<String, Value>>,
     /// The replica counts that were written to targets, in order.
-    pub told: Mutex<Vec<i64>>,
+    pub written_replicas: Mutex<Vec<i64>>,
 }
 
 impl FakeApi {
@@ -27,13 +29,13 @@ impl FakeApi {
         Arc::new(Self {
             store,
             executor,
-            answers: Mutex::default(),
-            told: Mutex::default(),
+            responses: Mutex::default(),
+            written_replicas: Mutex::default(),
         })
     }
 
-    pub fn answer(&self, path: &str, answer: Value) {
-        self.answers.lock().insert(path.to_owned(), answer);
+    pub fn set_response(&self, path: &str, response: Value) {
+        self.responses.lock().insert(path.to_owned(), response);
     }
 
     pub fn executor(&self) -> &FakeExecutor {
@@ -61,9 +63,9 @@ impl FakeApi {
             ("apis", [group, version]) => (*group, *version),
             _ => return Err(ApiError::no_such_resource()),
         };
-        let scales =
+        let has_scale =
             |resource_type: &&'static ResourceType| resource_type.subresource("scale").is_some();
-        let resource_type = kinds::by_resource(group, version, plural).filter(scales);
+        let resource_type = kinds::by_resource(group, version, plural).filter(has_scale);
         let resource_type = resource_type.ok_or_else(ApiError::no_such_resource)?;
         let entry = self
             .store
@@ -95,13 +97,13 @@ impl Api for FakeApi {
         if path.contains("/hanging?") {
             return std::future::pending().await;
         }
-        let answers = self.answers.lock();
-        let found = answers
+        let responses = self.responses.lock();
+        let found = responses
             .iter()
             .rev()
-            .find(|(begin, _)| path.starts_with(begin.as_str()));
+            .find(|(prefix, _)| path.starts_with(prefix.as_str()));
         found
-            .map(|(_, answer)| answer.clone())
+            .map(|(_, response)| response.clone())
             .ok_or_else(ApiError::no_such_resource)
     }
 
@@ -109,7 +111,9 @@ impl Api for FakeApi {
         let mut object = self.object(path)?;
         object["spec"]["replicas"] = scale["spec"]["replicas"].clone();
         object["metadata"]["annotations"] = scale["metadata"]["annotations"].clone();
-        self.told.lock().extend(scale["spec"]["replicas"].as_i64());
+        self.written_replicas
+            .lock()
+            .extend(scale["spec"]["replicas"].as_i64());
         self.executor.put(&object).await.map(|_| ())
     }
 }

@@ -1,4 +1,5 @@
-//! Reduces a HorizontalPodAutoscaler's spec and status to the data of its graphs: numbers, and a one-sentence reason. Pure.
+//! Extracts what the web UI plots for a HorizontalPodAutoscaler from its spec and status: each
+//! metric's value and target, and a one-sentence reason for the current size.
 
 use caravel_api::quantity::Quantity;
 use k8s_openapi::api::autoscaling::v2::{HorizontalPodAutoscalerStatus, MetricSpec, MetricStatus};
@@ -8,6 +9,7 @@ use super::limits::STABILIZED;
 
 const MAX_NAME_CHARS: usize = 120;
 
+/// One metric's current value and its target, in the same unit.
 #[derive(Debug, PartialEq)]
 pub(super) struct Plotted {
     pub name: String,
@@ -85,7 +87,8 @@ fn number(text: &Text) -> Option<f32> {
     Some((Quantity::parse(&text.0).ok()?.nanos() as f64 / 1e9) as f32)
 }
 
-/// A sentence that explains the rescale if `why` is given, and otherwise why there was none.
+/// Returns a sentence that explains a decision. `why` is the reason for the rescale, if there was
+/// one. Without it, the sentence says why the size did not change.
 pub(super) fn reason(status: &HorizontalPodAutoscalerStatus, why: Option<&str>) -> String {
     let message = |kind: &str, holds: &dyn Fn(&str, &str) -> bool| {
         let mut conditions = status.conditions.iter().flatten();

@@ -1,7 +1,8 @@
-//! The autoscaler's recent changes of size, stored in an annotation so that its policies hold across a change of leader.
+//! A HorizontalPodAutoscaler's recent rescales. They are stored in its annotation
+//! `caravel.io/scaling-history`, so that its scaling policies still hold after a change of leader.
 //!
-//! The value is `2026-01-01T00:00:00Z=+2,2026-01-01T00:05:00Z=-1`, oldest first (`docs/adr/016-*`). It is written together
-//! with the status, and only for autoscalers that have `spec.behavior`.
+//! The value is like `2026-01-01T00:00:00Z=+2,2026-01-01T00:05:00Z=-1`, oldest first. It is written
+//! together with the status, and only for autoscalers that have `spec.behavior`.
 
 use caravel_api::time;
 use jiff::Timestamp;
@@ -78,9 +79,9 @@ mod tests {
             Some("2026-01-01T00:00:00Z=+2,2026-01-01T00:01:00Z=-1")
         );
         assert_eq!(History::of(&hpa), history);
-        let released = include_str!("../../../../tests/upgrade/timers/autoscaler.json");
+        let stored_by_a_release = include_str!("../../../../tests/upgrade/timers/autoscaler.json");
         assert_eq!(
-            History::of(&serde_json::from_str(released).unwrap()),
+            History::of(&serde_json::from_str(stored_by_a_release).unwrap()),
             history
         );
         (0..1000).for_each(|_| history.add(now(), 1));

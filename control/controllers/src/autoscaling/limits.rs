@@ -1,8 +1,8 @@
-//! Limits the size that the metrics recommend by the stabilization windows, the scaling policies, and `minReplicas` and
-//! `maxReplicas`.
+//! Limits the size (replica count) that an autoscaler's metrics recommend. It applies the
+//! stabilization windows, then the scaling policies, `minReplicas` and `maxReplicas`.
 //!
-//! Follows `normalizeDesiredReplicas` (without `spec.behavior`) and `normalizeDesiredReplicasWithBehaviors` of
-//! `pkg/controller/podautoscaler/horizontal.go`.
+//! Follows `normalizeDesiredReplicas` (without `spec.behavior`) and
+//! `normalizeDesiredReplicasWithBehaviors` of `pkg/controller/podautoscaler/horizontal.go`.
 
 use std::time::Duration;
 
@@ -26,16 +26,16 @@ pub struct Bounds {
 }
 
 const READY: (&str, &str) = ("ReadyForNewScale", "recommended size matches current size");
-const HELD_UP: (&str, &str) = (
+const SCALE_DOWN_STABILIZED: (&str, &str) = (
     "ScaleDownStabilized",
     "recent recommendations were higher than current one, applying the highest recent recommendation",
 );
-const HELD_DOWN: (&str, &str) = (
+const SCALE_UP_STABILIZED: (&str, &str) = (
     "ScaleUpStabilized",
     "recent recommendations were lower than current one, applying the lowest recent recommendation",
 );
 /// The reasons of the condition `AbleToScale` while a stabilization window holds the size.
-pub(super) const STABILIZED: [&str; 2] = [HELD_UP.0, HELD_DOWN.0];
+pub(super) const STABILIZED: [&str; 2] = [SCALE_UP_STABILIZED.0, SCALE_DOWN_STABILIZED.0];
 const WITHIN: (&str, &str) = (
     "DesiredWithinRange",
     "the desired count is within the acceptable range",
@@ -57,8 +57,8 @@ const TOO_FAST_DOWN: (&str, &str) = (
     "the desired replica count is decreasing faster than the maximum scale rate",
 );
 
-/// Limits the recommendation `wanted`, and records it in `memory`. `window` is the default stabilization window for
-/// scaling in.
+/// Limits the recommendation `wanted`, and records it in `memory`, which holds the recent
+/// recommendations and rescales. `window` is the default stabilization window for scaling in.
 pub fn limit(
     behavior: Option<&HorizontalPodAutoscalerBehavior>,
     bounds: &Bounds,
@@ -90,11 +90,11 @@ pub fn limit(
         behavior.is_some() && wanted >= current,
     ) {
         (true, _) => READY,
-        (false, true) => HELD_DOWN,
-        (false, false) => HELD_UP,
+        (false, true) => SCALE_UP_STABILIZED,
+        (false, false) => SCALE_DOWN_STABILIZED,
     };
     let (replicas, why) = match behavior {
-        None => fixed(bounds, current, stabilized),
+        None => default_limits(bounds, current, stabilized),
         Some(_) if stabilized > current => {
             let most = rate_limit(up, current, true, memory, at).max(current);
             let (most, why) = lesser((bounds.max, TOO_MANY), (most, TOO_FAST_UP));
@@ -127,7 +127,11 @@ pub fn limit(
 }
 
 /// Without `spec.behavior`, one step at most doubles the target, or raises it to four replicas if that is more.
-fn fixed(bounds: &Bounds, current: i32, wanted: i32) -> (i32, (&'static str, &'static str)) {
+fn default_limits(
+    bounds: &Bounds,
+    current: i32,
+    wanted: i32,
+) -> (i32, (&'static str, &'static str)) {
     let fast = current.saturating_mul(2).max(4);
     let (most, why) = lesser((bounds.max, TOO_MANY), (fast, TOO_FAST_UP));
     if wanted < bounds.min {
@@ -139,6 +143,7 @@ fn fixed(bounds: &Bounds, current: i32, wanted: i32) -> (i32, (&'static str, &'s
     }
 }
 
+/// A replica count, with the reason and message to report if it is the one that applies.
 type Limit = (i32, (&'static str, &'static str));
 
 fn lesser(bound: Limit, rate: Limit) -> Limit {
@@ -149,8 +154,8 @@ fn highest(memory: &Memory, at: Moment, wanted: i32, window: Duration) -> i32 {
     memory.recommended(at, window).fold(wanted, i32::max)
 }
 
-fn down_window(rules: &HPAScalingRules, usual: Duration) -> Duration {
-    rules.stabilization_window_seconds.map_or(usual, seconds)
+fn down_window(rules: &HPAScalingRules, default: Duration) -> Duration {
+    rules.stabilization_window_seconds.map_or(default, seconds)
 }
 
 fn seconds(seconds: i32) -> Duration {
@@ -170,9 +175,11 @@ fn rate_limit(rules: &HPAScalingRules, current: i32, up: bool, memory: &Memory, 
         match (policy.type_.as_str(), up) {
             // Round away from the previous size, so that some change is always allowed.
             ("Percent", true) => {
-                whole((percent(100 + i64::from(policy.value)) + 99).div_euclid(100))
+                saturating_i32((percent(100 + i64::from(policy.value)) + 99).div_euclid(100))
             }
-            ("Percent", false) => whole(percent(100 - i64::from(policy.value)).div_euclid(100)),
+            ("Percent", false) => {
+                saturating_i32(percent(100 - i64::from(policy.value)).div_euclid(100))
+            }
             (_, true) => before.saturating_add(policy.value),
             (_, false) => before.saturating_sub(policy.value),
         }
@@ -187,7 +194,7 @@ fn rate_limit(rules: &HPAScalingRules, current: i32, up: bool, memory: &Memory, 
     found.unwrap_or(current).max(i32::from(up))
 }
 
-fn whole(replicas: i64) -> i32 {
+fn saturating_i32(replicas: i64) -> i32 {
     i32::try_from(replicas).unwrap_or(if replicas < 0 { 0 } else { i32::MAX })
 }
 

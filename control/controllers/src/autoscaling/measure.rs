@@ -1,5 +1,5 @@
-//! Computes one metric's proposed size and its status, according to the metric's source and the
-//! type of its target.
+//! Computes the size (replica count) that one metric of an autoscaler proposes, and the metric's
+//! status, according to the metric's source and the type of its target.
 //!
 //! Follows `computeStatusFor*Metric` of `pkg/controller/podautoscaler/horizontal.go`.
 
@@ -30,8 +30,9 @@ pub struct Measured {
     /// The metric's description in conditions and Events.
     pub name: String,
     pub status: MetricStatus,
-    /// As in [`Proposal`].
+    /// The measured value divided by the target.
     pub ratio: f64,
+    /// The names of the pods that have load, which a scale-down should delete last.
     pub loaded: Vec<String>,
 }
 
@@ -88,7 +89,8 @@ fn failure(spec: &MetricSpec) -> (&'static str, String) {
     }
 }
 
-/// What upstream's event adds to [`failure`] for an Object or External metric.
+/// The text that upstream's Event has after the prefix from [`failure`], for an Object or External
+/// metric.
 fn source_failure(spec: &MetricSpec) -> String {
     match (&spec.object, &spec.external) {
         (Some(source), _) if source.target.type_ == "AverageValue" => {
@@ -148,7 +150,8 @@ fn value(reading: &Result<Reading, String>) -> Result<i64, String> {
     }
 }
 
-fn of_pods(
+/// Computes the proposal for a Resource or ContainerResource metric, and the metric's description.
+fn propose_for_resource(
     name: &str,
     container: Option<&str>,
     target: &MetricTarget,
@@ -167,14 +170,14 @@ fn of_pods(
     let found = samples(reading)
         .and_then(|samples| calculator.by_utilization(samples, name, container, percent));
     let proposal = found.map_err(|error| format!("failed to get {name} utilization: {error}"))?;
-    let of = if container.is_some() {
+    let scope = if container.is_some() {
         "container resource"
     } else {
         "resource"
     };
     Ok((
         proposal,
-        format!("{name} {of} utilization (percentage of request)"),
+        format!("{name} {scope} utilization (percentage of request)"),
     ))
 }
 
@@ -184,7 +187,8 @@ fn resource(
     calculator: &ReplicaCalculator<'_>,
 ) -> Result<Measured, String> {
     let source = spec.resource.as_ref().ok_or(NO_SOURCE)?;
-    let (proposal, name) = of_pods(&source.name, None, &source.target, reading, calculator)?;
+    let (proposal, name) =
+        propose_for_resource(&source.name, None, &source.target, reading, calculator)?;
     let status = ResourceMetricStatus {
         name: source.name.clone(),
         current: resource_average(&source.name, &proposal),
@@ -192,7 +196,7 @@ fn resource(
     Ok(measured(
         &proposal,
         name,
-        |whole| whole.resource = Some(status),
+        |metric_status| metric_status.resource = Some(status),
         spec,
     ))
 }
@@ -204,7 +208,8 @@ fn container_resource(
 ) -> Result<Measured, String> {
     let source = spec.container_resource.as_ref().ok_or(NO_SOURCE)?;
     let container = Some(source.container.as_str());
-    let (proposal, name) = of_pods(&source.name, container, &source.target, reading, calculator)?;
+    let (proposal, name) =
+        propose_for_resource(&source.name, container, &source.target, reading, calculator)?;
     let status = ContainerResourceMetricStatus {
         container: source.container.clone(),
         name: source.name.clone(),
@@ -213,7 +218,7 @@ fn container_resource(
     Ok(measured(
         &proposal,
         name,
-        |whole| whole.container_resource = Some(status),
+        |metric_status| metric_status.container_resource = Some(status),
         spec,
     ))
 }
@@ -238,7 +243,7 @@ fn pods(
     Ok(measured(
         &proposal,
         name,
-        |whole| whole.pods = Some(status),
+        |metric_status| metric_status.pods = Some(status),
         spec,
     ))
 }
@@ -253,13 +258,13 @@ fn object(
     let (proposal, current, name) = match (target.type_.as_str(), &target.value, &target.average_value) {
         ("Value", Some(target), _) => {
             let proposal = calculator.by_value(value(reading)?, milli(target))?;
-            let current = whole(&proposal);
+            let current = total_value(&proposal);
             (proposal, current, format!("{} metric {}", source.described_object.kind, metric.name))
         }
         ("AverageValue", _, Some(target)) => {
             let proposal = calculator.by_share(value(reading)?, milli(target));
             let current = average(&proposal);
-            (proposal, current, format!("external metric {}({})", metric.name, shown(metric.selector.as_ref())))
+            (proposal, current, format!("external metric {}({})", metric.name, go_style_selector(metric.selector.as_ref())))
         }
         _ => return Err("invalid object metric source: neither a value target nor an average value target was set".to_owned()),
     };
@@ -271,7 +276,7 @@ fn object(
     Ok(measured(
         &proposal,
         name,
-        |whole| whole.object = Some(status),
+        |metric_status| metric_status.object = Some(status),
         spec,
     ))
 }
@@ -289,7 +294,7 @@ fn external(
         (proposal, current)
     } else if let Some(target) = &target.value {
         let proposal = calculator.by_value(value(reading)?, milli(target))?;
-        let current = whole(&proposal);
+        let current = total_value(&proposal);
         (proposal, current)
     } else {
         return Err("invalid external metric source: neither a value target nor an average value target was set".to_owned());
@@ -301,12 +306,12 @@ fn external(
     let name = format!(
         "external metric {}({})",
         metric.name,
-        shown(metric.selector.as_ref())
+        go_style_selector(metric.selector.as_ref())
     );
     Ok(measured(
         &proposal,
         name,
-        |whole| whole.external = Some(status),
+        |metric_status| metric_status.external = Some(status),
         spec,
     ))
 }
@@ -347,6 +352,7 @@ fn average(proposal: &Proposal) -> MetricValueStatus {
     }
 }
 
+/// As [`average`], but whole bytes of memory are shown with a binary suffix, such as `64Mi`.
 fn resource_average(resource: &str, proposal: &Proposal) -> MetricValueStatus {
     let mut status = average(proposal);
     if resource == "memory" && proposal.usage % 1000 == 0 {
@@ -357,7 +363,7 @@ fn resource_average(resource: &str, proposal: &Proposal) -> MetricValueStatus {
     status
 }
 
-fn whole(proposal: &Proposal) -> MetricValueStatus {
+fn total_value(proposal: &Proposal) -> MetricValueStatus {
     MetricValueStatus {
         value: amount(proposal.usage),
         ..MetricValueStatus::default()
@@ -365,7 +371,7 @@ fn whole(proposal: &Proposal) -> MetricValueStatus {
 }
 
 /// Formats a metric's selector as Go prints it, to match upstream's messages.
-pub fn shown(selector: Option<&LabelSelector>) -> String {
+pub fn go_style_selector(selector: Option<&LabelSelector>) -> String {
     let Some(selector) = selector else {
         return "nil".to_owned();
     };

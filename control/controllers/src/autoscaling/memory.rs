@@ -1,8 +1,9 @@
-//! An autoscaler's recent recommendations and rescales, which stabilization windows and scaling policies are computed
-//! from.
+//! An autoscaler's recent recommendations and rescales, which stabilization windows and scaling
+//! policies are computed from.
 //!
-//! A new leader treats the current size as just recommended, so that it does not scale in early, and reads past changes
-//! from the stored [`History`]. Times are monotonic.
+//! They are kept in the leader's memory. A new leader treats the current replica count as just
+//! recommended, so that it does not scale in early. It reads past rescales from the [`History`], an
+//! annotation of the autoscaler. Times are monotonic.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -29,10 +30,12 @@ pub struct Memory {
     changes: VecDeque<(Moment, i32)>,
     /// The same changes by the wall clock, for the next leader.
     pub history: History,
-    /// When the proxies were told to hold requests, so that the last pods can stop.
+    /// When the drain before a scale to zero began. During the drain, the Ingress proxies hold new
+    /// requests, so that the last pods can be stopped safely.
     pub draining: Option<Moment>,
-    /// Whether the missing annotation was written to a target at zero, and has not been seen since. The target may be
-    /// unable to keep it, so it is not written again.
+    /// Whether the annotation `caravel.io/autoscaled-to-zero` was written to a target at zero that
+    /// lacked it, and has not been read back since. Some targets, such as custom resources, may not
+    /// store it, so it is not written a second time.
     pub has_annotated: bool,
 }
 
@@ -46,7 +49,8 @@ impl Memory {
     ) -> Self {
         let mut memory = Self::default();
         memory.recommend(at, current);
-        // The status shows the last rescale until the next evaluation overwrites it.
+        // Right after a rescale, the status has the old size as `currentReplicas` and the new one
+        // as `desiredReplicas`, so the rescale can be inferred from it.
         let changed = status.and_then(|status| {
             let since = now.duration_since(status.last_scale_time.as_ref()?.0);
             let since = Duration::try_from(since).unwrap_or_default();
@@ -80,11 +84,12 @@ impl Memory {
         {
             self.recommended.pop_back();
         }
-        keep(&mut self.recommended, (at, replicas));
+        push_bounded(&mut self.recommended, (at, replicas));
     }
 
+    /// Records a rescale.
     pub fn changed(&mut self, at: Moment, by: i32) {
-        keep(&mut self.changes, (at, by));
+        push_bounded(&mut self.changes, (at, by));
     }
 
     /// The sizes that were recommended within `window` before `at`.
@@ -98,7 +103,7 @@ impl Memory {
     }
 }
 
-fn keep(list: &mut VecDeque<(Moment, i32)>, new: (Moment, i32)) {
+fn push_bounded(list: &mut VecDeque<(Moment, i32)>, new: (Moment, i32)) {
     while list.len() >= MAX_ENTRIES
         || list
             .front()
@@ -125,22 +130,22 @@ fn within(
 mod tests {
     use super::*;
 
-    const S: Duration = Duration::from_secs(1);
+    const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn it_looks_back_as_far_as_asked_and_stays_small() {
+    fn queries_cover_their_window_and_old_entries_are_dropped() {
         let mut memory = Memory::default();
         for second in 0..5000 {
-            memory.recommend(S * second, second as i32);
-            memory.changed(S * second, if second % 2 == 0 { 2 } else { -1 });
+            memory.recommend(SECOND * second, second as i32);
+            memory.changed(SECOND * second, if second % 2 == 0 { 2 } else { -1 });
         }
-        let at = S * 4999;
+        let at = SECOND * 4999;
         assert_eq!(
-            memory.recommended(at, S * 3).collect::<Vec<_>>(),
+            memory.recommended(at, SECOND * 3).collect::<Vec<_>>(),
             [4999, 4998, 4997]
         );
         assert_eq!(memory.recommended(at, Duration::ZERO).count(), 0);
-        assert_eq!(memory.change(at, S * 4), 2);
+        assert_eq!(memory.change(at, SECOND * 4), 2);
         assert_eq!(memory.recommended.len(), 3601);
     }
 
@@ -155,17 +160,20 @@ mod tests {
             ..HorizontalPodAutoscalerStatus::default()
         };
         let now = "2026-01-01T00:01:00Z".parse().unwrap();
-        let memory = Memory::begin(Some(&status(2, 6)), 6, S * 100, now);
-        assert_eq!(memory.recommended(S * 100, S).collect::<Vec<_>>(), [6]);
+        let memory = Memory::begin(Some(&status(2, 6)), 6, SECOND * 100, now);
+        assert_eq!(
+            memory.recommended(SECOND * 100, SECOND).collect::<Vec<_>>(),
+            [6]
+        );
         assert_eq!(
             (
-                memory.change(S * 100, S * 10),
-                memory.change(S * 100, S * 11)
+                memory.change(SECOND * 100, SECOND * 10),
+                memory.change(SECOND * 100, SECOND * 11)
             ),
             (0, 4)
         );
         assert_eq!(
-            Memory::begin(Some(&status(6, 6)), 6, S * 100, now)
+            Memory::begin(Some(&status(6, 6)), 6, SECOND * 100, now)
                 .changes
                 .len(),
             0

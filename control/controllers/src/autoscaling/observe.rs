@@ -1,4 +1,9 @@
-//! Gathers what a decision needs: the target's scale, its pods, and each metric, a few at a time.
+//! Gathers the inputs for one evaluation of a HorizontalPodAutoscaler: its target's scale, the
+//! target's pods, and its metrics.
+//!
+//! A target with `minReplicas: 0` can be *asleep*: it has no pod, and the Ingress proxies hold the
+//! requests for its Services. Once a proxy reports a request, the target is *in use*, and must be
+//! *woken* (scaled to one replica) without waiting for metrics.
 
 use crate::cluster::Cluster;
 use std::sync::Arc;
@@ -16,23 +21,23 @@ use super::{Signals, sleep};
 use crate::node::unreachable::has_lost_node;
 use crate::workload::pods::is_active;
 
-/// The number of one autoscaler's metrics that are read concurrently. All autoscalers share one identity, and so one
-/// queue in the API server.
-const AT_ONCE: usize = 4;
+/// The number of one autoscaler's metrics that are read concurrently. It is low because all
+/// autoscalers use one service account, and so share one flow control queue in the API server.
+const CONCURRENT_READS: usize = 4;
 /// The timeout for all metrics together. It leaves the evaluation enough time to scale out by those that were read.
 const READ_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Returns the path of the target's scale, and the observations. Metrics are read only if the size does not already
-/// follow from the bounds.
+/// Returns the path of the target's scale, and the observations. Metrics are not read if the new
+/// size is known without them, for example because the target is below `minReplicas`.
 pub async fn observe(
     api: &dyn Api,
     cluster: &Cluster,
-    own: &ObjectName,
+    name: &ObjectName,
     hpa: Arc<HorizontalPodAutoscaler>,
     selectors: &Mutex<Selectors>,
     signals: &Signals,
 ) -> (Option<String>, Observed) {
-    let mut seen = Observed {
+    let mut observed = Observed {
         scale: Err(String::new()),
         pods: Ok(Vec::new()),
         readings: Vec::new(),
@@ -41,68 +46,72 @@ pub async fn observe(
         stranded: 0,
         hpa,
     };
-    let path = match api::scale_path(api, &own.namespace, &seen.hpa.spec.scale_target_ref).await {
-        Ok(path) => path,
-        Err(error) => {
-            seen.scale = Err(error);
-            seen.services = sleep::services(cluster, &seen.hpa, None);
-            return (None, seen);
-        }
-    };
-    seen.scale = api::scale(api, &path)
+    let path =
+        match api::scale_path(api, &name.namespace, &observed.hpa.spec.scale_target_ref).await {
+            Ok(path) => path,
+            Err(error) => {
+                observed.scale = Err(error);
+                observed.services = sleep::services(cluster, &observed.hpa, None);
+                return (None, observed);
+            }
+        };
+    observed.scale = api::scale(api, &path)
         .await
         .map_err(|error| error.to_string());
-    let Ok(scale) = &seen.scale else {
-        seen.services = sleep::services(cluster, &seen.hpa, None);
-        return (Some(path), seen);
+    let Ok(scale) = &observed.scale else {
+        observed.services = sleep::services(cluster, &observed.hpa, None);
+        return (Some(path), observed);
     };
     let selector = selection::parse(&scale.selector);
-    seen.pods = selector
+    observed.pods = selector
         .as_ref()
         .map_err(Clone::clone)
         .and_then(|selector| {
-            selectors.lock().insert(own, selector);
+            selectors.lock().insert(name, selector);
             let selectors = selectors.lock().trie();
             selection::pods(
                 cluster,
-                own,
-                &seen.hpa,
+                name,
+                &observed.hpa,
                 &scale.selector,
                 selector,
                 &selectors,
             )
         });
-    if seen.hpa.spec.min_replicas == Some(0) {
-        let active = seen.pods.iter().flatten().filter(|pod| is_active(pod));
-        seen.stranded =
+    if observed.hpa.spec.min_replicas == Some(0) {
+        let active = observed.pods.iter().flatten().filter(|pod| is_active(pod));
+        observed.stranded =
             caravel_host::blocking(|| active.filter(|pod| has_lost_node(cluster, pod)).count())
                 as i32;
     }
-    let usable = selector.as_ref().ok().filter(|_| seen.pods.is_ok());
-    signals.watch(own, &seen.hpa, usable);
-    if usable.is_some() {
-        seen.services = caravel_host::blocking(|| sleep::services(cluster, &seen.hpa, usable));
+    let usable_selector = selector.as_ref().ok().filter(|_| observed.pods.is_ok());
+    signals.watch(name, &observed.hpa, usable_selector);
+    if usable_selector.is_some() {
+        observed.services =
+            caravel_host::blocking(|| sleep::services(cluster, &observed.hpa, usable_selector));
     }
-    seen.is_in_use = !seen.services.is_empty() && signals.is_in_use(own);
-    let (Some(selector), First::Measure) = (usable, first(&seen, scale)) else {
-        return (Some(path), seen);
+    observed.is_in_use = !observed.services.is_empty() && signals.is_in_use(name);
+    let (Some(selector), First::Measure) = (usable_selector, first(&observed, scale)) else {
+        return (Some(path), observed);
     };
-    let metrics = seen.hpa.spec.metrics.iter().flatten();
+    let metrics = observed.hpa.spec.metrics.iter().flatten();
     let unread = Err("the metrics API did not respond in time".to_owned());
-    seen.readings = vec![unread; metrics.clone().count()];
-    let reads = Vec::from_iter(metrics.zip(&mut seen.readings).map(
+    observed.readings = vec![unread; metrics.clone().count()];
+    let reads = Vec::from_iter(metrics.zip(&mut observed.readings).map(
         |(metric, reading)| async move {
-            *reading = api::read(api, &own.namespace, selector, metric).await;
+            *reading = api::read(api, &name.namespace, selector, metric).await;
         },
     ));
-    let reads = stream::iter(reads).buffer_unordered(AT_ONCE).count();
-    let is_asleep = scale.asked == 0 || sleep::Sleep::of(&seen.hpa).is_asleep;
-    let can_wake = is_asleep && !seen.services.is_empty();
+    let reads = stream::iter(reads)
+        .buffer_unordered(CONCURRENT_READS)
+        .count();
+    let is_asleep = scale.asked == 0 || sleep::Sleep::of(&observed.hpa).is_asleep;
+    let can_wake = is_asleep && !observed.services.is_empty();
     tokio::select! {
         _ = tokio::time::timeout(READ_TIMEOUT, reads) => {}
         // A slow metric must not delay the wake-up for a waiting request.
-        () = signals.until_in_use(own), if can_wake => {}
+        () = signals.until_in_use(name), if can_wake => {}
     }
-    seen.is_in_use |= !seen.services.is_empty() && signals.is_in_use(own);
-    (Some(path), seen)
+    observed.is_in_use |= !observed.services.is_empty() && signals.is_in_use(name);
+    (Some(path), observed)
 }

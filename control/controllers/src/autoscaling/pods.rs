@@ -1,4 +1,5 @@
-//! Groups pods by whether their metrics count, and sums their resource requests.
+//! Groups the pods of an autoscaler's target by whether their metrics count, and sums their
+//! resource requests. An `Outline<Pod>` is a pod without its large fields, which `whole()` adds.
 //!
 //! Follows `pkg/controller/podautoscaler/replica_calculator.go` (`groupPods`, `calculateRequests`).
 
@@ -66,7 +67,8 @@ pub fn grouped(
     groups
 }
 
-/// A pod's first condition may be this much later than the start of its containers.
+/// A node may report a pod's first Ready condition this long after its containers started. A later
+/// change to `False` therefore means that the pod was ready in between.
 const FIRST_STATUS: Duration = Duration::from_secs(5);
 
 /// Whether the pod's CPU sample reflects its work and not its start-up.
@@ -84,12 +86,14 @@ fn has_settled(pod: &Pod, sample: &Sample, tuning: &Tuning, now: Timestamp) -> b
         .as_ref()
         .map_or(Timestamp::MIN, |time| time.0);
     if is_unready {
-        // An unready pod counts if it was ready once. Unlike upstream, this includes a young pod, since overload may be
-        // why it fails its probe.
+        // An unready pod counts if it was ready once, which shows in a condition that changed well
+        // after the start. Unlike in upstream, this includes a pod that started recently, since
+        // overload may be why it fails its probe.
         later(started.0, tuning.readiness_delay) <= changed
             || running_since(pod).is_some_and(|since| later(since, FIRST_STATUS) <= changed)
     } else {
-        // A young pod counts only if its whole sample is from after it became ready.
+        // A pod that started recently counts only if its whole sample is from after it became
+        // ready.
         later(started.0, tuning.cpu_initialization) <= now
             || sample.at >= later(changed, sample.window)
     }
@@ -124,22 +128,25 @@ pub fn requests(
     container: Option<&str>,
     resource: &str,
 ) -> Result<BTreeMap<String, i64>, String> {
-    let of = |pod: &Outline<Pod>| {
+    let name_and_request = |pod: &Outline<Pod>| {
         let name = pod.metadata.name().to_owned();
         let request = request(&pod.whole(), &name, container, resource)?;
         Ok((name, request))
     };
     // Finished and terminating pods are not measured, so they need no requests.
-    pods.iter().filter(|pod| is_active(pod)).map(of).collect()
+    pods.iter()
+        .filter(|pod| is_active(pod))
+        .map(name_and_request)
+        .collect()
 }
 
 fn request(pod: &Pod, name: &str, container: Option<&str>, resource: &str) -> Result<i64, String> {
     let Some(spec) = &pod.spec else { return Ok(0) };
-    let whole = spec
+    let pod_level = spec
         .resources
         .as_ref()
         .and_then(|resources| resources.requests.as_ref());
-    if container.is_none() && whole.is_some_and(|whole| !whole.is_empty()) {
+    if container.is_none() && pod_level.is_some_and(|pod_level| !pod_level.is_empty()) {
         let request = caravel_pod::resources::requests(spec)
             .get(resource)
             .map(Quantity::milli);
@@ -186,12 +193,15 @@ mod tests {
         serde_json::from_value::<Pod>(value).unwrap().into()
     }
 
-    /// Upstream's `TestGroupPods`: seconds ago for the start and for the last change of Ready.
+    /// The cases of upstream's `TestGroupPods`. A young pod is one within `cpu_initialization` of
+    /// its start.
     #[test]
     #[expect(clippy::too_many_lines, reason = "a table of cases")]
     fn pods_count_as_upstream_counts_them() {
         let ago =
             |seconds: i64| caravel_api::time::rfc3339(caravel_api::time::after(now(), -seconds));
+        // `start` and the number in `ready` say how many seconds ago the pod started and its Ready
+        // condition last changed.
         let running = |start: i64, ready: Option<(&str, i64)>| {
             let conditions: Vec<Value> = ready
                 .map(|(status, since)| json!({"type": "Ready", "status": status, "lastTransitionTime": ago(since)}))
@@ -209,6 +219,7 @@ mod tests {
             readiness_delay: Duration::from_secs(10),
             ..Tuning::default()
         };
+        // `window` is the length of the pod's sample in seconds, or `None` if it has no sample.
         for (what, status, window, group) in [
             ("no Ready condition", running(0, None), Some(60), "unready"),
             (
@@ -319,18 +330,18 @@ mod tests {
     #[test]
     fn requests_are_of_the_pod_or_of_a_container() {
         let cpu = |amount: &str| json!({"requests": {"cpu": amount}});
-        let two = json!([{"name": "a", "resources": cpu("100m")}, {"name": "b", "resources": cpu("50m")}]);
-        let one = json!([{"name": "a"}, {"name": "b", "resources": cpu("50m")}]);
+        let both_request = json!([{"name": "a", "resources": cpu("100m")}, {"name": "b", "resources": cpu("50m")}]);
+        let only_b_requests = json!([{"name": "a"}, {"name": "b", "resources": cpu("50m")}]);
         let sidecar = json!([{"name": "i", "resources": cpu("20m")}, {"name": "s", "restartPolicy": "Always", "resources": cpu("50m")}]);
         for (spec, container, want) in [
-            (json!({"containers": two}), None, Ok(150)),
+            (json!({"containers": both_request}), None, Ok(150)),
             (
-                json!({"containers": two, "resources": cpu("800m"), "overhead": {"cpu": "5m"}}),
+                json!({"containers": both_request, "resources": cpu("800m"), "overhead": {"cpu": "5m"}}),
                 None,
                 Ok(805),
             ),
             (
-                json!({"containers": one, "resources": {"requests": {"memory": "1"}}}),
+                json!({"containers": only_b_requests, "resources": {"requests": {"memory": "1"}}}),
                 None,
                 Ok(50),
             ),
@@ -339,34 +350,34 @@ mod tests {
                 None,
                 Err("missing pod-level request for cpu in Pod p"),
             ),
-            (json!({"containers": two}), Some("a"), Ok(100)),
+            (json!({"containers": both_request}), Some("a"), Ok(100)),
             (
-                json!({"containers": two}),
+                json!({"containers": both_request}),
                 Some("c"),
                 Err("container c not found in Pod p"),
             ),
             (
-                json!({"containers": two, "resources": cpu("800m")}),
+                json!({"containers": both_request, "resources": cpu("800m")}),
                 None,
                 Ok(800),
             ),
             (
-                json!({"containers": two, "resources": cpu("800m")}),
+                json!({"containers": both_request, "resources": cpu("800m")}),
                 Some("b"),
                 Ok(50),
             ),
             (
-                json!({"containers": one}),
+                json!({"containers": only_b_requests}),
                 None,
                 Err("missing request for cpu in container a of Pod p"),
             ),
             (
-                json!({"containers": one, "resources": cpu("800m")}),
+                json!({"containers": only_b_requests, "resources": cpu("800m")}),
                 None,
                 Ok(800),
             ),
             (
-                json!({"containers": two, "initContainers": sidecar}),
+                json!({"containers": both_request, "initContainers": sidecar}),
                 None,
                 Ok(200),
             ),

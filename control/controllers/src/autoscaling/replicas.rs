@@ -1,8 +1,9 @@
-//! Computes the number of replicas from measurements: `ceil(pods * usage / target)`, unless the usage is within the
-//! tolerance.
+//! Computes the size (replica count) that an autoscaler's metric proposes: `ceil(pods * usage /
+//! target)`, unless the usage is within the tolerance.
 //!
-//! Pods without metrics are assumed to be on target when scaling in, and idle when scaling out. Unready pods are
-//! assumed to be idle when scaling out. Follows `pkg/controller/podautoscaler/replica_calculator.go`.
+//! Pods without metrics are assumed to be on target when scaling in, and idle when scaling out.
+//! Unready pods are assumed to be idle when scaling out. Follows
+//! `pkg/controller/podautoscaler/replica_calculator.go`.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +15,11 @@ use super::pods::{self, Sample, Samples};
 use crate::query::outline::Outline;
 use crate::workload::pods::{is_ready, phase};
 
-/// If the busiest pod is below this fraction of the target, differences between pods are noise and none counts as
-/// loaded.
-const LOADED: f64 = 0.5;
+/// A scale-down deletes *loaded* pods last. If even the busiest pod is below this fraction of the
+/// target, the differences between pods are noise, and none counts as loaded.
+const LOADED_FRACTION: f64 = 0.5;
 /// A pod is idle below this fraction of the busiest pod's load.
-const IDLE: f64 = 0.25;
+const IDLE_FRACTION: f64 = 0.25;
 
 /// How far the ratio of usage to target may be below or above 1 without causing a rescale.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -28,7 +29,7 @@ pub struct Tolerance {
 }
 
 impl Tolerance {
-    fn holds(self, ratio: f64) -> bool {
+    fn contains(self, ratio: f64) -> bool {
         1.0 - self.down <= ratio && ratio <= 1.0 + self.up
     }
 }
@@ -36,10 +37,8 @@ impl Tolerance {
 /// The inputs of a replica calculation other than the metric values.
 pub struct ReplicaCalculator<'a> {
     pub pods: &'a [Outline<Pod>],
-    /// The target's `spec.replicas`.
-    pub asked: i32,
-    /// The target's `status.replicas`.
-    pub there: i32,
+    pub spec_replicas: i32,
+    pub status_replicas: i32,
     pub tolerance: Tolerance,
     pub tuning: &'a Tuning,
     pub now: Timestamp,
@@ -84,7 +83,7 @@ impl ReplicaCalculator<'_> {
             let request = i128::from(request.copied().unwrap_or(0));
             saturated(request * i128::from(percent.max(100)) / 100)
         };
-        self.weigh(samples, resource, usage, on_target)
+        self.by_pod_samples(samples, resource, usage, on_target)
     }
 
     /// Calculates for an `AverageValue` target of a per-pod metric. `resource` is empty for a custom metric.
@@ -102,12 +101,12 @@ impl ReplicaCalculator<'_> {
                 utilization: None,
             })
         };
-        self.weigh(samples, resource, usage, |_| target)
+        self.by_pod_samples(samples, resource, usage, |_| target)
     }
 
     /// The calculation for a per-pod metric. `on_target` gives the value that is assumed for a pod without a sample
     /// when scaling in.
-    fn weigh(
+    fn by_pod_samples(
         &self,
         mut samples: Samples,
         resource: &str,
@@ -151,9 +150,9 @@ impl ReplicaCalculator<'_> {
         let idle = idle.filter(|unready| !unready.is_empty());
         if idle.is_none() && groups.missing.is_empty() {
             return Ok(propose(if self.is_on_target(ratio, groups.ready as f64) {
-                self.asked
+                self.spec_replicas
             } else {
-                self.in_direction(ratio, up(ratio * groups.ready as f64))
+                self.in_direction(ratio, round_up(ratio * groups.ready as f64))
             }));
         }
         let mut assume = |pod: &String, value| {
@@ -168,60 +167,66 @@ impl ReplicaCalculator<'_> {
             }
         }
         idle.into_iter().flatten().for_each(|pod| assume(pod, 0));
-        let new = usage(&samples)?.ratio;
-        let is_reversed = (ratio < 1.0 && new > 1.0) || (ratio > 1.0 && new < 1.0);
-        let replicas = up(new * samples.len() as f64);
+        let adjusted_ratio = usage(&samples)?.ratio;
+        let is_reversed =
+            (ratio < 1.0 && adjusted_ratio > 1.0) || (ratio > 1.0 && adjusted_ratio < 1.0);
+        let replicas = round_up(adjusted_ratio * samples.len() as f64);
         // The number of measured pods may differ from `spec.replicas`. That must not reverse the direction of scaling.
-        let is_against_metric =
-            (new < 1.0 && replicas > self.asked) || (new > 1.0 && replicas < self.asked);
+        let is_against_metric = (adjusted_ratio < 1.0 && replicas > self.spec_replicas)
+            || (adjusted_ratio > 1.0 && replicas < self.spec_replicas);
         Ok(propose(
-            if self.is_on_target(new, samples.len() as f64) || is_reversed || is_against_metric {
-                self.asked
+            if self.is_on_target(adjusted_ratio, samples.len() as f64)
+                || is_reversed
+                || is_against_metric
+            {
+                self.spec_replicas
             } else {
                 replicas
             },
         ))
     }
 
-    /// Whether the load of `measured` pods is within the tolerance, also if it were spread over `spec.replicas` pods.
-    /// A rollout spreads the same load over more or fewer.
+    /// Whether the ratio is within the tolerance, either as it is or if the same total load were
+    /// spread over `spec.replicas` pods instead of the `measured` ones. During a rollout, more or
+    /// fewer pods share an unchanged load, and that must not cause a rescale.
     fn is_on_target(&self, ratio: f64, measured: f64) -> bool {
-        self.tolerance.holds(ratio)
+        self.tolerance.contains(ratio)
             || self
                 .tolerance
-                .holds(ratio * measured / f64::from(self.asked))
+                .contains(ratio * measured / f64::from(self.spec_replicas))
     }
 
     /// Keeps the size from moving against the metric. During a rollout, more or fewer pods run than `spec.replicas`,
     /// which must not cause a scale-up below the metric's target or a scale-down above it.
     fn in_direction(&self, ratio: f64, replicas: i32) -> i32 {
         if ratio < 1.0 {
-            replicas.min(self.asked)
+            replicas.min(self.spec_replicas)
         } else {
-            replicas.max(self.asked)
+            replicas.max(self.spec_replicas)
         }
     }
 
     /// Calculates for a `Value` target of an object or external metric.
     pub fn by_value(&self, usage: i64, target: i64) -> Result<Proposal, String> {
         let ratio = usage as f64 / target as f64;
-        let replicas = if self.asked == 0 {
-            up(ratio)
-        } else if self.tolerance.holds(ratio) {
-            self.asked
+        let replicas = if self.spec_replicas == 0 {
+            round_up(ratio)
+        } else if self.tolerance.contains(ratio) {
+            self.spec_replicas
         } else if self.pods.is_empty() {
             return Err(format!("unable to calculate ready pods: {NO_PODS}"));
         } else if ratio < 1.0 {
-            // Upstream multiplies by the ready pods here too, and so scales in while a rollout makes some unready.
-            up(ratio * f64::from(self.asked))
+            // Upstream multiplies by the number of ready pods here, and so scales in when a rollout
+            // makes some of them unready. `spec.replicas` avoids that.
+            round_up(ratio * f64::from(self.spec_replicas))
         } else {
             let ready = self
                 .pods
                 .iter()
                 .filter(|pod| phase(pod) == "Running" && is_ready(pod));
             // The extra pods of a rollout do not count.
-            let ready = (ready.count() as f64).min(f64::from(self.asked));
-            up(ratio * ready).max(self.asked)
+            let ready = (ready.count() as f64).min(f64::from(self.spec_replicas));
+            round_up(ratio * ready).max(self.spec_replicas)
         };
         Ok(Proposal {
             replicas,
@@ -234,27 +239,29 @@ impl ReplicaCalculator<'_> {
 
     /// Calculates for an `AverageValue` target of an object or external metric, which is divided among the pods.
     pub fn by_share(&self, usage: i64, target: i64) -> Proposal {
-        let ratio = usage as f64 / (target as f64 * f64::from(self.there));
-        // The tolerance applies to the size that was asked for, since a rollout has more or fewer pods.
-        let ratio_of_asked = usage as f64 / (target as f64 * f64::from(self.asked));
-        let replicas = if self.tolerance.holds(ratio_of_asked) {
-            self.asked
+        let ratio = usage as f64 / (target as f64 * f64::from(self.status_replicas));
+        // The tolerance is applied to `spec.replicas`, because `status.replicas` fluctuates during
+        // a rollout.
+        let ratio_of_spec = usage as f64 / (target as f64 * f64::from(self.spec_replicas));
+        let replicas = if self.tolerance.contains(ratio_of_spec) {
+            self.spec_replicas
         } else {
-            up(usage as f64 / target as f64)
+            round_up(usage as f64 / target as f64)
         };
-        // A custom resource may never report its replicas, and must still scale in.
-        let replicas = if ratio > 1.0 && self.there > 0 {
-            replicas.max(self.asked)
+        // A metric above its target must not scale in. The exception is a `status.replicas` of
+        // zero, which makes `ratio` infinite: some custom resources never report that field.
+        let replicas = if ratio > 1.0 && self.status_replicas > 0 {
+            replicas.max(self.spec_replicas)
         } else {
             replicas
         };
-        let share = match i64::from(self.there) {
+        let average = match i64::from(self.status_replicas) {
             0 => 0,
-            there => (usage as f64 / there as f64).ceil() as i64,
+            status_replicas => (usage as f64 / status_replicas as f64).ceil() as i64,
         };
         Proposal {
             replicas,
-            usage: share,
+            usage: average,
             utilization: None,
             ratio,
             loaded: Vec::new(),
@@ -262,7 +269,8 @@ impl ReplicaCalculator<'_> {
     }
 }
 
-/// The pods that count as loaded. Under even load these are all or none, so that a scale-down still spreads pods over
+/// Returns the pods that count as loaded, which a scale-down deletes last. Under even load, these
+/// are all pods or none, so the usual order of deletion applies, which keeps pods spread over
 /// nodes.
 fn loaded_pods(
     samples: &Samples,
@@ -275,7 +283,7 @@ fn loaded_pods(
         }
     }
     let busiest = ratios.iter().map(|(_, ratio)| *ratio).fold(0.0, f64::max);
-    ratios.retain(|(_, ratio)| busiest >= LOADED && *ratio >= busiest * IDLE);
+    ratios.retain(|(_, ratio)| busiest >= LOADED_FRACTION && *ratio >= busiest * IDLE_FRACTION);
     ratios.into_iter().map(|(pod, _)| pod).collect()
 }
 
@@ -295,11 +303,11 @@ fn utilization(
     if requested == 0 {
         return Err("no metrics returned matched known pods".to_owned());
     }
-    let now = i32::try_from(used * 100 / requested).unwrap_or(i32::MAX);
+    let utilization = i32::try_from(used * 100 / requested).unwrap_or(i32::MAX);
     Ok(Usage {
-        ratio: f64::from(now) / f64::from(percent),
+        ratio: f64::from(utilization) / f64::from(percent),
         average: saturated(used / known.len() as i128),
-        utilization: Some(now),
+        utilization: Some(utilization),
     })
 }
 
@@ -312,7 +320,7 @@ fn saturated(value: i128) -> i64 {
 }
 
 /// Rounds up and saturates. A negative number and NaN give zero.
-fn up(replicas: f64) -> i32 {
+fn round_up(replicas: f64) -> i32 {
     (replicas.ceil() as i32).max(0)
 }
 

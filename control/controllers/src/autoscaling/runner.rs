@@ -1,5 +1,11 @@
-//! Evaluates every HorizontalPodAutoscaler on the leader: when it is created or changed, and then whenever newer
-//! metrics can be available. That is normally every 15 seconds, and at once when a node reports a change of load.
+//! Evaluates every HorizontalPodAutoscaler on the leader: when it is created or changed, and then
+//! whenever newer metrics can be available. That is normally every 15 seconds, and at once when a
+//! node reports a change of load.
+//!
+//! An *evaluation* is one reconcile of one autoscaler. A target with `minReplicas: 0` can be
+//! *asleep*: the Ingress proxies hold its requests while it has no pod, and a request *wakes* it,
+//! which means that it is scaled to one replica. The *drain* is a short wait before the last pod is
+//! stopped.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -39,12 +45,13 @@ const WORKERS: usize = 16;
 const EVALUATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay before a refused watch is retried.
 const WATCH_AGAIN: Duration = Duration::from_millis(200);
-/// The minimum interval between two evaluations of an autoscaler that nodes' reports trigger. It is also the retry
-/// delay of a failed wake-up.
+/// Nodes' load reports trigger an evaluation of the same autoscaler at most this often. It is also
+/// the retry delay of a failed wake-up.
 const SIGNAL_GAP: Duration = Duration::from_secs(1);
-/// The delay of a new leader's first evaluations, until it has metrics.
+/// How long a new leader waits before its first evaluations, so that it has scraped metrics by
+/// then.
 const WARM_UP: Duration = Duration::from_secs(4);
-/// The time that each autoscaler adds to the interval over which the first evaluations are spread.
+/// The first evaluations are spread over this time multiplied by the number of autoscalers.
 const SPREAD_EACH: Duration = Duration::from_millis(20);
 
 struct Shared {
@@ -60,8 +67,9 @@ struct Shared {
     events: mpsc::Sender<EventRecord>,
 }
 
-/// Clears the leader's state when the component's future is dropped. It must not belong to a task, because an aborted
-/// task may be dropped after the next epoch has begun.
+/// Clears the timelines and signals when the future of [`Autoscaler::run`] is dropped. A spawned
+/// task must not own it: an aborted task may be dropped after this server has become the leader
+/// again, and would then clear the new state.
 struct ClearOnDrop {
     timelines: Arc<Timelines>,
     signals: Arc<Signals>,
@@ -86,7 +94,8 @@ pub struct Autoscaler {
 }
 
 impl Autoscaler {
-    /// Runs for one leadership. It returns only if one of its loops has failed.
+    /// Runs for as long as this server is the leader. It returns only if one of its loops has
+    /// failed.
     pub async fn run(self, epoch: Epoch) -> TaskEnded {
         let _clear = ClearOnDrop {
             timelines: self.timelines.clone(),
@@ -180,7 +189,8 @@ async fn control(shared: Arc<Shared>) -> Result<Infallible, JoinError> {
     }
 }
 
-/// Whether an autoscaler was created or deleted, its spec has changed, or it has lost its scale-to-zero annotation.
+/// Whether an autoscaler was created or deleted, its spec has changed, or it has lost the
+/// annotation `caravel.io/scale-to-zero`, which lists the Services that can wake its target.
 fn needs_evaluation(event: &Event) -> bool {
     let before = event.previous.as_ref().map(|before| before.meta.generation);
     // `kubectl replace` removes the annotation without changing the generation.
@@ -198,11 +208,13 @@ struct Evaluated {
     next: Duration,
 }
 
+/// Evaluates an autoscaler with a timeout, and catches panics. The result is `None` if the
+/// autoscaler no longer exists. The supervisor reports a stall if `_busy` is held for too long.
 async fn evaluate_guarded(
     shared: Arc<Shared>,
     memory: Option<Memory>,
     name: ObjectName,
-    _round: Busy,
+    _busy: Busy,
 ) -> (ObjectName, Option<Evaluated>) {
     let evaluation = AssertUnwindSafe(evaluate(&shared, memory, &name)).catch_unwind();
     let why = match timeout(EVALUATION_TIMEOUT, evaluation).await {
@@ -241,7 +253,8 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
     )
     .await;
     drop(snapshot);
-    // The clock starts at `LONGEST`, so that the changes of earlier leaders have times that are not negative.
+    // The monotonic clock starts at the longest stabilization window and not at zero, so that the
+    // rescales of earlier leaders still have times that are not negative.
     let (at, now) = (LONGEST + shared.began.elapsed(), time::now());
     let mut memory = memory.or_else(|| {
         let asked = seen.scale.as_ref().ok()?.asked;
@@ -259,10 +272,12 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
         if let Ok(pods) = &seen.pods
             && rescale.to < rescale.from
         {
-            shared.signals.busy_pods.measured(pods, &decision.loaded);
+            shared.signals.busy_pods.record_load(pods, &decision.loaded);
         }
-        // Before scaling to zero, write the `ScaledToZero` condition. The leader may fail between the writes, and the
-        // target may be unable to keep an annotation.
+        // Before scaling to zero, write the `ScaledToZero` condition. If the leader failed between
+        // the two writes, the next one could otherwise assume that a user had scaled the target to
+        // zero, and would never wake it. The target's own annotation is not enough, because some
+        // kinds of target do not store it.
         let result = match rescale.to {
             0 => write_status(shared, &hpa, &decision, &kept.history).await,
             _ => Ok(()),
@@ -280,7 +295,8 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
         }
         decision.record_rescale(result.map_err(|error| error.to_string()));
     } else if let (Some(path), Ok(scale)) = (&path, &seen.scale) {
-        // Release 0.4 wrote no annotation, and `kubectl replace` removes it.
+        // Restore the target's `caravel.io/autoscaled-to-zero` annotation if it is missing. Release
+        // 0.4 did not write it, and `kubectl replace` removes it.
         let lacks_annotation =
             scale.asked == 0 && !scale.is_autoscaled_to_zero && status::is_scaled_to_zero(&hpa);
         kept.has_annotated &= lacks_annotation;
@@ -301,7 +317,7 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
     } else if decision.sleep.is_asleep && (shared.signals.is_in_use(name) || is_growing) {
         SIGNAL_GAP
     } else {
-        next(&seen, shared.tuning.period, clock::now())
+        next_delay(&seen, shared.tuning.period, clock::now())
     };
     Some(Evaluated { memory, next })
 }
@@ -351,8 +367,8 @@ async fn write_status(
         ));
     };
     let mut new = (*newest).clone();
-    let is_annotated = history.store(&mut new) | decision.sleep.store(&mut new);
-    if !is_annotated && status::has_status(&newest, decision.status()) {
+    let annotations_changed = history.store(&mut new) | decision.sleep.store(&mut new);
+    if !annotations_changed && status::has_status(&newest, decision.status()) {
         return Ok(());
     }
     new.status = Some(decision.status().clone());
@@ -368,7 +384,7 @@ async fn write_status(
 /// The delay until the next evaluation. It aims for just after the oldest pod sample is renewed, so that a new sample
 /// is used at once and not up to a period later. Nodes measure at different times, so the delay is at least a third of
 /// a period. Without pod samples it is one period. Jitter keeps autoscalers out of step.
-fn next(seen: &Observed, period: Duration, now: Timestamp) -> Duration {
+fn next_delay(seen: &Observed, period: Duration, now: Timestamp) -> Duration {
     let samples = seen.readings.iter().filter_map(|reading| match reading {
         Ok(Reading::Pods(samples)) => Some(samples.values()),
         _ => None,

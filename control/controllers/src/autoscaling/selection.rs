@@ -37,7 +37,8 @@ impl Selectors {
         }
     }
 
-    /// A copy in O(1), to search without the lock.
+    /// Returns a copy of the selectors, which the caller can search after it has released its lock.
+    /// Copying takes constant time.
     pub fn trie(&self) -> SelectorTrie {
         self.trie.clone()
     }
@@ -50,11 +51,13 @@ pub const AMBIGUOUS: &str = "AmbiguousSelector";
 /// The reason why an autoscaler has no pods to measure.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Unselected {
-    /// The Event's reason. `reason` is that of the condition, and `message` and `condition` are their respective
-    /// messages.
+    /// The Event's reason.
     pub event: &'static str,
+    /// The reason of the `ScalingActive` condition.
     pub reason: &'static str,
+    /// The Event's message.
     pub message: String,
+    /// The condition's message.
     pub condition: String,
 }
 
@@ -81,8 +84,9 @@ pub fn parse(selector: &str) -> Result<Selector, Unselected> {
     })
 }
 
-/// The pods that `selector` matches in the namespace of the autoscaler `own`. It is an error if another autoscaler has
-/// the same target or selects any of them.
+/// The pods that `selector` matches in the namespace of the autoscaler `own`. It is an error if
+/// another autoscaler has the same target or selects any of them. `text` is the unparsed selector,
+/// for the message.
 pub fn pods(
     cluster: &Cluster,
     own: &ObjectName,
@@ -121,8 +125,8 @@ pub fn pods(
         .collect())
 }
 
-/// The index term for an autoscaler's target. It omits the version, since all versions of a group serve the same
-/// objects.
+/// Returns the key of an autoscaler's target in `BY_TARGET`. It omits the version, since all
+/// versions of a group serve the same objects.
 fn target(hpa: &HorizontalPodAutoscaler) -> String {
     let target = &hpa.spec.scale_target_ref;
     let version = target.api_version.as_deref().unwrap_or_default();

@@ -1,7 +1,12 @@
-//! Turns the load that nodes report between scrapes into immediate evaluations of the affected autoscalers (ADR 62).
+//! Turns the load that nodes report between scrapes into immediate evaluations (reconciles) of the
+//! affected HorizontalPodAutoscalers.
 //!
-//! A node's report is trusted only for Services that the built-in proxy routes to, since the node could just as well
-//! send those a request.
+//! Nodes report sharp rises of load, and the Services for which their Ingress proxy has requests.
+//! Such a Service is *in use*, and its autoscaler keeps at least one replica, even with
+//! `minReplicas: 0`.
+//!
+//! A report of requests is accepted only for a Service that an Ingress or a Gateway routes to. This
+//! gives a compromised node no new power, since it could just as well send that Service a request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,7 +56,9 @@ static INGRESSES_BY_SERVICE: Index<Ingress> = Index::new(|ingress| {
         .collect()
 });
 
-/// The published routes of Gateways, by `namespace/name` and by the namespace of each of their Services.
+/// Indexes the ConfigMaps in which the Gateway controller publishes routes for the proxies. Each is
+/// found under the `namespace/name` of every Service that it routes to, and under that namespace
+/// alone.
 static ROUTES_BY_SERVICE: Index<ConfigMap> = Index::of_entry(|entry| {
     let services = route_services(entry).unwrap_or_default().into_iter();
     services
@@ -74,6 +81,7 @@ fn route_services(entry: &Arc<Entry>) -> Option<Vec<ObjectName>> {
     }
 }
 
+/// Whether a Gateway routes to `term`, which is a Service as `namespace/name`, or a namespace.
 fn has_route(snapshot: &Snapshot, term: &str) -> bool {
     let mut routes = snapshot.lookup(&ROUTES_BY_SERVICE, Some(gateways::NAMESPACE), term);
     routes.next().is_some()
@@ -89,12 +97,15 @@ pub fn gateway_namespaces(snapshot: &Snapshot) -> Vec<String> {
         .collect()
 }
 
+/// The state that is shared between the receivers of the nodes' reports and the autoscaler's loop.
 #[derive(Default)]
 pub struct Signals {
     pub busy_pods: Arc<BusyPods>,
     /// The pod selectors of the autoscalers that have a CPU metric.
     by_cpu: Mutex<Selectors>,
+    /// For each autoscaler, until when one of its Services counts as in use.
     in_use_until: Mutex<BTreeMap<ObjectName, Instant>>,
+    /// The autoscalers to evaluate at once. `arrived` is notified when one is added.
     due: Mutex<BTreeSet<ObjectName>>,
     arrived: Notify,
     came_into_use: Notify,
@@ -118,6 +129,7 @@ impl Signals {
         entries.map(|entry| entry.key.object()).collect()
     }
 
+    /// Asks for an immediate evaluation of these autoscalers.
     pub fn evaluate(&self, autoscalers: impl IntoIterator<Item = ObjectName>) {
         let mut due = self.due.lock();
         due.extend(autoscalers);

@@ -1,14 +1,17 @@
-//! Scaling to zero behind the built-in proxy (ADR 62).
+//! Lets an autoscaler scale its target to zero, and back when a request arrives at the built-in
+//! Ingress proxy.
 //!
-//! An autoscaler's Services are *asleep* while the proxies must hold their requests, because the target has no pod or
-//! is about to lose its last. The state and the Services are stored in an annotation of the autoscaler, and the state
-//! is copied to those Services' EndpointSlices.
+//! An autoscaler's Services are those that route only to its target's pods. They are *asleep* while
+//! the proxies must hold their requests, because the target has no pod or is about to lose its
+//! last, and *awake* otherwise. The state and the Services are stored in the autoscaler's
+//! annotation `caravel.io/scale-to-zero`. The state is copied to those Services' EndpointSlices,
+//! where the proxies read it. For a Service `web`, the annotation changes like this:
 //!
 //! ```text
 //! awake:web    the metrics recommend zero replicas
 //! asleep:web   the proxies hold new requests; after DRAIN, the target is scaled to zero
 //! asleep:web   a node reports a waiting request, and the target is scaled to one
-//! awake:web
+//! awake:web    the proxies forward the held requests once the pod is ready
 //! ```
 
 use std::collections::BTreeMap;
@@ -29,8 +32,8 @@ use crate::query::selectors::{Selects as _, selecting};
 use crate::query::summary::versions;
 use crate::workload::pods::is_active;
 
-/// The time from telling the proxies to hold new requests until the last pods are stopped. Nodes report earlier
-/// requests meanwhile.
+/// The time from telling the proxies to hold new requests until the last pods are stopped. It lets
+/// the nodes report requests that are already in flight, which cancels the scale-down.
 pub const DRAIN: Duration = Duration::from_secs(2);
 const MAX_SERVICES: usize = 100;
 
@@ -79,7 +82,8 @@ impl Sleep {
     }
 }
 
-/// The value of the scale-to-zero annotation for a Service's EndpointSlices.
+/// The value of the scale-to-zero annotation for a Service's EndpointSlices. If several autoscalers
+/// list the Service, it is asleep only if all of them are.
 pub fn state_of(cluster: &Cluster, service: &ObjectName) -> Option<&'static str> {
     let autoscalers = cluster.lookup(&BY_SERVICE, Some(&service.namespace), &service.name);
     let states =
@@ -89,7 +93,7 @@ pub fn state_of(cluster: &Cluster, service: &ObjectName) -> Option<&'static str>
         .map(|is_asleep| if is_asleep { ASLEEP } else { AWAKE })
 }
 
-/// The Services for which a changed autoscaler may change [`state_of`].
+/// Returns the Services whose [`state_of`] may differ after this change to an autoscaler.
 pub fn changed_services(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] = versions::<HorizontalPodAutoscaler>(changed)
         .map(|hpa| hpa.map(|hpa| Sleep::of(&hpa)).unwrap_or_default());
@@ -102,8 +106,9 @@ pub fn changed_services(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
-/// The Services that route to the target's pods and no others, if the autoscaler may scale to zero and back. `selector` is that of
-/// the target's scale, if it could be read.
+/// The Services that route to the target's pods and no others, if the autoscaler may scale to zero
+/// and back. `selector` is the pod selector from the target's scale, or `None` if that could not be
+/// read.
 pub(super) fn services(
     cluster: &Cluster,
     hpa: &HorizontalPodAutoscaler,
@@ -154,6 +159,7 @@ pub(super) fn services(
         .collect()
 }
 
+/// Reads the autoscaler's target from the store, as JSON.
 fn target(cluster: &Cluster, namespace: &str, hpa: &HorizontalPodAutoscaler) -> Option<Value> {
     let (target, catalog) = (&hpa.spec.scale_target_ref, cluster.catalog());
     let (group, _) = caravel_api::kinds::split_api_version(target.api_version.as_deref()?);

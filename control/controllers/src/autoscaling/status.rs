@@ -12,6 +12,7 @@ use super::sleep::Sleep;
 /// The condition that distinguishes a target that its autoscaler scaled to zero from one that a user did.
 const SCALED_TO_ZERO: &str = "ScaledToZero";
 
+/// Whether this autoscaler has scaled its target to zero.
 pub fn is_scaled_to_zero(hpa: &HorizontalPodAutoscaler) -> bool {
     let mut conditions = hpa
         .status
@@ -20,8 +21,9 @@ pub fn is_scaled_to_zero(hpa: &HorizontalPodAutoscaler) -> bool {
         .flatten()
         .peekable();
     if conditions.peek().is_none() {
-        // The autoscaler was restored without its status. In a backup of release 0.4, the target has no annotation
-        // either.
+        // The autoscaler was restored from a backup without its status, so use its annotation
+        // `caravel.io/scale-to-zero`, which says whether the target is asleep (at zero and waiting
+        // for a request). If release 0.4 made the backup, there is no other record of that.
         return Sleep::of(hpa).is_asleep;
     }
     conditions.any(|condition| condition.type_ == SCALED_TO_ZERO && condition.status == "True")
@@ -45,6 +47,7 @@ impl Draft {
         }
     }
 
+    /// Sets the condition of type `kind`.
     pub fn condition(&mut self, kind: &str, is_true: bool, reason: &str, message: &str) {
         let status = if is_true { "True" } else { "False" };
         let conditions = self.status.conditions.get_or_insert_default();
@@ -68,6 +71,7 @@ impl Draft {
         condition.observed_generation = self.generation;
     }
 
+    /// Sets the condition `ScaledToZero`.
     pub fn scaled_to_zero(&mut self, is_true: bool) {
         let (reason, message) = if is_true {
             (

@@ -1,6 +1,7 @@
-//! The last hour of each autoscaler, for the web UI: replicas, metrics with their targets, and the reason for each decision.
+//! Records the last hour of each HorizontalPodAutoscaler, for the web UI: replicas, metrics with
+//! their targets, and the reason for each decision.
 //!
-//! Kept in the leader's memory only. The autoscaler never reads it.
+//! The record is kept only in the leader's memory, and never affects a decision.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -86,14 +87,14 @@ impl Timelines {
         let at = u32::try_from(now).unwrap_or(0);
         timeline.record(hpa, decision.status(), at);
         let from = decision.status().current_replicas.unwrap_or(0);
-        // A rescale that failed leaves the status as it was.
+        // Ignore a rescale that failed. It can be recognized by an unchanged `desiredReplicas`.
         let rescale = (decision.rescale.as_ref())
             .filter(|rescale| rescale.to == decision.status().desired_replicas);
         let reason = graph_data::reason(
             decision.status(),
             rescale.map(|rescale| rescale.why.as_str()),
         );
-        timeline.explain(
+        timeline.record_reason(
             at,
             from,
             rescale.map_or(from, |rescale| rescale.to),
@@ -129,23 +130,23 @@ impl Timeline {
                 .current_metrics
                 .as_ref()
                 .and_then(|all| all.get(index));
-            let Some(now) = graph_data::metric(spec, measured) else {
+            let Some(plotted) = graph_data::metric(spec, measured) else {
                 continue;
             };
             let known = before
                 .iter()
-                .position(|metric| metric.name == now.name && metric.unit == now.unit);
+                .position(|metric| metric.name == plotted.name && metric.unit == plotted.unit);
             let mut points =
                 known.map_or_else(Points::default, |position| before.remove(position).points);
-            if let Some(value) = now.value {
-                points.push(at, value, now.target);
+            if let Some(value) = plotted.value {
+                points.push(at, value, plotted.target);
             }
-            let (name, unit) = (now.name, now.unit);
+            let (name, unit) = (plotted.name, plotted.unit);
             self.metrics.push(Metric { name, unit, points });
         }
     }
 
-    fn explain(&mut self, at: u32, from: i32, to: i32, reason: &str) {
+    fn record_reason(&mut self, at: u32, from: i32, to: i32, reason: &str) {
         let reason: Box<str> = reason.chars().take(MAX_REASON_CHARS).collect();
         let is_repeated = |last: &Reason| (last.from, last.to, &last.reason) == (from, to, &reason);
         if !self.decisions.back().is_some_and(is_repeated) {
@@ -190,12 +191,12 @@ mod tests {
                 .collect::<Vec<_>>()
         };
         for (at, to, reason) in [(0, 1, "a"), (15, 1, "a"), (30, 2, "b"), (45, 1, "a")] {
-            timeline.explain(at, 1, to, reason);
+            timeline.record_reason(at, 1, to, reason);
         }
         assert_eq!(times(&timeline), [0, 30, 45]);
-        timeline.explain(HOUR + 40, 1, 1, "a");
+        timeline.record_reason(HOUR + 40, 1, 1, "a");
         assert_eq!(times(&timeline), [30, 45]);
-        (0..1000).for_each(|to| timeline.explain(HOUR + 50, 1, to, &"x".repeat(9000)));
+        (0..1000).for_each(|to| timeline.record_reason(HOUR + 50, 1, to, &"x".repeat(9000)));
         assert_eq!(timeline.decisions.len(), MAX_REASONS);
         assert_eq!(timeline.decisions[0].reason.len(), MAX_REASON_CHARS);
     }

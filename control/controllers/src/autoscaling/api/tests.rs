@@ -8,19 +8,22 @@ use crate::testing::cluster;
 
 const AT: &str = "2026-01-01T00:00:00Z";
 
-async fn read_one(path: &str, answer: Value, metric: Value) -> Result<Reading, String> {
+/// Reads `metric` from a fake API that returns `response` for every path that starts with `path`.
+async fn read_one(path: &str, response: Value, metric: Value) -> Result<Reading, String> {
     let (store, executor) = cluster(&[] as &[&str]).await;
     let api = FakeApi::new(store, executor);
-    api.answer(
+    api.set_response(
         "/apis/custom.metrics.k8s.io",
         json!({"preferredVersion": {"version": "v1beta2"}}),
     );
-    api.answer(path, answer);
+    api.set_response(path, response);
     let spec = serde_json::from_value(metric).unwrap();
     let selector = Selector::parse("app=web,tier in (a,b)").unwrap();
     read(&*api, "n", &selector, &spec).await
 }
 
+/// Converts a result to JSON: a single value, a map from each pod to its value and its window in
+/// seconds, or the error. Values are in thousandths.
 fn values(found: Result<Reading, String>) -> Value {
     match found {
         Ok(Reading::Value(value)) => value.into(),
@@ -131,11 +134,11 @@ async fn metrics_are_read_where_upstream_reads_them() {
 async fn scales_are_found_by_discovery_where_the_kind_is_not_built_in() {
     let (store, executor) = cluster(&[] as &[&str]).await;
     let api = FakeApi::new(store, executor);
-    api.answer(
+    api.set_response(
         "/apis/example.com",
         json!({"versions": [{"version": "v2"}]}),
     );
-    api.answer("/apis/example.com/v2", json!({"resources": [{"name": "mills/scale", "kind": "Scale"}, {"name": "mills", "kind": "Mill"}]}));
+    api.set_response("/apis/example.com/v2", json!({"resources": [{"name": "mills/scale", "kind": "Scale"}, {"name": "mills", "kind": "Mill"}]}));
     for (version, kind, want) in [
         (
             "apps/v1",

@@ -1,6 +1,13 @@
-//! A property: with one metric above its target, a workload never shrinks and never stays at zero, whatever else is the case.
+//! A property test of the autoscaler: while one metric is above its target, a workload never
+//! shrinks and never stays at zero, whatever its pods, policies and other metrics are.
 //!
-//! A failure is printed in the notation of `decisions.txt`.
+//! Each random case is a row in the text notation of `decisions.txt`, and is printed on failure:
+//!
+//! - The workload is `REPLICAS MIN-MAX`, followed by options. `status_replicas` is `status.replicas`,
+//!   `asleep` and `annotated` mean that the autoscaler scaled it to zero, and `routed` that a
+//!   request can scale it up again.
+//! - Each pod is a letter for its state, such as `R` for ready and `U` for unready.
+//! - Each metric is its kind, its target and its values, in thousandths. `-` is a missing value.
 
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
@@ -8,7 +15,8 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::table_tests::Scenario;
 
-/// Each has the target 500m. Only the first two have a value without pods.
+/// The kinds of metric, each with a target of 500m. `value` and `share` are object or external
+/// metrics, with a `Value` and an `AverageValue` target. Only they have a value without pods.
 const METRICS: [&str; 7] = [
     "value 500",
     "share 500",
@@ -18,16 +26,20 @@ const METRICS: [&str; 7] = [
     "memory 500",
     "memory 50%",
 ];
+/// Metric values above the target.
 const ABOVE: [i64; 6] = [501, 520, 560, 900, 5000, i64::MAX];
+/// Values for the other metrics, on either side of the target.
 const ANY: [i64; 7] = [-9, 0, 0, 0, 100, 480, 700];
-/// Longer than every stabilization window below.
+/// The time of the second evaluation. It is later than every stabilization window below.
 const LATER_SECONDS: u64 = 301;
 
 fn pick<T: Copy>(random: &mut StdRng, choices: &[T]) -> T {
     *choices.choose(random).unwrap()
 }
 
-fn metric(random: &mut StdRng, kind: &str, levels: &[i64], pods: usize, sharers: i64) -> String {
+/// A metric of `kind` near one of `levels`. The value of a `share` metric is the total for
+/// `replicas`.
+fn metric(random: &mut StdRng, kind: &str, levels: &[i64], pods: usize, replicas: i64) -> String {
     let level = pick(random, levels);
     let sample = |_| {
         if random.random_bool(0.2) {
@@ -38,11 +50,13 @@ fn metric(random: &mut StdRng, kind: &str, levels: &[i64], pods: usize, sharers:
     };
     match kind {
         "value 500" => format!("{kind} {level}"),
-        "share 500" => format!("{kind} {}", level.saturating_mul(sharers)),
+        "share 500" => format!("{kind} {}", level.saturating_mul(replicas)),
         _ => format!("{kind} {}", Vec::from_iter((0..pods).map(sample)).join(" ")),
     }
 }
 
+/// Random scaling rules: a `selectPolicy`, two policies as `VALUE/PERIOD`, a stabilization window
+/// and a tolerance.
 fn rules(random: &mut StdRng, selections: &[&str]) -> String {
     let policies = ["1/15", "4/600", "1%/60", "50%/1800", "100%/15", "900%/60"];
     let choices = [
@@ -55,6 +69,7 @@ fn rules(random: &mut StdRng, selections: &[&str]) -> String {
     choices.map(|choices| pick(random, choices)).join(",")
 }
 
+/// Random earlier recommendations or rescales, each as `REPLICAS@AGE_IN_SECONDS`.
 fn history(random: &mut StdRng, least: i32) -> String {
     let event = |age| {
         random
@@ -68,10 +83,16 @@ fn history(random: &mut StdRng, least: i32) -> String {
 fn with_demand_above_the_target_a_workload_never_shrinks_or_stays_at_zero() {
     for seed in 0..3000 {
         let random = &mut StdRng::seed_from_u64(seed);
-        let asked: i32 = pick(random, &[0, 1, 1, 2, 3, 8]);
-        let there = pick(random, &[asked, asked, 0, 1, 2, asked + 2]);
+        let spec_replicas: i32 = pick(random, &[0, 1, 1, 2, 3, 8]);
+        let status_replicas = pick(
+            random,
+            &[spec_replicas, spec_replicas, 0, 1, 2, spec_replicas + 2],
+        );
         let mut target = vec![
-            format!("{asked} {}-8 there={there}", pick(random, &[0, 0, 1, 2])),
+            format!(
+                "{spec_replicas} {}-8 there={status_replicas}",
+                pick(random, &[0, 0, 1, 2])
+            ),
             format!(
                 "recommended={} changed={}",
                 history(random, 0),
@@ -85,21 +106,32 @@ fn with_demand_above_the_target_a_workload_never_shrinks_or_stays_at_zero() {
             let selections = ["Disabled", "Max", "Min"];
             target.push(format!(
                 "up={}",
-                rules(random, &selections[usize::from(asked == 0)..])
+                rules(random, &selections[usize::from(spec_replicas == 0)..])
             ));
             target.push(format!("down={}", rules(random, &selections)));
         }
-        let count = there + pick(random, &[0, 0, 1]);
-        let sharers = i64::from(if there > 0 { there } else { asked.max(1) });
+        let count = status_replicas + pick(random, &[0, 0, 1]);
+        let replicas = i64::from(if status_replicas > 0 {
+            status_replicas
+        } else {
+            spec_replicas.max(1)
+        });
         let pods = String::from_iter((0..count).map(|_| char::from(pick(random, b"RRRRUYyPFT"))));
-        let kind = pick(random, if asked == 0 { &METRICS[..2] } else { &METRICS });
-        let mut metrics = vec![metric(random, kind, &ABOVE, pods.len(), sharers)];
+        let kind = pick(
+            random,
+            if spec_replicas == 0 {
+                &METRICS[..2]
+            } else {
+                &METRICS
+            },
+        );
+        let mut metrics = vec![metric(random, kind, &ABOVE, pods.len(), replicas)];
         for _ in 0..random.random_range(0..3) {
             let kind = pick(random, &METRICS);
             metrics.push(if random.random_bool(0.2) {
                 format!("{kind} fails")
             } else {
-                metric(random, kind, &ANY, pods.len(), sharers)
+                metric(random, kind, &ANY, pods.len(), replicas)
             });
         }
         metrics.shuffle(random);
@@ -108,7 +140,7 @@ fn with_demand_above_the_target_a_workload_never_shrinks_or_stays_at_zero() {
         let mut scenario = Scenario::parse(&target, &pods, &metrics, random.random());
         let sizes = [0, LATER_SECONDS].map(|seconds| scenario.evaluate(seconds).0);
         assert!(
-            sizes[0] >= asked && sizes[1] >= asked.max(1),
+            sizes[0] >= spec_replicas && sizes[1] >= spec_replicas.max(1),
             "seed {seed} | {target} | {pods} | {metrics} | {sizes:?}"
         );
     }

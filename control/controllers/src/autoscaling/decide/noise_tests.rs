@@ -1,4 +1,7 @@
-//! Simulates noisy load with one step, through the nodes' detector of load rises and the autoscaler's decisions.
+//! Simulates an autoscaler under noisy CPU load, in ticks of half a second.
+//!
+//! The autoscaler evaluates after each periodic scrape. It also evaluates when the `Detector`,
+//! which runs on each node, reports a sharp rise of the load between two scrapes.
 
 use std::collections::VecDeque;
 
@@ -11,41 +14,44 @@ use super::tests::{samples, seen};
 use super::*;
 use crate::autoscaling::memory::LONGEST;
 
+/// The number of ticks between two scrapes.
 const SCRAPE: u32 = 30;
+/// The tick at which the load steps up.
 const STEP: u32 = 3607;
 const END: u32 = 7200;
 
-/// From 1.8 to 4.8 cores.
+/// Returns the load in cores at each tick: 1.8 before [`STEP`] and 4.8 after, with 50% noise.
 fn noisy_step(seed: u64) -> impl FnMut(u32) -> f64 {
     let mut random = StdRng::seed_from_u64(seed);
     move |tick| (if tick < STEP { 1.8 } else { 4.8 }) * random.random_range(0.5..1.5)
 }
 
-/// The ticks at which the size changed, with the new sizes. The target is half a core each.
+/// Returns the ticks at which the autoscaler rescaled, with the new replica counts. Its target is
+/// half a core for each pod.
 fn simulate(mut load_at: impl FnMut(u32) -> f64, behavior: &Value) -> Vec<(u32, i32)> {
     let cpu = json!({"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 50}}});
     let spec = json!({"maxReplicas": 50, "metrics": [cpu], "behavior": behavior});
     let (mut replicas, mut memory, mut changes) = (4, Memory::default(), Vec::new());
-    let (mut detector, mut measured, mut recent) =
+    let (mut detector, mut measurement_end, mut recent) =
         (Detector::starting_at(0.45), None, VecDeque::new());
     for tick in 1..END {
         let load = load_at(tick);
         recent.push_front(load);
         recent.truncate(SCRAPE as usize);
         if detector.observe(load / f64::from(replicas), 0.02).is_some() {
-            measured = Some(tick + MEASURED_TICKS);
+            measurement_end = Some(tick + MEASURED_TICKS);
         }
-        let window = match measured.take_if(|end| *end == tick) {
+        let window = match measurement_end.take_if(|end| *end == tick) {
             Some(_) => MEASURED_TICKS,
             None if tick % SCRAPE == 0 => SCRAPE,
             None => continue,
         };
         let total: f64 = recent.iter().take(window as usize).sum();
-        let each = (1000.0 * total / f64::from(window) / f64::from(replicas)) as i64;
+        let millicores_per_pod = (1000.0 * total / f64::from(window) / f64::from(replicas)) as i64;
         let seen = seen(
             spec.clone(),
             replicas,
-            vec![samples(&vec![each; replicas as usize])],
+            vec![samples(&vec![millicores_per_pod; replicas as usize])],
         );
         let at = LONGEST + TICK * tick;
         let decision = decide(
@@ -68,15 +74,15 @@ fn simulate(mut load_at: impl FnMut(u32) -> f64, behavior: &Value) -> Vec<(u32, 
 fn noise_does_not_flap_and_a_step_is_followed_within_seconds() {
     for seed in 0..8 {
         let changes = simulate(noisy_step(seed), &Value::Null);
-        let story = format!("seed {seed}: {changes:?}");
+        let context = format!("seed {seed}: {changes:?}");
         let first = changes.iter().find(|(tick, _)| *tick >= STEP).unwrap();
-        assert!(first.0 <= STEP + 6, "{story}");
-        assert!(changes.len() <= 8, "{story}");
-        assert!((10..=13).contains(&changes.last().unwrap().1), "{story}");
+        assert!(first.0 <= STEP + 6, "{context}");
+        assert!(changes.len() <= 8, "{context}");
+        assert!((10..=13).contains(&changes.last().unwrap().1), "{context}");
         for pair in changes.windows(2).filter(|pair| pair[1].1 < pair[0].1) {
             assert!(
                 TICK * (pair[1].0 - pair[0].0) >= Tuning::default().downscale_window,
-                "{story}"
+                "{context}"
             );
         }
     }
@@ -86,7 +92,7 @@ fn noise_does_not_flap_and_a_step_is_followed_within_seconds() {
 fn periodic_bursts_do_not_keep_a_workload_scaled_out() {
     let changes = simulate(|tick| if tick % 44 < 4 { 2.0 } else { 0.05 }, &Value::Null);
     let (tick, replicas) = *changes.last().unwrap();
-    // Two is its `minReplicas`.
+    // The autoscaler's `minReplicas` is two.
     assert!(replicas == 2 && tick < STEP, "{changes:?}");
 }
 

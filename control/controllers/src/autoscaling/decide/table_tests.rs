@@ -1,4 +1,13 @@
-//! Runs the decisions in `decisions.txt`, whose header explains its notation.
+//! Runs the autoscaler's decision function on each row of `decisions.txt`. A row looks like this:
+//!
+//! ```text
+//! label | 4 1-9 | RRRR | cpu 40% 500 600 600 700 | 6 | averageUtilization:60
+//! ```
+//!
+//! After the label come the target (`spec.replicas`, the bounds, and options), its pods, the
+//! metrics, the expected size, and texts that the status or the Events must contain. The header of
+//! `decisions.txt` lists the options. Each row runs in two variants: with Resource and Object
+//! metrics, and with ContainerResource and External ones.
 
 use std::time::Duration;
 
@@ -13,10 +22,11 @@ use crate::testing::now;
 
 const AT: Moment = Duration::from_secs(10_000);
 
-/// The middle columns of a row.
+/// The inputs of a decision, parsed from a row's target, pods and metrics.
 pub(super) struct Scenario {
     seen: Observed,
     memory: Memory,
+    /// Whether the write of the new scale fails.
     is_refused: bool,
 }
 
@@ -24,6 +34,8 @@ fn number(text: &str) -> i32 {
     text.parse().expect(text)
 }
 
+/// `state` is `R` (ready), `U` (never ready), `Y` (just started and ready), `y` (just started and
+/// unready), `P` (pending), `F` (failed) or `T` (terminating).
 fn pod(index: usize, state: char, request: &str) -> Outline<Pod> {
     let started = time::rfc3339(time::after(
         now(),
@@ -48,7 +60,9 @@ fn pod(index: usize, state: char, request: &str) -> Outline<Pod> {
     from_value::<Pod>(pod).unwrap().into()
 }
 
-/// `variant` selects ContainerResource instead of Resource, and External instead of Object.
+/// Parses a metric (its name, its target and its values in thousandths) into a spec and a reading.
+/// `value` and `share` are Object metrics with a `Value` and an `AverageValue` target. `variant`
+/// selects ContainerResource instead of Resource, and External instead of Object.
 fn metric(text: &str, variant: bool) -> (Value, Result<Reading, String>) {
     let words = Vec::from_iter(text.split_whitespace());
     let (name, values) = (words[0], &words[2..]);
@@ -84,7 +98,9 @@ fn metric(text: &str, variant: bool) -> (Value, Result<Reading, String>) {
     (json!({"type": kind, field: source}), reading)
 }
 
-/// `default` has the policies that the API fills in.
+/// Parses scaling rules: policies as `VALUE/PERIOD`, a window as `60s`, a tolerance as `~0.1`, and
+/// a `selectPolicy`. If `text` has no policy, those in `default` apply, as the API server would
+/// set.
 fn rules(text: &str, default: &str) -> Value {
     let default = if text.contains('/') { "" } else { default };
     let mut rules = json!({});
@@ -112,6 +128,7 @@ fn rules(text: &str, default: &str) -> Value {
     rules
 }
 
+/// Parses earlier recommendations or rescales, each written as `REPLICAS@AGE_IN_SECONDS`.
 fn events(text: &str) -> impl Iterator<Item = (Moment, i32)> {
     text.split_terminator(',').map(|event| {
         let (value, age) = event.split_once('@').unwrap();
@@ -155,7 +172,7 @@ impl Scenario {
         }
         let scale = Scale {
             asked,
-            there: option("there").map_or(asked, number),
+            status_replicas: option("there").map_or(asked, number),
             is_autoscaled_to_zero: option("annotated").is_some(),
             ..Scale::default()
         };
@@ -180,7 +197,9 @@ impl Scenario {
         }
     }
 
-    /// The target's size after an evaluation so many seconds from now. Draining counts as zero.
+    /// Evaluates the autoscaler after `seconds`, and returns the target's size and the decision. A
+    /// target that is draining (waiting for its last requests before it scales to zero) counts as
+    /// zero.
     pub fn evaluate(&mut self, seconds: u64) -> (i32, Decision) {
         let at = AT + Duration::from_secs(seconds);
         let mut decision = decide(&self.seen, &mut self.memory, &Tuning::default(), at, now());

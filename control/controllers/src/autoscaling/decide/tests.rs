@@ -1,4 +1,5 @@
-//! Tests whole decisions: their conditions and Events, and that missing data never causes a scale-down.
+//! Tests the autoscaler's decisions: their conditions and Events, and that missing data never
+//! causes a scale-down.
 
 use std::time::Duration;
 
@@ -14,14 +15,14 @@ use crate::testing::now;
 const AT: Moment = Duration::from_secs(10_000);
 
 fn hpa(spec: Value) -> Arc<HorizontalPodAutoscaler> {
-    let mut whole = json!({"scaleTargetRef": {"kind": "Deployment", "name": "d"}, "minReplicas": 2, "maxReplicas": 10});
-    whole
+    let mut merged = json!({"scaleTargetRef": {"kind": "Deployment", "name": "d"}, "minReplicas": 2, "maxReplicas": 10});
+    merged
         .as_object_mut()
         .unwrap()
         .extend(spec.as_object().unwrap().clone());
     Arc::new(
         serde_json::from_value(
-            json!({"metadata": {"name": "a", "namespace": "n", "generation": 3}, "spec": whole}),
+            json!({"metadata": {"name": "a", "namespace": "n", "generation": 3}, "spec": merged}),
         )
         .unwrap(),
     )
@@ -56,12 +57,13 @@ pub(super) fn samples(values: &[i64]) -> Result<Reading, String> {
     Ok(Reading::Pods(all))
 }
 
+/// The observations for a target with `asked` replicas, all of which are ready.
 pub(super) fn seen(spec: Value, asked: i32, readings: Vec<Result<Reading, String>>) -> Observed {
     Observed {
         hpa: hpa(spec),
         scale: Ok(Scale {
             asked,
-            there: asked,
+            status_replicas: asked,
             selector: "app=web".to_owned(),
             ..Scale::default()
         }),
@@ -82,7 +84,7 @@ fn queue(target: &str) -> Value {
 }
 
 /// The conditions and Events as text, one on each line.
-fn told(decision: &Decision) -> String {
+fn conditions_and_events(decision: &Decision) -> String {
     let conditions = decision.status().conditions.iter().flatten();
     let conditions = conditions.map(|one| {
         format!(
@@ -113,7 +115,7 @@ fn the_largest_metric_counts_and_is_named() {
     assert_eq!((rescale.from, rescale.to), (3, 6));
     decision.record_rescale(Ok(()));
     assert_eq!(
-        told(&decision),
+        conditions_and_events(&decision),
         "AbleToScale True SucceededRescale: the HPA controller was able to update the target scale to 6
 ScalingActive True ValidMetricFound: the HPA was able to successfully calculate a replica count from cpu resource utilization (percentage of request)
 ScalingLimited False DesiredWithinRange: the desired count is within the acceptable range
@@ -142,17 +144,17 @@ event SuccessfulRescale: New size: 6; reason: cpu resource utilization (percenta
 
 #[test]
 fn failures_are_reported_in_upstreams_words() {
-    let gone = "unable to get metrics for resource cpu: unable to fetch metrics from resource metrics API: the server could not find the requested resource (get pods.metrics.k8s.io)";
-    let seen = seen(json!({"metrics": [cpu()]}), 3, vec![Err(gone.to_owned())]);
+    let error = "unable to get metrics for resource cpu: unable to fetch metrics from resource metrics API: the server could not find the requested resource (get pods.metrics.k8s.io)";
+    let seen = seen(json!({"metrics": [cpu()]}), 3, vec![Err(error.to_owned())]);
     let decision = decide(&seen, &mut Memory::default(), &Tuning::default(), AT, now());
     assert_eq!(decision.rescale, None);
     assert_eq!(
-        told(&decision),
+        conditions_and_events(&decision),
         format!(
             "AbleToScale True SucceededGetScale: the HPA controller was able to get the target's current scale
-ScalingActive False FailedGetResourceMetric: the HPA was unable to compute the replica count: failed to get cpu utilization: {gone}
-event FailedGetResourceMetric: failed to get cpu utilization: {gone}
-event FailedComputeMetricsReplicas: invalid metrics (1 invalid out of 1), first error is: failed to get cpu resource metric value: failed to get cpu utilization: {gone}
+ScalingActive False FailedGetResourceMetric: the HPA was unable to compute the replica count: failed to get cpu utilization: {error}
+event FailedGetResourceMetric: failed to get cpu utilization: {error}
+event FailedComputeMetricsReplicas: invalid metrics (1 invalid out of 1), first error is: failed to get cpu resource metric value: failed to get cpu utilization: {error}
 "
         )
     );
@@ -160,18 +162,22 @@ event FailedComputeMetricsReplicas: invalid metrics (1 invalid out of 1), first 
 
 #[test]
 fn bounds_come_before_metrics() {
-    let of = |asked| {
+    let rescale_and_last_line = |asked| {
         let seen = seen(json!({"metrics": [cpu()]}), asked, Vec::new());
         let mut decision = decide(&seen, &mut Memory::default(), &Tuning::default(), AT, now());
         decision.record_rescale(Err("no".to_owned()));
         (
             decision.rescale.as_ref().map(|rescale| rescale.to),
-            told(&decision).lines().last().unwrap().to_owned(),
+            conditions_and_events(&decision)
+                .lines()
+                .last()
+                .unwrap()
+                .to_owned(),
         )
     };
-    assert_eq!(of(1), (Some(2), "event FailedRescale: New size: 2; reason: Current number of replicas below Spec.MinReplicas; error: no".to_owned()));
-    assert_eq!(of(12).0, Some(10));
-    assert_eq!(of(0), (None, "ScalingActive False ScalingDisabled: scaling is disabled since the replica count of the target is zero".to_owned()));
+    assert_eq!(rescale_and_last_line(1), (Some(2), "event FailedRescale: New size: 2; reason: Current number of replicas below Spec.MinReplicas; error: no".to_owned()));
+    assert_eq!(rescale_and_last_line(12).0, Some(10));
+    assert_eq!(rescale_and_last_line(0), (None, "ScalingActive False ScalingDisabled: scaling is disabled since the replica count of the target is zero".to_owned()));
 }
 
 /// For random metrics, some of them unknown, the size stays within the bounds, and an unknown metric never causes a
@@ -206,6 +212,8 @@ fn a_metric_that_is_not_known_never_scales_in() {
     }
 }
 
+/// While a target is asleep, the Ingress proxies hold its requests. A request scales it from zero
+/// to one, but it stays asleep while a pod from before is about to be deleted.
 #[test]
 fn a_wake_up_releases_requests_only_once_the_old_pods_are_deleted() {
     for (old_pods, is_asleep) in [(0, false), (1, true)] {
@@ -222,8 +230,11 @@ fn a_wake_up_releases_requests_only_once_the_old_pods_are_deleted() {
 }
 
 #[test]
-fn an_idle_pods_resources_do_not_keep_it() {
+fn the_resource_usage_of_an_idle_pod_does_not_prevent_scaling_to_zero() {
     let memory = json!({"type": "Resource", "resource": {"name": "memory", "target": {"type": "AverageValue", "averageValue": "500m"}}});
+    // The columns are the resource metric, the pod's usage, the queue's length (both in
+    // thousandths), whether a request to a Service can scale the target up from zero, and the
+    // proposed size.
     for (metric, usage, queued, has_service, expected) in [
         (memory.clone(), 100, Ok(0), false, 0),
         (memory.clone(), 100, Ok(5000), false, 1),

@@ -1,4 +1,5 @@
-//! Upstream's cases for rates and windows (`TestScaleUpOneMetricEmpty` and the following,
+//! Tests how scaling policies and stabilization windows limit an autoscaler's recommendation. It
+//! has upstream's cases (`TestScaleUpOneMetricEmpty` and the following,
 //! `TestNormalizeDesiredReplicas`, `TestScalingWithRules`), and invariants for random inputs.
 
 use rand::rngs::StdRng;
@@ -14,7 +15,8 @@ fn behavior(value: Value) -> Option<HorizontalPodAutoscalerBehavior> {
     serde_json::from_value(value).unwrap()
 }
 
-/// A memory of (seconds ago, replicas recommended) and (seconds ago, change).
+/// Builds an autoscaler's history. `recommended` has pairs of (seconds ago, replicas), and
+/// `changes` has pairs of (seconds ago, replicas added or removed).
 fn memory(recommended: &[(u64, i32)], changes: &[(u64, i32)]) -> Memory {
     let mut memory = Memory::default();
     for (ago, replicas) in recommended {
@@ -29,6 +31,8 @@ fn memory(recommended: &[(u64, i32)], changes: &[(u64, i32)]) -> Memory {
 #[test]
 fn without_rules() {
     let bounds = Bounds { min: 2, max: 20 };
+    // The columns are the current size, the new recommendation, earlier recommendations, the
+    // expected size, and the expected reasons of `AbleToScale` and `ScalingLimited`.
     for (current, wanted, recommended, want, able, reason) in [
         (3, 5, &[][..], 5, "ReadyForNewScale", "DesiredWithinRange"),
         (1, 20, &[], 4, "ReadyForNewScale", "ScaleUpLimit"),
@@ -73,13 +77,17 @@ fn with_rules() {
     let policy = |kind: &str, value: i32, period: i32| json!({"type": kind, "value": value, "periodSeconds": period});
     let up = |choice: &str, policies: Vec<Value>| json!({"scaleUp": {"selectPolicy": choice, "policies": policies, "stabilizationWindowSeconds": 0}});
     let down = |choice: &str, policies: Vec<Value>| json!({"scaleDown": {"selectPolicy": choice, "policies": policies, "stabilizationWindowSeconds": 0}});
+    // The default policies for scaling up.
     let usual = || vec![policy("Pods", 4, 15), policy("Percent", 100, 15)];
     let both = || vec![policy("Pods", 4, 60), policy("Percent", 10, 60)];
+    // Stabilization windows of `up` and `down` seconds, with policies that limit nothing.
     let steady = |up: i32, down: i32| {
         json!({"scaleUp": {"stabilizationWindowSeconds": up, "policies": [policy("Percent", 1000, 60)]},
                "scaleDown": {"stabilizationWindowSeconds": down, "policies": [policy("Percent", 100, 60)]}})
     };
     let bounds = Bounds { min: 1, max: 1000 };
+    // The columns are a label, `spec.behavior`, the current size, the new recommendation, earlier
+    // recommendations, earlier rescales, the expected size, and the reason of `ScalingLimited`.
     for (what, rules, current, wanted, recommended, changes, want, reason) in [
         (
             "the usual way up: pods",
@@ -331,8 +339,8 @@ fn bounds_hold() {
             (bounds.min..=bounds.max).contains(&found),
             "seed {seed}: {found}"
         );
-        let past = behavior.is_some() && found > wanted.max(current);
-        assert!(!past, "seed {seed}: {found} of {wanted}");
+        let overshoots = behavior.is_some() && found > wanted.max(current);
+        assert!(!overshoots, "seed {seed}: {found} of {wanted}");
         assert!(
             found >= wanted.min(current),
             "seed {seed}: {found} of {wanted}"

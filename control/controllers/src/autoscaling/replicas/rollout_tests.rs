@@ -1,4 +1,8 @@
-//! Pods that a selector finds beside the target's own: those of a rollout, and finished ones.
+//! Tests the autoscaler's replica calculation when the number of pods differs from `spec.replicas`,
+//! as it does during a rollout or when the selector matches finished pods.
+//!
+//! Pods are written as letters: `R` is ready and `U` is unready. A *level* is a metric's value in
+//! thousandths, and the target is 1000 unless it is a percentage.
 
 use super::tests::{counting, pods, samples, tuning};
 use super::*;
@@ -6,7 +10,7 @@ use super::*;
 #[test]
 fn extra_or_missing_pods_never_scale_against_the_metric() {
     let tuning = tuning();
-    for (asked, kinds, level, expected) in [
+    for (spec_replicas, kinds, level, expected) in [
         (2, "RRRR", 750, 2),
         (2, "RRRR", 200, 1),
         (2, "RRRR", 1500, 6),
@@ -16,16 +20,16 @@ fn extra_or_missing_pods_never_scale_against_the_metric() {
         (20, &"R".repeat(22), 836, 20),
     ] {
         let pods = pods(kinds, &["1"]);
-        let counting = counting(&pods, asked, (0.1, 0.1), &tuning);
-        let each = counting.by_average(samples(&vec![level; kinds.len()]), "", 1000);
-        assert_eq!(each.unwrap().replicas, expected, "{kinds} at {level}");
+        let calculator = counting(&pods, spec_replicas, (0.1, 0.1), &tuning);
+        let proposal = calculator.by_average(samples(&vec![level; kinds.len()]), "", 1000);
+        assert_eq!(proposal.unwrap().replicas, expected, "{kinds} at {level}");
     }
 }
 
 #[test]
-fn no_rollout_changes_the_size_that_a_steady_total_gives() {
+fn a_rollout_does_not_change_the_size_for_a_constant_total_load() {
     let tuning = tuning();
-    // The numbers of ready and unready pods while 10 are asked for.
+    // The numbers of ready and unready pods while `spec.replicas` is 10.
     for (ready, unready) in [
         (10, 0),
         (10, 1),
@@ -37,15 +41,15 @@ fn no_rollout_changes_the_size_that_a_steady_total_gives() {
         (0, 10),
     ] {
         let pods = pods(&("R".repeat(ready) + &"U".repeat(unready)), &["1"]);
-        let mut counting = counting(&pods, 10, (0.1, 0.1), &tuning);
-        counting.there = pods.len() as i32;
+        let mut calculator = counting(&pods, 10, (0.1, 0.1), &tuning);
+        calculator.status_replicas = pods.len() as i32;
         for (level, expected) in [(910, 10), (1000, 10), (1090, 10), (500, 5), (1500, 15)] {
             let what = format!("{ready} ready and {unready} unready at {level}");
-            let share = counting.by_share(10 * level, 1000).replicas;
-            assert_eq!(share, expected, "AverageValue: {what}");
+            let by_average = calculator.by_share(10 * level, 1000).replicas;
+            assert_eq!(by_average, expected, "AverageValue: {what}");
             // Above the target, pods that are still starting slow the growth, as in Kubernetes.
             if expected <= 10 || ready >= 10 {
-                let value = counting.by_value(level, 1000).unwrap().replicas;
+                let value = calculator.by_value(level, 1000).unwrap().replicas;
                 assert_eq!(value, expected, "Value: {what}");
             }
         }

@@ -1,4 +1,5 @@
-//! Upstream's own cases (`replica_calculator_test.go`), and what must hold for any measurements.
+//! Tests the autoscaler's replica calculation with upstream's cases (`replica_calculator_test.go`),
+//! and with invariants for random measurements. A *level* is a metric's value in thousandths.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use super::*;
 use crate::query::outline::Outline;
 use crate::testing::now;
 
-/// A pod in one letter: Ready, Unready since its start, Hot (ready, but only just started), Pending, Failed, Deleted.
+/// Builds a pod from the letter for its state: `R` is ready, `U` unready since its start, `H` hot
+/// (ready, but only just started), `P` pending, `F` failed, and `D` being deleted.
 fn pod(index: usize, kind: char, request: &str) -> Outline<Pod> {
     let ago = |seconds: i64| caravel_api::time::rfc3339(caravel_api::time::after(now(), -seconds));
     let start = if kind == 'H' { 0 } else { 180 };
@@ -58,6 +60,7 @@ pub(super) fn tuning() -> Tuning {
     }
 }
 
+/// Builds a calculator. `asked` is `spec.replicas`, and `tolerance` is (down, up).
 pub(super) fn counting<'a>(
     pods: &'a [Outline<Pod>],
     asked: i32,
@@ -67,14 +70,15 @@ pub(super) fn counting<'a>(
     let (down, up) = tolerance;
     ReplicaCalculator {
         pods,
-        asked,
-        there: asked,
+        spec_replicas: asked,
+        status_replicas: asked,
         tolerance: Tolerance { down, up },
         tuning,
         now: now(),
     }
 }
 
+/// The default tolerance.
 const USUAL: (f64, f64) = (0.1, 0.1);
 
 #[test]
@@ -82,8 +86,9 @@ const USUAL: (f64, f64) = (0.1, 0.1);
 fn utilization_is_computed_as_in_upstream() {
     let tuning = tuning();
     let uneven: &[&str] = &["0.9", "1", "1.1"];
-    // The case, `spec.replicas`, the pods, each container's request and usage, the target in percent, the tolerance,
-    // and the expected replicas and percent.
+    // The columns are a label, `spec.replicas`, the pods, each pod's request and usage for each of
+    // its two containers, the target in percent, the tolerance, and the expected replicas and
+    // utilization.
     for (what, asked, kinds, requests, levels, target, tolerance, want) in [
         (
             "scale up",
@@ -378,6 +383,7 @@ fn utilization_is_computed_as_in_upstream() {
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn averages_and_values_are_computed_as_in_upstream() {
     let tuning = tuning();
+    // A per-pod metric with an `AverageValue` target. `want` is the replicas and the average.
     for (what, asked, kinds, levels, target, tolerance, want) in [
         (
             "up",
@@ -441,6 +447,7 @@ fn averages_and_values_are_computed_as_in_upstream() {
             .unwrap();
         assert_eq!((found.replicas, found.usage), want, "average: {what}");
     }
+    // An object metric with a `Value` target. `want` is the replicas.
     for (what, asked, kinds, usage, target, tolerance, want) in [
         ("up", 3, "RRR", 20_000, 15_000, USUAL, 4),
         (
@@ -492,6 +499,8 @@ fn averages_and_values_are_computed_as_in_upstream() {
             "value: {what}"
         );
     }
+    // An object metric with an `AverageValue` target. `there` is the current number of replicas,
+    // and `want` is the new number and the value per pod.
     for (what, there, usage, target, tolerance, want) in [
         ("up", 3, 8600, 2150, USUAL, (4, 2867)),
         ("down", 5, 8600, 2867, USUAL, (3, 1720)),
@@ -517,24 +526,26 @@ fn averages_and_values_are_computed_as_in_upstream() {
 fn a_failed_calculation_gives_its_reason() {
     let tuning = tuning();
     let (none, some) = (pods("", &["1"]), pods("RR", &["1"]));
-    let of = |pods: &[Outline<Pod>], samples: Samples, container: Option<&str>| {
+    let error_for = |pods: &[Outline<Pod>], samples: Samples, container: Option<&str>| {
         counting(pods, 2, USUAL, &tuning)
             .by_utilization(samples, "cpu", container, 50)
             .unwrap_err()
     };
-    assert_eq!(of(&none, samples(&[1]), None), NO_PODS);
+    assert_eq!(error_for(&none, samples(&[1]), None), NO_PODS);
     assert!(
-        of(&some, Samples::new(), None).starts_with("did not receive metrics for targeted pods")
+        error_for(&some, Samples::new(), None)
+            .starts_with("did not receive metrics for targeted pods")
     );
     assert!(
-        of(&some, samples(&[1]), Some("none")).starts_with("container none not found in Pod p")
+        error_for(&some, samples(&[1]), Some("none"))
+            .starts_with("container none not found in Pod p")
     );
-    let strange = samples(&[1])
+    let of_an_unknown_pod = samples(&[1])
         .into_values()
         .map(|sample| ("older".to_owned(), sample))
         .collect();
     assert_eq!(
-        of(&some, strange, None),
+        error_for(&some, of_an_unknown_pod, None),
         "no metrics returned matched known pods"
     );
 }
@@ -567,7 +578,7 @@ fn nothing_is_scaled_in_because_data_is_missing() {
             "seed {seed}: {found:?}"
         );
         let ratio = f64::from(found.utilization.unwrap()) / f64::from(target);
-        if counting.tolerance.holds(ratio) {
+        if counting.tolerance.contains(ratio) {
             assert_eq!(found.replicas, asked, "seed {seed}: still inside tolerance");
         }
         assert!(

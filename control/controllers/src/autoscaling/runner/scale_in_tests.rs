@@ -1,8 +1,8 @@
-//! Which pods a ReplicaSet deletes after its autoscaler has scaled in.
+//! Tests which pods a ReplicaSet deletes after its autoscaler has scaled in.
 
 use serde_json::json;
 
-use super::tests::scene;
+use super::tests::fixture;
 use super::*;
 use crate::settings::Settings;
 
@@ -21,7 +21,7 @@ spec:
   maxReplicas: 6
   metrics: [{type: Pods, pods: {metric: {name: jobs}, target: {type: AverageValue, averageValue: '1'}}}]
 ";
-/// The name, the deletion cost and the metric. A pod's address ends in its index.
+/// Each pod's name, deletion cost and metric value. A pod's IP address ends in its index.
 const PODS: [(&str, i32, &str); 6] = [
     ("serving", 0, "0"),
     ("loaded", 0, "900m"),
@@ -45,19 +45,23 @@ async fn idle_pods_are_deleted_first_unless_a_deletion_cost_says_otherwise() {
         });
         objects.push(pod.to_string());
     }
-    let scene = scene(&objects).await;
+    let fixture = fixture(&objects).await;
     let items = PODS.map(|(name, _, value)| json!({"describedObject": {"name": name}, "timestamp": crate::testing::NOW, "value": value}));
-    scene
+    fixture
         .api
-        .answer("/apis/custom.metrics.k8s.io", json!({"items": items}));
-    scene
-        .until("one replica", |_| *scene.api.told.lock() == [1])
+        .set_response("/apis/custom.metrics.k8s.io", json!({"items": items}));
+    fixture
+        .until("one replica", |_| {
+            *fixture.api.written_replicas.lock() == [1]
+        })
         .await;
 
     let settings = Settings {
-        busy_pods: scene.signals.busy_pods.clone(),
+        busy_pods: fixture.signals.busy_pods.clone(),
         ..Settings::default()
     };
+    // Each node's proxy reports the pod to which it has open requests. The second report of `n1`
+    // replaces its first, so the pod `finished` is idle again.
     for (node, index) in [("n1", 2), ("n1", 0), ("n2", 4)] {
         settings
             .busy_pods
@@ -65,7 +69,8 @@ async fn idle_pods_are_deleted_first_unless_a_deletion_cost_says_otherwise() {
     }
     let deleted = || {
         let controller = &crate::workload::replica_set::CONTROLLER;
-        let plan = crate::testing::decide(controller, &scene.store.snapshot(), "a/web", &settings);
+        let plan =
+            crate::testing::decide(controller, &fixture.store.snapshot(), "a/web", &settings);
         Vec::from_iter(plan.actions.into_iter().filter_map(|action| match action {
             Action::Delete { name, .. } => Some(name.name),
             _ => None,
@@ -75,10 +80,11 @@ async fn idle_pods_are_deleted_first_unless_a_deletion_cost_says_otherwise() {
         deleted(),
         ["cheap", "finished", "idle", "loaded", "serving"]
     );
+    // Once the reports and measurements have expired, only the deletion costs matter.
     sleep(Duration::from_secs(60)).await;
     assert_eq!(
         deleted(),
         ["cheap", "serving", "loaded", "finished", "idle"]
     );
-    scene.end().await;
+    fixture.stop().await;
 }

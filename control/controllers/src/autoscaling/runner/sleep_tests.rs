@@ -1,11 +1,15 @@
-//! Scaling to zero and back, against an in-memory store, on a paused clock.
+//! Tests scaling to zero and back, against an in-memory store and on a paused clock.
+//!
+//! A workload is *asleep* while the Ingress proxies hold the requests for its Services, because it
+//! has no pod or is about to lose its last. A request *wakes* it, which scales it to one replica.
+//! The *drain* is a short wait between falling asleep and stopping the last pod.
 
 use caravel_store::Snapshot;
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::Service;
 use serde_json::{Value, json};
 
-use super::tests::{Scene, autoscaler, condition, replicas, scene};
+use super::tests::{Fixture, autoscaler, condition, fixture, replicas};
 use super::*;
 use crate::autoscaling::sleep::state_of;
 
@@ -28,8 +32,13 @@ metadata: {name: other, namespace: a, uid: p, labels: {tier: front}}
 spec: {containers: []}
 ";
 
-/// Only `web` has a route, and `shared` also selects a pod of another workload. So does `named`, but that pod lacks its port.
-async fn site(behavior: &str) -> Scene {
+/// Starts an autoscaler with `minReplicas: 0`, whose target is selected by four Services:
+///
+/// - `web` is the only one that an Ingress routes to.
+/// - `internal` has no Ingress.
+/// - `shared` also selects a pod of another workload, so it must never be asleep.
+/// - `named` selects that pod too, but the pod lacks its target port and so gets no traffic.
+async fn site(behavior: &str) -> Fixture {
     let service = |(name, selector)| {
         format!(
             "{{apiVersion: v1, kind: Service, metadata: {{name: {name}, namespace: a, uid: s-{name}}}, spec: {{selector: {{{selector}}}}}}}"
@@ -47,39 +56,41 @@ async fn site(behavior: &str) -> Scene {
     );
     objects.extend([TARGET, INGRESS, OTHER_POD].map(str::to_owned));
     objects.push(autoscaler("web", behavior).replace("minReplicas: 1", "minReplicas: 0"));
-    scene(&objects).await
+    fixture(&objects).await
 }
 
 fn state(snapshot: &Snapshot, service: &str) -> Option<&'static str> {
     state_of(&snapshot.clone().into(), &ObjectName::new("a", service))
 }
 
-fn request(scene: &Scene, service: &str, is_waiting: bool) {
+/// Reports a request for a Service, as a proxy would. `is_waiting` means that it has no pod to go
+/// to.
+fn request(fixture: &Fixture, service: &str, is_waiting: bool) {
     let service = ObjectName::new("a", service);
-    scene
+    fixture
         .signals
-        .in_use(&scene.store.snapshot(), &service, is_waiting);
+        .in_use(&fixture.store.snapshot(), &service, is_waiting);
 }
 
-async fn scale_by_hand(scene: &Scene, replicas: i32) {
+async fn scale_manually(fixture: &Fixture, replicas: i32) {
     let target = TARGET.replace("replicas: 1", &format!("replicas: {replicas}"));
     let target = caravel_yaml::from_str(&target).unwrap();
-    scene.api.executor().put(&target).await.unwrap();
+    fixture.api.executor().put(&target).await.unwrap();
 }
 
-async fn asleep(behavior: &str) -> Scene {
-    let scene = site(behavior).await;
-    scene.queue("0");
-    scene
+async fn asleep(behavior: &str) -> Fixture {
+    let fixture = site(behavior).await;
+    fixture.set_queue_length("0");
+    fixture
         .until("zero", |snapshot| replicas(snapshot) == 0)
         .await;
-    scene
+    fixture
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_metric_scales_to_zero_and_back() {
-    let scene = asleep("").await;
-    let snapshot = scene.store.snapshot();
+    let fixture = asleep("").await;
+    let snapshot = fixture.store.snapshot();
     assert_eq!(
         condition(&snapshot, "web", "ScaledToZero"),
         "True ScaledToZero"
@@ -89,84 +100,94 @@ async fn a_metric_scales_to_zero_and_back() {
         states,
         [Some("asleep"), Some("asleep"), Some("asleep"), None]
     );
-    scene.queue("25");
-    scene
+    fixture.set_queue_length("25");
+    fixture
         .until("awake", |snapshot| state(snapshot, "web") == Some("awake"))
         .await;
     assert_eq!(
-        condition(&scene.store.snapshot(), "web", "ScaledToZero"),
+        condition(&fixture.store.snapshot(), "web", "ScaledToZero"),
         "False NotScaledToZero"
     );
-    assert_eq!(*scene.api.told.lock(), [0, 3]);
-    scene.end().await;
+    assert_eq!(*fixture.api.written_replicas.lock(), [0, 3]);
+    fixture.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_wakes_under_a_new_leader_without_metrics_and_only_through_a_route() {
-    let scene = asleep("behavior: {scaleUp: {stabilizationWindowSeconds: 600}, scaleDown: {policies: [{type: Pods, value: 9, periodSeconds: 1}]}}").await;
-    scene.queue("NaN");
-    request(&scene, "internal", true);
+async fn only_a_request_for_a_routed_service_wakes_even_under_a_new_leader_without_metrics() {
+    let fixture = asleep("behavior: {scaleUp: {stabilizationWindowSeconds: 600}, scaleDown: {policies: [{type: Pods, value: 9, periodSeconds: 1}]}}").await;
+    fixture.set_queue_length("NaN");
+    request(&fixture, "internal", true);
     sleep(Duration::from_secs(60)).await;
-    assert_eq!(replicas(&scene.store.snapshot()), 0);
-    let scene = scene.change_leader().await;
-    request(&scene, "web", true);
-    assert!(scene.until("one", |snapshot| replicas(snapshot) == 1).await <= 1);
-    scene.queue("0");
-    let awake = scene
+    assert_eq!(replicas(&fixture.store.snapshot()), 0);
+    let fixture = fixture.change_leader().await;
+    request(&fixture, "web", true);
+    assert!(
+        fixture
+            .until("one", |snapshot| replicas(snapshot) == 1)
+            .await
+            <= 1
+    );
+    fixture.set_queue_length("0");
+    let seconds_awake = fixture
         .until("zero", |snapshot| replicas(snapshot) == 0)
         .await;
-    assert!((300..330).contains(&awake), "{awake}");
-    scene.end().await;
+    assert!((300..330).contains(&seconds_awake), "{seconds_awake}");
+    fixture.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_last_pod_stops_only_after_a_drain_without_requests() {
-    let scene = site("behavior: {scaleDown: {stabilizationWindowSeconds: 0, policies: [{type: Percent, value: 100, periodSeconds: 1}]}}").await;
-    scene.queue("0");
-    scene
+    let fixture = site("behavior: {scaleDown: {stabilizationWindowSeconds: 0, policies: [{type: Percent, value: 100, periodSeconds: 1}]}}").await;
+    fixture.set_queue_length("0");
+    fixture
         .until("draining", |snapshot| {
             state(snapshot, "web") == Some("asleep")
         })
         .await;
     for _ in 0..20 {
-        request(&scene, "web", false);
+        request(&fixture, "web", false);
         sleep(Duration::from_secs(5)).await;
-        assert_eq!(state(&scene.store.snapshot(), "web"), Some("awake"));
+        assert_eq!(state(&fixture.store.snapshot(), "web"), Some("awake"));
     }
-    assert!(scene.api.told.lock().is_empty());
-    scene
+    assert!(fixture.api.written_replicas.lock().is_empty());
+    fixture
         .until("zero", |snapshot| replicas(snapshot) == 0)
         .await;
-    scene.end().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_person_scaled_to_zero_stays_there() {
-    let scene = asleep("").await;
-    scale_by_hand(&scene, 2).await;
-    scene.queue("20");
-    scene
+async fn a_target_that_a_user_scaled_to_zero_stays_at_zero() {
+    let fixture = asleep("").await;
+    scale_manually(&fixture, 2).await;
+    fixture.set_queue_length("20");
+    fixture
         .until("awake", |snapshot| state(snapshot, "web") == Some("awake"))
         .await;
-    scale_by_hand(&scene, 0).await;
-    request(&scene, "web", true);
+    scale_manually(&fixture, 0).await;
+    request(&fixture, "web", true);
     assert!(
-        scene
-            .until("released", |snapshot| state(snapshot, "web").is_none())
+        fixture
+            .until("the Service is neither asleep nor awake", |snapshot| state(
+                snapshot, "web"
+            )
+            .is_none())
             .await
             <= 1
     );
     sleep(Duration::from_secs(600)).await;
     assert_eq!(
-        condition(&scene.store.snapshot(), "web", "ScalingActive"),
+        condition(&fixture.store.snapshot(), "web", "ScalingActive"),
         "False ScalingDisabled"
     );
-    assert_eq!(*scene.api.told.lock(), [0]);
-    scene.end().await;
+    assert_eq!(*fixture.api.written_replicas.lock(), [0]);
+    fixture.stop().await;
 }
 
-fn export<K: Kind>(scene: &Scene) -> Value {
-    let entry = scene
+/// Returns the object `a/web` as it would be restored from a backup: without a status, and with a
+/// new UID.
+fn export<K: Kind>(fixture: &Fixture) -> Value {
+    let entry = fixture
         .store
         .snapshot()
         .entry(&K::resource_type().key("a", "web"));
@@ -184,19 +205,20 @@ async fn a_sleeping_site_is_restored_in_any_order() {
         export::<HorizontalPodAutoscaler>(&old),
         export::<Service>(&old),
     ];
-    old.end().await;
+    old.stop().await;
     let stored = include_str!("../../../../../tests/upgrade/timers/sleeping-deployment.json");
     let stored: Value = serde_json::from_str(stored).unwrap();
     assert_eq!(
         backup[0]["metadata"]["annotations"],
         stored["metadata"]["annotations"]
     );
-    // The objects that lack their annotations, and the sizes that are written.
+    // The columns are a label, the indexes in `backup` of the objects that are restored without
+    // their annotations, and the replica counts that the autoscaler then writes.
     for (what, stripped, expected) in [
         ("a backup", &[][..], &[1][..]),
         ("a backup of release 0.4", &[0], &[0, 1]),
         ("an autoscaler from its manifest", &[1], &[1]),
-        ("a person's zero", &[0, 1], &[]),
+        ("a user scaled it to zero", &[0, 1], &[]),
     ] {
         for order in [
             [0, 1, 2],
@@ -206,65 +228,71 @@ async fn a_sleeping_site_is_restored_in_any_order() {
             [2, 0, 1],
             [2, 1, 0],
         ] {
-            let scene = scene(&[INGRESS.to_owned()]).await;
+            let fixture = fixture(&[INGRESS.to_owned()]).await;
             for index in order {
                 let mut object = backup[index].clone();
                 if stripped.contains(&index) {
                     object["metadata"]["annotations"] = json!({});
                 }
-                scene.api.executor().put(&object).await.unwrap();
+                fixture.api.executor().put(&object).await.unwrap();
                 sleep(Duration::from_secs(20)).await;
             }
-            assert_eq!(replicas(&scene.store.snapshot()), 0, "{what} {order:?}");
-            request(&scene, "web", true);
+            assert_eq!(replicas(&fixture.store.snapshot()), 0, "{what} {order:?}");
+            request(&fixture, "web", true);
             sleep(Duration::from_secs(1)).await;
-            assert_eq!(*scene.api.told.lock(), expected, "{what} {order:?}");
-            scene.end().await;
+            assert_eq!(
+                *fixture.api.written_replicas.lock(),
+                expected,
+                "{what} {order:?}"
+            );
+            fixture.stop().await;
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_sleeping_target_that_keeps_no_annotation_is_written_once_and_still_wakes() {
-    let scene = asleep("").await;
+async fn a_target_that_keeps_losing_its_annotation_is_annotated_once_and_still_wakes() {
+    let fixture = asleep("").await;
     for _ in 0..100 {
-        scale_by_hand(&scene, 0).await;
+        scale_manually(&fixture, 0).await;
         sleep(Duration::from_secs(1)).await;
     }
-    request(&scene, "web", true);
-    scene.until("one", |cluster| replicas(cluster) == 1).await;
-    assert_eq!(*scene.api.told.lock(), [0, 0, 1]);
-    scene.end().await;
+    request(&fixture, "web", true);
+    fixture.until("one", |cluster| replicas(cluster) == 1).await;
+    assert_eq!(*fixture.api.written_replicas.lock(), [0, 0, 1]);
+    fixture.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_pod_on_an_unreachable_node_does_not_meet_the_demand() {
-    // The node's Ready condition, the queue's length, whether a request waits, and the replicas.
+    // The columns are the node's Ready condition, the metric's value, whether a request waits, and
+    // the expected replicas. The pod `pinned` was created after its node became unreachable. Its
+    // replacement would be placed there too, so it does not call for an extra replica.
     for (ready, queue, is_waiting, expected) in [
         ("True", "5", true, 1),
         ("Unknown", "NaN", true, 2),
         ("Unknown", "5", false, 2),
     ] {
-        let scene = site("").await;
-        scene.queue(queue);
+        let fixture = site("").await;
+        fixture.set_queue_length(queue);
         for object in [
             json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "m"}, "status": {"conditions": [{"type": "Ready", "status": ready, "lastTransitionTime": "2100-01-01T00:00:00Z"}]}}),
             json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "woken", "namespace": "a", "labels": {"app": "web"}}, "spec": {"nodeName": "m"}}),
             json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "pinned", "namespace": "a", "labels": {"app": "web"}, "creationTimestamp": "2101-01-01T00:00:00Z"}, "spec": {"nodeName": "m"}}),
         ] {
-            scene.api.executor().put(&object).await.unwrap();
+            fixture.api.executor().put(&object).await.unwrap();
         }
         for _ in 0..12 {
             if is_waiting {
-                request(&scene, "web", true);
+                request(&fixture, "web", true);
             }
             sleep(Duration::from_secs(5)).await;
         }
         assert_eq!(
-            replicas(&scene.store.snapshot()),
+            replicas(&fixture.store.snapshot()),
             expected,
             "{ready} {queue}"
         );
-        scene.end().await;
+        fixture.stop().await;
     }
 }

@@ -1,4 +1,5 @@
-//! Runs autoscalers against an in-memory store, on a paused clock.
+//! Runs HorizontalPodAutoscalers against an in-memory store, on a paused clock. They scale by the
+//! length of a queue, an external metric with a target of 10 for each pod.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ metadata: {name: web, namespace: a, uid: d}
 spec: {replicas: 1, selector: {matchLabels: {app: web}}, template: {}}
 ";
 
-pub(super) fn autoscaler(name: &str, more: &str) -> String {
+pub(super) fn autoscaler(name: &str, extra_spec: &str) -> String {
     format!(
         "
 apiVersion: autoscaling/v2
@@ -29,24 +30,24 @@ spec:
   minReplicas: 1
   maxReplicas: 4
   metrics: [{{type: External, external: {{metric: {{name: queue}}, target: {{type: AverageValue, averageValue: \"10\"}}}}}}]
-  {more}
+  {extra_spec}
 "
     )
 }
 
-pub(super) struct Scene {
+pub(super) struct Fixture {
     pub store: Store,
     pub api: Arc<FakeApi>,
     pub signals: Arc<Signals>,
     running: tokio::task::JoinHandle<TaskEnded>,
 }
 
-pub(super) async fn scene(objects: &[String]) -> Scene {
+pub(super) async fn fixture(objects: &[String]) -> Fixture {
     let (store, executor) = cluster(objects).await;
-    Scene::start(store.clone(), FakeApi::new(store, executor))
+    Fixture::start(store.clone(), FakeApi::new(store, executor))
 }
 
-impl Scene {
+impl Fixture {
     fn start(store: Store, api: Arc<FakeApi>) -> Self {
         let signals = Arc::<Signals>::default();
         let autoscaler = Autoscaler {
@@ -58,7 +59,7 @@ impl Scene {
             signals: signals.clone(),
         };
         let all = autoscaler.run(store.leadership().borrow().unwrap());
-        Scene {
+        Fixture {
             store,
             api,
             signals,
@@ -68,13 +69,13 @@ impl Scene {
 
     pub async fn change_leader(self) -> Self {
         let (store, api) = (self.store.clone(), self.api.clone());
-        self.end().await;
+        self.stop().await;
         Self::start(store, api)
     }
 
-    pub fn queue(&self, length: &str) {
+    pub fn set_queue_length(&self, length: &str) {
         let list = json!({"items": [{"metricName": "queue", "timestamp": "2026-01-01T00:00:00Z", "value": length}]});
-        self.api.answer(
+        self.api.set_response(
             "/apis/external.metrics.k8s.io/v1beta1/namespaces/a/queue",
             list,
         );
@@ -93,7 +94,7 @@ impl Scene {
         begun.elapsed().as_secs()
     }
 
-    pub async fn end(self) {
+    pub async fn stop(self) {
         self.running.abort();
         assert!(self.running.await.unwrap_err().is_cancelled());
     }
@@ -126,108 +127,120 @@ pub(super) fn condition(snapshot: &Snapshot, name: &str, kind: &str) -> String {
 
 #[tokio::test(start_paused = true)]
 async fn it_scales_out_at_once_and_in_after_the_window() {
-    let scene = scene(&[TARGET.to_owned(), autoscaler("web", "")]).await;
-    scene.queue("25");
-    scene
-        .until("three for 25", |cluster| replicas(cluster) == 3)
+    let fixture = fixture(&[TARGET.to_owned(), autoscaler("web", "")]).await;
+    fixture.set_queue_length("25");
+    fixture
+        .until("three replicas for a queue of 25", |cluster| {
+            replicas(cluster) == 3
+        })
         .await;
-    scene.queue("1000");
-    let took = scene
-        .until("as many as there may be", |cluster| replicas(cluster) == 4)
+    fixture.set_queue_length("1000");
+    let took = fixture
+        .until("maxReplicas", |cluster| replicas(cluster) == 4)
         .await;
     assert!(took <= 17, "{took}");
-    scene.queue("5");
-    let took = scene
-        .until("one for 5", |cluster| replicas(cluster) == 1)
+    fixture.set_queue_length("5");
+    let took = fixture
+        .until("one replica for a queue of 5", |cluster| {
+            replicas(cluster) == 1
+        })
         .await;
     assert!((280..=330).contains(&took), "{took}");
-    assert_eq!(*scene.api.told.lock(), [3, 4, 1]);
+    assert_eq!(*fixture.api.written_replicas.lock(), [3, 4, 1]);
     // An unreadable metric changes nothing, and is reported.
-    scene.queue("NaN");
-    scene
-        .until("it is said", |cluster| {
+    fixture.set_queue_length("NaN");
+    fixture
+        .until("the condition reports the problem", |cluster| {
             condition(cluster, "web", "ScalingActive") == "False FailedGetExternalMetric"
         })
         .await;
-    assert_eq!(*scene.api.told.lock(), [3, 4, 1]);
-    scene.end().await;
+    assert_eq!(*fixture.api.written_replicas.lock(), [3, 4, 1]);
+    fixture.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_on_one_target_do_nothing_and_say_so() {
+async fn two_autoscalers_of_one_target_report_the_conflict_and_do_not_scale() {
     let low = autoscaler("low", "").replace("maxReplicas: 4", "maxReplicas: 1");
     let high = autoscaler("high", "").replace("minReplicas: 1", "minReplicas: 3");
-    let scene = scene(&[TARGET.to_owned(), low, high]).await;
-    scene.queue("1000");
+    let fixture = fixture(&[TARGET.to_owned(), low, high]).await;
+    fixture.set_queue_length("1000");
     for name in ["low", "high"] {
-        scene
-            .until("it is said", |cluster| {
+        fixture
+            .until("the condition reports the problem", |cluster| {
                 condition(cluster, name, "ScalingActive") == "False AmbiguousSelector"
             })
             .await;
     }
-    assert!(scene.api.told.lock().is_empty());
-    scene.end().await;
+    assert!(fixture.api.written_replicas.lock().is_empty());
+    fixture.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn without_a_target_it_waits_for_one() {
-    let scene = scene(&[autoscaler("web", "")]).await;
-    scene.queue("20");
-    scene
-        .until("it is said", |cluster| {
+    let fixture = fixture(&[autoscaler("web", "")]).await;
+    fixture.set_queue_length("20");
+    fixture
+        .until("the condition reports the problem", |cluster| {
             condition(cluster, "web", "AbleToScale") == "False FailedGetScale"
         })
         .await;
     let target: serde_json::Value = caravel_yaml::from_str(TARGET).unwrap();
-    scene.api.executor().put(&target).await.unwrap();
-    scene
-        .until("two for 20", |cluster| replicas(cluster) == 2)
+    fixture.api.executor().put(&target).await.unwrap();
+    fixture
+        .until("two replicas for a queue of 20", |cluster| {
+            replicas(cluster) == 2
+        })
         .await;
-    scene.end().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_policy_holds_across_a_change_of_leader() {
     let policy = "behavior: {scaleUp: {policies: [{type: Pods, value: 1, periodSeconds: 1800}]}}";
-    let first = scene(&[TARGET.to_owned(), autoscaler("h", policy)]).await;
-    first.queue("50");
+    let first = fixture(&[TARGET.to_owned(), autoscaler("h", policy)]).await;
+    first.set_queue_length("50");
     first
         .until("one pod is added", |snapshot| replicas(snapshot) == 2)
         .await;
-    // Later statuses no longer show that change.
+    // Let later evaluations overwrite the status, so that the new leader cannot infer the rescale
+    // from it.
     sleep(Duration::from_secs(60)).await;
     let second = first.change_leader().await;
     let waited = second
-        .until("the next", |snapshot| replicas(snapshot) == 3)
+        .until("another pod is added", |snapshot| replicas(snapshot) == 3)
         .await;
     assert!(waited > 1500, "{waited}");
-    second.end().await;
+    second.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_metric_that_hangs_does_not_stop_scaling_out() {
     let hanging = "metrics: [{type: External, external: {metric: {name: hanging}, target: {type: Value, value: '1'}}}, ";
     let hpa = autoscaler("web", "").replace("metrics: [", hanging);
-    let scene = scene(&[TARGET.to_owned(), hpa]).await;
-    scene.queue("25");
-    assert!(scene.until("three", |cluster| replicas(cluster) == 3).await <= 30);
-    scene.end().await;
+    let fixture = fixture(&[TARGET.to_owned(), hpa]).await;
+    fixture.set_queue_length("25");
+    assert!(
+        fixture
+            .until("three", |cluster| replicas(cluster) == 3)
+            .await
+            <= 30
+    );
+    fixture.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_steady_autoscaler_writes_nothing() {
-    let scene = scene(&[TARGET.to_owned(), autoscaler("web", "")]).await;
-    scene.queue("10");
+    let fixture = fixture(&[TARGET.to_owned(), autoscaler("web", "")]).await;
+    fixture.set_queue_length("10");
     sleep(Duration::from_secs(60)).await;
-    let before = scene.store.snapshot();
+    let before = fixture.store.snapshot();
     assert_eq!(
         condition(&before, "web", "ScalingActive"),
         "True ValidMetricFound"
     );
     sleep(Duration::from_secs(600)).await;
-    assert_eq!(scene.store.snapshot().revision(), before.revision());
-    scene.end().await;
+    assert_eq!(fixture.store.snapshot().revision(), before.revision());
+    fixture.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -241,7 +254,7 @@ async fn autoscalers_of_two_targets_conflict_only_over_a_common_pod() {
         let other = TARGET
             .replace("name: web", "name: other")
             .replace("uid: d", "uid: o");
-        let scene = scene(&[
+        let fixture = fixture(&[
             TARGET.to_owned(),
             other.replace("app: web", selector),
             pod.to_owned(),
@@ -249,20 +262,20 @@ async fn autoscalers_of_two_targets_conflict_only_over_a_common_pod() {
             autoscaler("other", "").replace("name: web", "name: other"),
         ])
         .await;
-        scene.queue("10");
+        fixture.set_queue_length("10");
         sleep(Duration::from_secs(60)).await;
         for name in ["web", "other"] {
             assert_eq!(
-                condition(&scene.store.snapshot(), name, "ScalingActive"),
+                condition(&fixture.store.snapshot(), name, "ScalingActive"),
                 expected
             );
         }
-        scene.end().await;
+        fixture.stop().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_tasks_of_an_old_epoch_leave_the_next_one_its_signals() {
+async fn the_aborted_tasks_of_an_old_leadership_do_not_clear_the_state_of_the_next() {
     let (store, executor) = cluster(&[TARGET.to_owned()]).await;
     let signals = Arc::<Signals>::default();
     let old = Autoscaler {
@@ -274,8 +287,10 @@ async fn the_tasks_of_an_old_epoch_leave_the_next_one_its_signals() {
         signals: signals.clone(),
     };
     let epoch = store.leadership().borrow().unwrap();
+    // Start the controller and drop it at once. Its tasks are aborted, but dropped only later.
     assert!(old.run(epoch).now_or_never().is_none());
 
+    // The next leadership registers an autoscaler for the nodes' CPU reports, and must not lose it.
     let cpu =
         json!({"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization"}}});
     let spec = json!({"scaleTargetRef": {"kind": "Deployment", "name": "web"}, "maxReplicas": 1, "metrics": [cpu]});
