@@ -1,5 +1,6 @@
-//! Collects the certificates that a namespace's Ingresses and Gateways request from the ACME CA. `control/acme` orders
-//! them.
+//! Collects the certificates that a namespace's Ingresses and Gateways request from the ACME CA,
+//! with the annotation `caravel.io/acme`. It also finds the namespaces that own a host, because
+//! only they may get a certificate for it. The crate in `control/acme` orders the certificates.
 
 use std::sync::Arc;
 
@@ -16,7 +17,8 @@ use super::ingress_routes::Routes;
 use crate::cluster::{Cluster, decoded};
 use crate::engine::action::{name_of, reference};
 
-/// The keys of all Ingresses, and of all Gateways whether or not their CRD exists.
+/// The datastore key ranges of all Ingresses and all Gateways. They can be watched even before the
+/// Gateway CRD exists.
 pub fn ranges() -> [KeyRange; 2] {
     [
         Ingress::resource_type().prefix(None),
@@ -24,26 +26,28 @@ pub fn ranges() -> [KeyRange; 2] {
     ]
 }
 
-/// Whether the object's JSON contains the annotation's name. It decodes nothing, so it also holds for an object that
-/// merely quotes the name.
+/// Whether the object's JSON contains the name `caravel.io/acme`. It decodes nothing, so it also
+/// holds for an object that merely quotes the name.
 pub fn may_request(entry: &Entry) -> bool {
     str::from_utf8(&entry.json).is_ok_and(|json| json.contains(ANNOTATION))
 }
 
-fn terms(entry: &Arc<Entry>) -> Vec<String> {
+/// Indexes an object that may have the annotation by its namespace.
+fn index_keys(entry: &Arc<Entry>) -> Vec<String> {
     Vec::from_iter(may_request(entry).then(|| entry.meta.namespace.clone()))
 }
 
-/// The annotated objects of a namespace. A terminating namespace has none, because it could not store a certificate.
+/// The Ingresses and Gateways of a namespace that request certificates. A terminating namespace has
+/// none, because it could not store a certificate.
 pub fn requesters(cluster: &Cluster, namespace: &str) -> Vec<Requester> {
-    static ANNOTATED: Index<Ingress> = Index::of_entry(terms);
-    let own = cluster.entry(&Namespace::resource_type().key("", namespace));
-    if own.is_some_and(|entry| entry.meta.is_terminating()) {
+    static ANNOTATED: Index<Ingress> = Index::of_entry(index_keys);
+    let stored_namespace = cluster.entry(&Namespace::resource_type().key("", namespace));
+    if stored_namespace.is_some_and(|entry| entry.meta.is_terminating()) {
         return Vec::new();
     }
     let ingresses = decoded(cluster.lookup(&ANNOTATED, Some(namespace), namespace));
     let mut all = Vec::from_iter(ingresses.filter_map(|ingress| of_ingress(cluster, &ingress)));
-    all.extend(gateway::acme::requesters(cluster, &terms, namespace));
+    all.extend(gateway::acme::requesters(cluster, &index_keys, namespace));
     all
 }
 
@@ -53,14 +57,16 @@ pub fn ingress_owner(cluster: &Cluster, host: &str) -> Option<String> {
     routes.0.namespace_of(host).map(str::to_owned)
 }
 
-/// The namespaces whose Gateway or route claimed a host first. It is empty if none names the host, or if the Ingress
-/// that owns it was earlier.
+/// Returns the namespaces that own a host through the Gateway API: that of the Gateway or route
+/// that named the host first, and those of that route's Gateways. The list is empty if no Gateway
+/// or route names the host, or if an Ingress had it earlier.
 pub fn gateway_owners(cluster: &Cluster, host: &str) -> Vec<String> {
     let routes = cluster.view::<Routes>();
     let owner = routes.0.namespace_of(host);
-    let ingress = owner.and_then(|owner| routes.0.inherited(owner, Claim::Host(host)));
+    // A rank is the time at which a host was first named, usually as a revision. The lowest wins.
+    let ingress_rank = owner.and_then(|owner| routes.0.inherited(owner, Claim::Host(host)));
     let named = gateway::claims::first(cluster, host)
-        .filter(|(revision, _)| ingress.is_none_or(|rank| Rank::Revision(*revision) < rank));
+        .filter(|(revision, _)| ingress_rank.is_none_or(|rank| Rank::Revision(*revision) < rank));
     let served = gateway::claims::on_shared_ports(cluster, &routes.0, host);
     let first = named.into_iter().chain(served).min();
     first.map(|(_, owners)| owners).unwrap_or_default()

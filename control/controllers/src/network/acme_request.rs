@@ -1,4 +1,5 @@
-//! One Ingress's or Gateway's request for certificates.
+//! One Ingress's or Gateway's request for ACME certificates, which it makes with the annotation
+//! `caravel.io/acme`.
 
 use std::collections::BTreeMap;
 
@@ -21,14 +22,14 @@ pub struct Requester {
     pub object: ObjectReference,
     /// The reason why the object gets no certificate at all, if any.
     pub refusal: Option<String>,
-    /// The value of [`RETRY`].
+    /// The value of the annotation [`RETRY`], which a user changes to retry a failed order at once.
     pub retry: String,
     /// Whether the built-in proxy serves the object.
     pub is_served: bool,
     /// The proxy that responds to its ACME challenges, or the reason why there is none yet.
     pub frontend: Result<Frontend, Unreachable>,
-    /// The names of the Secrets to fill in its namespace, each with its hosts. Neither has been
-    /// validated.
+    /// The names of the Secrets in the object's namespace that are to hold the certificates, each
+    /// with its hosts. Neither the names nor the hosts have been validated.
     pub secrets: Vec<(String, Vec<String>)>,
     /// The problems of the TLS entries that were left out of `secrets`.
     pub problems: Vec<String>,

@@ -34,7 +34,8 @@ pub struct Port {
 #[derive(Clone, Debug)]
 pub struct Backend {
     pub ip: String,
-    /// Shared by all pods with the same ports: a Service may have thousands.
+    /// The resolved ports. Pods with the same ports share one list, since a Service may have
+    /// thousands of pods.
     pub ports: Arc<[Port]>,
     pub ready: bool,
     pub terminating: bool,
@@ -43,7 +44,8 @@ pub struct Backend {
     pub target: ObjectReference,
 }
 
-/// The Services that select a changed pod, before or after, unless no endpoint can differ.
+/// Returns the Services that selected a changed pod before or after the change. The list is empty
+/// if the change cannot affect any endpoint.
 pub fn of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] = entries(changed);
     let mut services = BTreeSet::new();

@@ -38,7 +38,8 @@ pub fn labels() -> BTreeMap<String, String> {
     [(LABEL.to_owned(), NAME.to_owned())].into()
 }
 
-/// Whether the Service selects CoreDNS's pods. `kube-dns` also counts without a selector, as release 0.3.0 created it.
+/// Whether the Service selects CoreDNS's pods. The Service `kube-dns` also counts if it has no
+/// selector, because release 0.3.0 created it without one.
 pub fn is_selected_by(service: &Service) -> bool {
     let selector = service
         .spec
@@ -86,7 +87,7 @@ pub fn services(cluster: &Cluster) -> Vec<ObjectName> {
     services.map(|entry| entry.key.object()).collect()
 }
 
-/// Wakes those Services when a node's DNS server is added, removed or changed.
+/// Enqueues the Services from [`services`] when a node's DNS server is added, removed or changed.
 pub fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     if DnsServer::has_changed(changed) {
         services(changed.cluster)
@@ -103,15 +104,15 @@ mod tests {
 
     #[tokio::test]
     async fn nodes_stand_in_for_the_pods_of_coredns() {
-        let node = |name: &str, range: u8, serves: &str| {
+        let node = |name: &str, range: u8, annotation: &str| {
             format!(
-                "{{apiVersion: v1, kind: Node, metadata: {{name: {name}, annotations: {{{serves}}}}}, spec: {{podCIDR: 10.42.{range}.0/24}},
+                "{{apiVersion: v1, kind: Node, metadata: {{name: {name}, annotations: {{{annotation}}}}}, spec: {{podCIDR: 10.42.{range}.0/24}},
                 status: {{conditions: [{{type: Ready, status: 'True'}}]}}}}"
             )
         };
         let pod = "{apiVersion: v1, kind: Pod, metadata: {name: p, namespace: kube-system, labels: {k8s-app: kube-dns}},
             spec: {containers: [{name: c, ports: [{name: metrics, containerPort: 99}]}]}, status: {podIP: 10.42.1.7}}";
-        for (key, selector, more, expected) in [
+        for (key, selector, coredns_pod, expected) in [
             ("kube-system/kube-dns", "", None, "10.42.1.1:9153"),
             (
                 "kube-system/chart",
@@ -139,7 +140,7 @@ mod tests {
                 node("new", 1, &format!("{}: IPv4", node::SERVES_DNS)),
                 node("old", 2, ""),
             ];
-            objects.extend(more.map(str::to_owned));
+            objects.extend(coredns_pod.map(str::to_owned));
             let snapshot = cluster(&objects).await.0.snapshot();
             let service = snapshot.get::<Service>(&key).unwrap().unwrap();
             let selector = backends::selector(&service).unwrap();

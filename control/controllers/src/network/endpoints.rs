@@ -37,11 +37,12 @@ const MANAGER: &str = "endpoint-controller";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 const MAX_ADDRESSES: usize = 1000;
-/// The name in `Plan::waits` from when the Service is first seen until its Endpoints are deleted.
+/// A marker that each reconcile passes to the next through `Plan::waits`. It records that this
+/// leader has seen the Service exist, and is kept until the Service's Endpoints are deleted.
 const SERVICE_DELETION: &str = "service deletion";
 
-/// Wakes only for Endpoints that this controller manages. Those that a user created before their Service are kept until
-/// a Service with that name has been created and deleted.
+/// Enqueues changed Endpoints only if this controller manages them. Endpoints that a user created
+/// before their Service are thus kept until a Service with that name has been created and deleted.
 fn if_managed(changed: &Changed<'_>) -> Vec<ObjectName> {
     let name = changed.name();
     let manager = changed.meta().labels.get(MANAGED_BY);
@@ -107,8 +108,11 @@ fn reconcile(
     Ok(plan)
 }
 
-/// Whether Endpoints without a Service are left over from a deleted one. Not all are: a restore creates them before
-/// their Service, and older clients use them for leader election.
+/// Whether Endpoints without a Service are left over from a deleted one. That is assumed if this
+/// leader has seen the Service, or if the Endpoints are older than its leadership.
+///
+/// Other Endpoints must be kept: a restore creates them before their Service, and older clients use
+/// them for leader election.
 fn is_left_over(endpoints: &Endpoints, context: &ReconcileContext<'_>) -> bool {
     let created = endpoints.metadata.creation_timestamp.as_ref();
     let predates_leader = created.is_none_or(|created| created.0 < context.since);
@@ -173,17 +177,17 @@ mod tests {
     #[tokio::test]
     async fn endpoints_are_deleted_only_after_their_service() {
         let service = "{apiVersion: v1, kind: Service, metadata: {name: db, namespace: a}}";
-        for (story, created, annotation, had_service, is_deleted) in [
-            ("restored first", NOW, "a", false, false),
+        for (label, created, annotation, had_service, is_deleted) in [
+            ("restored before the Service", NOW, "a", false, false),
             ("the Service was deleted", NOW, "a", true, true),
             (
-                "under another leader",
+                "created under an earlier leader",
                 "2020-01-01T00:00:00Z",
                 "a",
                 false,
                 true,
             ),
-            ("a lock", NOW, LEADER, true, false),
+            ("used for leader election", NOW, LEADER, true, false),
         ] {
             let endpoints = format!(
                 "{{apiVersion: v1, kind: Endpoints, metadata: {{name: db, namespace: a, creationTimestamp: '{created}', annotations: {{{annotation}: x}}}}}}"
@@ -202,7 +206,7 @@ mod tests {
             assert_eq!(
                 plan.to_string().starts_with("delete"),
                 is_deleted,
-                "{story}"
+                "{label}"
             );
         }
     }

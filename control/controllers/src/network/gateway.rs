@@ -1,17 +1,21 @@
-//! The Gateway API controller (ADR 59). It resolves the references of Gateways and routes, writes the result into
-//! ConfigMaps for the nodes' proxies, gives each Gateway a Service, and reports the standard conditions.
+//! The Gateway API controller. It resolves the references of Gateways and routes, writes the result
+//! into ConfigMaps for the nodes' proxies, gives each Gateway a Service, and reports the standard
+//! conditions.
 //!
-//! - A *config* is the resolved form of one Gateway or route. To *publish* it is to write it into its ConfigMap.
-//! - A namespace's *budget* limits the total cost of its configs to the proxies.
-//! - A *closed* route is what is published for a route that is not accepted. Requests that match its redirects or its
-//!   rules without backends fail, instead of reaching a broader rule.
+//! - A *config* is the resolved form of one Gateway or route. To *publish* it is to write it into
+//!   its ConfigMap.
+//! - A namespace's *budget* limits the memory that its configs take in the proxies.
+//! - A *closed* route is what is published for a route that is not accepted. Requests that match
+//!   its redirects or its rules without backends fail, instead of reaching a broader rule.
+//!
+//! All kinds share one work queue, so an object's key has the name `KIND/NAME`:
 //!
 //! ```text
 //! HTTPRoute shop/web  ->  key shop/HTTPRoute/web  ->  ConfigMap kube-system/httproute.shop.web
 //! ```
 //!
-//! A key is one object, named `KIND/NAME`. Nothing happens until the CRDs are installed, and other controllers' classes
-//! are left alone.
+//! Nothing happens until the CRDs are installed, and the GatewayClasses of other controllers are
+//! left alone.
 
 pub(super) mod acme;
 mod backend_tls;
@@ -49,7 +53,7 @@ use object::Kind;
 pub const CONTROLLER: Controller = Controller {
     name: "gateway",
     identity: "gateway-controller",
-    // One worker, so that two objects cannot both be given the remainder of a budget.
+    // With several workers, two objects could each be granted the same unused part of a budget.
     workers: 1,
     wakes: &[
         on_any(wakes::of_custom_resource),

@@ -1,9 +1,15 @@
-//! The leader's part of the built-in Ingress controller: it maintains the IngressClass, and the addresses in the status
-//! of its Ingresses.
+//! The leader's part of the built-in Ingress controller: it maintains the IngressClass, and the
+//! addresses in the status of its Ingresses. It reconciles either the class or one Ingress.
 //!
-//! A key is the class or one Ingress. Admission records an Ingress's host claims and its share of the namespace's
-//! budget on the object, and renews those records at each status write (ADR 44 and 46). So the status is also written
-//! when they are outdated.
+//! At each write of an Ingress, including one of its status, the API server updates annotations on
+//! it that the proxies read:
+//!
+//! - Its *claims* record when it first named each host. The earliest namespace owns the host.
+//! - Its *limit* is the number of its rules that fit into the namespace's memory *budget* in the
+//!   proxies. Snippets and server aliases (*extras*) have a separate budget.
+//! - Its class *alias* records that its class is another IngressClass with the built-in controller.
+//!
+//! If these annotations are outdated, this controller writes the status just to have them updated.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -59,10 +65,11 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
-/// While the class has this annotation, it is the default exactly if no other class is the default or has another
-/// controller.
+/// While the class has this annotation, the controller decides whether it is the default class. It
+/// is the default unless another class is, or a class of another controller exists.
 const AUTOMATIC: &str = "ingress.caravel.io/default-if-only-class";
 
+/// The work queue key of the class.
 fn key() -> ObjectName {
     ObjectName::cluster(CLASS)
 }
@@ -83,7 +90,9 @@ fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
     if name == CLASS {
         keys.extend(outdated(changed.cluster));
     }
-    // An alias, which is another class with the built-in controller, works only while the built-in class exists.
+    // An alias works only while the built-in class exists, so a change to that class affects the
+    // Ingresses of all aliases. The same holds for the class `traefik`, which is served while no
+    // IngressClass has that name.
     let classes = changed.cluster.small::<IngressClass>(None);
     let aliases = classes.filter(|class| name == CLASS && has_our_controller(class));
     let aliases = aliases.filter_map(|class| class.metadata.name.clone());
@@ -102,8 +111,8 @@ fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
     [vec![key()], outdated(changed.cluster)].concat()
 }
 
-/// Wakes the Ingress. If it has freed some of its namespace's budget, also wakes the Ingresses there that the budget
-/// limits.
+/// Enqueues the Ingress. If it has freed some of its namespace's budget, also enqueues the
+/// Ingresses there that did not fit into it.
 fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
     static LIMITED: Index<Ingress> = Index::new(|ingress| {
         let is_limited = served::limit(ingress).is_some() || served::extras_are_disabled(ingress);
@@ -139,6 +148,8 @@ fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     let selected = nodes
         .iter()
         .filter(|(_, node)| selector.matches(&node.labels));
+    // A status lists only the first `MAX_NODES` nodes by name, so a change to a later one does not
+    // matter. That is not certain if one of the first may be behind NAT, since it may be left out.
     let last_listed = selected
         .take_while(|(_, node)| !node.may_be_behind_nat)
         .nth(MAX_NODES - 1);
@@ -150,12 +161,14 @@ fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
 
 /// The built-in Ingresses whose status has outdated addresses.
 fn outdated(cluster: &Cluster) -> Vec<ObjectName> {
-    static BY_ADDRESSES: Index<Ingress> =
-        Index::new(|ingress| Vec::from_iter(is_ours(ingress).then(|| digest(reported(ingress)))));
+    static BY_ADDRESSES: Index<Ingress> = Index::new(|ingress| {
+        Vec::from_iter(is_ours(ingress).then(|| digest(status_addresses(ingress))))
+    });
     let Some(selector) = selector(cluster) else {
         return Vec::new();
     };
     let current = digest(&addresses(cluster, &selector));
+    // The two ranges cover every hexadecimal digest except `current`.
     let after = format!("{current}0");
     let lower = cluster.lookup_range(&BY_ADDRESSES, ""..current.as_str());
     let higher = cluster.lookup_range(&BY_ADDRESSES, after.as_str().."g");
@@ -174,7 +187,7 @@ fn digest(addresses: &[IngressLoadBalancerIngress]) -> String {
     format!("{:016x}", hasher.finish())
 }
 
-/// The nodes that serve Ingresses, or `None` without the built-in class.
+/// The selector of the nodes that serve Ingresses, or `None` without the built-in class.
 pub(super) fn selector(cluster: &Cluster) -> Option<Selector> {
     let class = cluster.get::<IngressClass>(&key()).ok().flatten()?;
     is_built_in(&class).then(|| node_selector(&class))
@@ -202,14 +215,15 @@ fn reconcile(
         return Ok(Plan::of(Vec::from_iter(update)));
     }
     let addresses = addresses(cluster, &selector);
-    // The recorded budget is outdated if some has become free, or if concurrent writes were given the same share.
+    // The recorded limit is outdated if budget has become free since, or if concurrent writes were
+    // each granted the same free part.
     let others = cluster.view::<Routes>().0.cost_of_others(key);
     let other_extras = cluster.view::<Routes>().0.extras_of_others(key);
     let is_outdated = budget::limit(&ingress, Some(&ingress), others) != served::limit(&ingress)
         || extras::exceed_budget(&ingress, other_extras) != served::extras_are_disabled(&ingress)
         || claims::has_new(&ingress)
         || !is_ours(&ingress)
-        || reported(&ingress) != addresses;
+        || status_addresses(&ingress) != addresses;
     let update = is_outdated.then(|| with_addresses(&ingress, &addresses));
     Ok(Plan::of(Vec::from_iter(update)))
 }
@@ -229,21 +243,22 @@ fn reconcile_class(
         .filter(|(_, proxy)| nodes.matches(&proxy.labels));
     let proxies = proxies.map(|(node, proxy)| (node.name.as_str(), proxy.internal.as_slice()));
     let proxies = proxies.take(address.as_ref().map_or(0, |_| MAX_NODES));
-    let of_address = ingress_address::reconcile(cluster, address.as_deref(), proxies.collect())?;
+    let service_actions =
+        ingress_address::reconcile(cluster, address.as_deref(), proxies.collect())?;
     let Some(class) = stored
         .or_else(|| is_enabled.then(new_class))
         .filter(|class| is_built_in(class))
     else {
-        return Ok(Plan::of(of_address));
+        return Ok(Plan::of(service_actions));
     };
     if !is_enabled {
         let ingresses = built_in(cluster).filter_map(|entry| entry.decode::<Ingress>().ok());
-        let outdated =
-            ingresses.filter(|ingress| !reported(ingress).is_empty() || claims::has_new(ingress));
+        let outdated = ingresses
+            .filter(|ingress| !status_addresses(ingress).is_empty() || claims::has_new(ingress));
         plan.actions
             .extend(outdated.map(|ingress| with_addresses(&ingress, &[])));
         plan.push(Action::delete(&*class));
-        plan.actions.extend(of_address);
+        plan.actions.extend(service_actions);
         return Ok(plan);
     }
     let mut wanted = (*class).clone();
@@ -275,14 +290,15 @@ fn reconcile_class(
     } else if wanted != *class {
         plan.push(Action::update(&wanted));
     }
-    plan.actions.extend(of_address);
+    plan.actions.extend(service_actions);
     Ok(plan)
 }
 
 fn new_class() -> Arc<IngressClass> {
     let mut class = IngressClass::default();
     class.metadata.name = Some(CLASS.to_owned());
-    // An upgraded cluster keeps its class, and so does not begin to serve Ingresses that it left alone.
+    // Only a new class gets `SERVE_TRAEFIK`. An upgraded cluster keeps its old class, and so does
+    // not suddenly serve the Ingresses of the class `traefik`.
     let annotations = [AUTOMATIC, SERVE_TRAEFIK].map(|key| (key.to_owned(), "true".to_owned()));
     class.metadata.annotations = Some(annotations.into());
     class.spec = Some(IngressClassSpec {
@@ -295,11 +311,11 @@ fn new_class() -> Arc<IngressClass> {
 fn addresses(cluster: &Cluster, selector: &Selector) -> Vec<IngressLoadBalancerIngress> {
     let nodes = cluster.view::<Summaries<ProxyAddresses>>();
     let selected = || nodes.values().filter(|node| selector.matches(&node.labels));
-    let own = ingress_address::assigned(cluster);
-    let ips: BTreeSet<_> = if own.is_empty() {
+    let load_balancer_ips = ingress_address::assigned(cluster);
+    let ips: BTreeSet<_> = if load_balancer_ips.is_empty() {
         ingress_nodes::listed(selected)
     } else {
-        own.iter().collect()
+        load_balancer_ips.iter().collect()
     };
     let entry = |ip: &IpAddr| IngressLoadBalancerIngress {
         ip: Some(ip.to_string()),
@@ -308,7 +324,7 @@ fn addresses(cluster: &Cluster, selector: &Selector) -> Vec<IngressLoadBalancerI
     ips.into_iter().map(entry).collect()
 }
 
-fn reported(ingress: &Ingress) -> &[IngressLoadBalancerIngress] {
+fn status_addresses(ingress: &Ingress) -> &[IngressLoadBalancerIngress] {
     let status = ingress.status.as_ref();
     let addresses = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_deref());
     addresses.unwrap_or_default()
@@ -328,7 +344,7 @@ mod tests {
     use crate::testing::{cluster, decide};
 
     #[tokio::test]
-    async fn the_class_yields_to_others_and_only_its_ingresses_get_addresses() {
+    async fn the_class_is_the_default_only_while_alone_and_only_its_ingresses_get_addresses() {
         let class = |name: &str, controller: &str| {
             let annotations = format!(
                 "{{{}: 'true', {}: 'true'}}",
@@ -458,6 +474,8 @@ mod tests {
         );
         let disabled = "caravel.io/ingress-extras-disabled: 'true'";
         let whole_budget = "/".repeat(super::budget::BUDGET / 32);
+        // The columns are the path of another Ingress in the namespace, the annotation of this
+        // Ingress, and the plan.
         for (other, annotation, expected) in [
             ("/", admitted, ""),
             ("/", disabled, "status ingress a/own\n"),

@@ -43,7 +43,8 @@ pub fn assigned(cluster: &Cluster) -> Vec<IpAddr> {
     )
 }
 
-/// Creates or updates the Service, or deletes it if `requested` is `None`. `nodes` are those that run the proxy.
+/// Creates or updates the Service, or deletes it if `requested` is `None`. An empty `requested`
+/// means any address. `nodes` has the name and the addresses of each node that runs the proxy.
 pub fn reconcile(
     cluster: &Cluster,
     requested: Option<&[IpAddr]>,
@@ -57,7 +58,9 @@ pub fn reconcile(
         }
         (None, None) => Vec::new(),
         (Some(stored), None) => vec![Action::delete(&*stored)],
-        (None, Some(requested)) => vec![Action::create(&requesting(new(), requested))],
+        (None, Some(requested)) => {
+            vec![Action::create(&with_requested_addresses(new(), requested))]
+        }
         (Some(stored), Some(requested)) => {
             let proxies = Proxies {
                 manager: MANAGER,
@@ -65,7 +68,7 @@ pub fn reconcile(
                 nodes,
             };
             let mut actions = proxies.slices(cluster, &stored)?;
-            let wanted = requesting((*stored).clone(), requested);
+            let wanted = with_requested_addresses((*stored).clone(), requested);
             if annotation(&wanted.metadata, REQUESTED) != annotation(&stored.metadata, REQUESTED) {
                 actions.push(Action::update(&wanted));
             }
@@ -74,7 +77,7 @@ pub fn reconcile(
     })
 }
 
-fn requesting(mut service: Service, addresses: &[IpAddr]) -> Service {
+fn with_requested_addresses(mut service: Service, addresses: &[IpAddr]) -> Service {
     let annotations = service.metadata.annotations.get_or_insert_default();
     annotations.remove(REQUESTED);
     if !addresses.is_empty() {

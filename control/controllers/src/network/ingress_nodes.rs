@@ -51,8 +51,8 @@ fn is_public_ipv4(ip: IpAddr) -> bool {
     let IpAddr::V4(ip) = ip else {
         return false;
     };
-    let is_shared = matches!(ip.octets(), [100, 64..=127, ..]);
-    !(ip.is_private() || ip.is_loopback() || ip.is_link_local() || is_shared)
+    let is_carrier_grade_nat = matches!(ip.octets(), [100, 64..=127, ..]);
+    !(ip.is_private() || ip.is_loopback() || ip.is_link_local() || is_carrier_grade_nat)
 }
 
 /// The addresses for an Ingress's status. DNS records point at them, so nodes that may be behind NAT are listed only
@@ -60,10 +60,10 @@ fn is_public_ipv4(ip: IpAddr) -> bool {
 pub(super) fn listed<'a, Nodes: Iterator<Item = &'a ProxyAddresses>>(
     nodes: impl Fn() -> Nodes,
 ) -> BTreeSet<&'a IpAddr> {
-    let omits_some = nodes().take(MAX_NODES).any(|node| node.may_be_behind_nat)
+    let omits_nat_nodes = nodes().take(MAX_NODES).any(|node| node.may_be_behind_nat)
         && nodes().any(|node| node.is_public);
     nodes()
-        .filter(|node| !(omits_some && node.may_be_behind_nat))
+        .filter(|node| !(omits_nat_nodes && node.may_be_behind_nat))
         .take(MAX_NODES)
         .flat_map(|node| &node.addresses)
         .collect()
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
     use serde_json::{from_value, json};
 
-    /// An address with a `+` is an external IP.
+    /// Builds a node from its comma-separated addresses. An address with a `+` is an external IP.
     fn summary(addresses: &str, has_wireguard: bool) -> ProxyAddresses {
         let address = |text: &str| match text.strip_prefix('+') {
             Some(ip) => json!({"type": "ExternalIP", "address": ip}),

@@ -1,6 +1,8 @@
-//! Reports, as events, the parts of built-in Ingresses that are not served: conflicts, absent backends, unusable certificates.
+//! Reports, as Events, the parts of built-in Ingresses that are not served: conflicts, missing
+//! backends and unusable certificates.
 //!
-//! A key is one Ingress, or [`SECRET_LIMITS`]. Events expire, so `doctor` and the web UI call the public functions here.
+//! The controller reconciles each Ingress, and the special key [`SECRET_LIMITS`]. Events expire, so
+//! the `doctor` command and the web UI compute the same problems with the public functions here.
 
 mod secret_limits;
 #[cfg(test)]
@@ -55,8 +57,8 @@ const REPEAT_SECONDS: i64 = 1800;
 const MAX_EVENTS: usize = 8;
 
 const INVALID_CERTIFICATE: &str = "InvalidCertificate";
-/// The key that reports Secrets beyond the limits. Only its reconcile reads all Ingresses, and only once a limit is
-/// exceeded.
+/// The work queue key whose reconcile reports the Ingresses that exceed the limits on the number of
+/// Secrets. That reads all Ingresses, so it runs only while a limit is exceeded.
 const SECRET_LIMITS: &str = "secret-limits";
 
 static BY_SECRET: Index<Ingress> = Index::new(|ingress| {
@@ -72,6 +74,8 @@ static BY_SERVICE: Index<Ingress> = Index::new(|ingress| {
     backends.map(|backend| backend.service).collect()
 });
 
+/// Indexes the LoadBalancer Services that have taken port 80 or 443 on the nodes' addresses from
+/// the Ingress proxy, under the empty key.
 static WITH_PROXY_PORT: Index<Service> =
     Index::new(|service| Vec::from_iter(proxy_port(service).map(|_| String::new())));
 
@@ -157,6 +161,7 @@ fn taken_port(cluster: &Cluster) -> Option<String> {
     ))
 }
 
+/// The problems for the Ingress's hosts that a Gateway serves instead, because it named them first.
 fn lost_to_gateways(cluster: &Cluster, rules: &Rules) -> Vec<Problem> {
     let (records, routes) = (cluster.view::<Records>(), cluster.view::<Routes>());
     if records.0.is_empty() {
@@ -231,7 +236,8 @@ pub fn rules(cluster: &Cluster, name: &ObjectName) -> Option<Arc<Rules>> {
     cluster.view::<Routes>().0.get(name).cloned()
 }
 
-/// The problems of its rules and annotations, including conflicts with other Ingresses and with Gateways.
+/// The problems of an Ingress's rules and annotations, including conflicts with other Ingresses and
+/// with Gateways.
 pub fn of_rules(cluster: &Cluster, rules: &Rules) -> Vec<Problem> {
     let own = cluster.view::<Routes>().0.problems(&rules.name);
     let own = own
@@ -240,8 +246,9 @@ pub fn of_rules(cluster: &Cluster, rules: &Rules) -> Vec<Problem> {
     own.chain(lost_to_gateways(cluster, rules)).collect()
 }
 
-/// The problem of the Secret with the users of basic authentication.
+/// The problem, if any, of the Secret that lists the users for basic authentication.
 pub fn of_users(cluster: &Cluster, rules: &Rules) -> Result<Option<Problem>, Undecodable> {
+    // The compiled Ingress refers to that Secret by a name that also encodes the Secret's format.
     let Some((layout, name)) = rules.options.users().and_then(Layout::of_feed_name) else {
         return Ok(None);
     };

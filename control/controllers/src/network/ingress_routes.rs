@@ -1,4 +1,5 @@
-//! The proxies' routing table, as a view.
+//! The leader's copy of the routing table that the proxies build from the Ingresses. It is a
+//! `View`, which the store updates whenever an Ingress changes.
 
 use std::sync::Arc;
 

@@ -1,9 +1,11 @@
-//! Maintains the Service `default/kubernetes`, and lists the live servers in its Endpoints and its EndpointSlice.
+//! Maintains the Service `default/kubernetes`, and lists the live servers in its Endpoints and its
+//! EndpointSlice.
 //!
-//! Follows `pkg/controlplane/controller/kubernetesservice` and its lease reconciler. The list is checked every 10 s, or
-//! every second while a server is missing from it. A server that has been silent for 15 s is removed, but the list is
-//! never emptied. Liveness comes from the Raft leader's heartbeats and not from stored leases, so nothing is written
-//! while nothing changes.
+//! Follows `pkg/controlplane/controller/kubernetesservice` and its lease reconciler. The list is
+//! checked every 10 s, or every second while a server is missing from it. A server that the leader
+//! has not heard from for 15 s is removed, but the list is never emptied. Liveness comes from the
+//! Raft leader's heartbeats and not from stored leases, so nothing is written while nothing
+//! changes.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -26,14 +28,15 @@ use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 
 pub const CONTROLLER: Controller = Controller {
     name: "kubernetes-service",
-    // Exempt from webhooks, whose own pods may need these endpoints to recover.
+    // This identity is exempt from admission webhooks. A webhook's pods may need these endpoints to
+    // recover, so a failing webhook must not block the write.
     identity: "system:apiserver",
     workers: 1,
     wakes: &[
-        on::<Namespace>(|changed| wake(changed.meta().name == NAMESPACE)),
-        on::<Service>(ours),
-        on::<Endpoints>(ours),
-        on::<v1::EndpointSlice>(ours),
+        on::<Namespace>(|changed| enqueue_if(changed.meta().name == NAMESPACE)),
+        on::<Service>(if_kubernetes_object),
+        on::<Endpoints>(if_kubernetes_object),
+        on::<v1::EndpointSlice>(if_kubernetes_object),
     ],
     reconcile,
 };
@@ -41,11 +44,11 @@ pub const CONTROLLER: Controller = Controller {
 const NAMESPACE: &str = "default";
 const NAME: &str = "kubernetes";
 const PORT: &str = "https";
-const PERIOD: i64 = 10;
+const PERIOD_SECONDS: i64 = 10;
 /// The requeue interval while a server is not listed, so that a new or returning one is added soon.
-const SOON: i64 = 1;
+const INCOMPLETE_PERIOD_SECONDS: i64 = 1;
 /// A server that is silent for this long is removed. It equals the duration of upstream's lease.
-const SILENT: Duration = Duration::from_secs(15);
+const MAX_SILENCE: Duration = Duration::from_secs(15);
 
 /// A server, as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,7 +74,7 @@ impl fmt::Debug for ApiService {
     }
 }
 
-fn wake(wanted: bool) -> Vec<ObjectName> {
+fn enqueue_if(wanted: bool) -> Vec<ObjectName> {
     if wanted { vec![key()] } else { Vec::new() }
 }
 
@@ -79,8 +82,8 @@ fn key() -> ObjectName {
     ObjectName::new(NAMESPACE, NAME)
 }
 
-fn ours(changed: &Changed<'_>) -> Vec<ObjectName> {
-    wake(changed.name() == key())
+fn if_kubernetes_object(changed: &Changed<'_>) -> Vec<ObjectName> {
+    enqueue_if(changed.name() == key())
 }
 
 fn reconcile(
@@ -96,7 +99,11 @@ fn reconcile(
     let all = (api.servers)();
     let servers = live(&all, old.as_deref());
     let complete = servers.len() == all.len();
-    let period = if complete { PERIOD } else { SOON };
+    let period = if complete {
+        PERIOD_SECONDS
+    } else {
+        INCOMPLETE_PERIOD_SECONDS
+    };
     plan.again(time::after(context.now, period));
     let Some(first) = servers.first() else {
         return Ok(plan);
@@ -134,7 +141,7 @@ fn live(servers: &[Server], old: Option<&Endpoints>) -> Vec<SocketAddr> {
     let mut live: Vec<SocketAddr> = servers
         .iter()
         .filter(|server| match server.silent {
-            Some(silent) => silent < SILENT,
+            Some(silent) => silent < MAX_SILENCE,
             None => listed(server.address.ip()),
         })
         .map(|server| server.address)
@@ -256,6 +263,7 @@ mod tests {
     const SERVICE: &str =
         "{apiVersion: v1, kind: Service, metadata: {name: kubernetes, namespace: default}}";
 
+    /// The Service, and its Endpoints and EndpointSlice with these addresses.
     fn listed(addresses: &[&str]) -> Vec<String> {
         let list = |wrap: fn(&str) -> String| -> String {
             addresses
@@ -309,12 +317,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_living_servers_are_behind_the_service() {
+    async fn the_live_servers_are_the_endpoints_of_the_service() {
         let again = "again at 2026-01-01T00:01:10Z\n";
         let (one, two, three) = ("192.0.2.1", "192.0.2.2", "192.0.2.3");
         let both = "update endpoints default/kubernetes\nupdate endpointslice default/kubernetes\n";
         let all = [(two, "1"), (one, "0"), (three, "14")];
-        for (story, servers, objects, want) in [
+        for (label, servers, objects, want) in [
             (
                 "a new cluster",
                 vec![(one, "0")],
@@ -322,31 +330,41 @@ mod tests {
                 "create service default/kubernetes\ncreate endpoints default/kubernetes\ncreate endpointslice default/kubernetes\n",
             ),
             (
-                "as it should be, in another order",
+                "up to date, in another order",
                 all.to_vec(),
                 listed(&[one, two, three]),
                 "",
             ),
             (
-                "one is not heard of",
+                "one server is silent",
                 vec![(one, "0"), (two, "15")],
                 listed(&[one, two]),
                 both,
             ),
-            ("one came", all.to_vec(), listed(&[one, two]), both),
             (
-                "a new leader has heard of nobody: who was there stays",
+                "a server was added",
+                all.to_vec(),
+                listed(&[one, two]),
+                both,
+            ),
+            (
+                "a new leader keeps the listed servers until it knows more",
                 vec![(one, "0"), (two, "?"), (three, "?")],
                 listed(&[one, two]),
                 "",
             ),
             (
-                "nobody is known: nobody is removed",
+                "no server is known: the list is not emptied",
                 vec![],
                 listed(&[one]),
                 "",
             ),
-            ("nobody is heard of", vec![(one, "99")], listed(&[one]), ""),
+            (
+                "all servers are silent: the list is not emptied",
+                vec![(one, "99")],
+                listed(&[one]),
+                "",
+            ),
             (
                 "the Service was deleted",
                 vec![(one, "0")],
@@ -361,22 +379,24 @@ mod tests {
             ),
         ] {
             // The controller requeues sooner while a server is not listed.
-            let again = match story {
-                "one is not heard of"
-                | "a new leader has heard of nobody: who was there stays"
-                | "nobody is heard of" => "again at 2026-01-01T00:01:01Z\n",
+            let again = match label {
+                "one server is silent"
+                | "a new leader keeps the listed servers until it knows more"
+                | "all servers are silent: the list is not emptied" => {
+                    "again at 2026-01-01T00:01:01Z\n"
+                }
                 _ => again,
             };
             assert_eq!(
                 planned(&servers, &objects).await,
                 format!("{want}{again}"),
-                "{story}"
+                "{label}"
             );
         }
     }
 
     #[tokio::test]
-    async fn nothing_is_done_where_no_api_is_named() {
+    async fn nothing_is_done_without_an_api_service_in_the_settings() {
         let (store, _) = cluster(&[SERVICE]).await;
         let plan = decide(
             &CONTROLLER,

@@ -1,9 +1,10 @@
-//! The leader's part of the built-in load balancer: gives each LoadBalancer Service the nodes' addresses, or an address
-//! from a pool.
+//! The leader's part of the built-in load balancer: gives each LoadBalancer Service the nodes'
+//! addresses, or an address from a pool.
 //!
-//! All Services share one key, so that no address or port is given to two. A Service whose status another controller
-//! writes is left to that controller. Events and the finalizer follow upstream's service controller in
-//! `k8s.io/cloud-provider`.
+//! One reconcile handles all Services, so that no address or port is given to two. A Service whose
+//! status another controller writes is *foreign*, and is left to that controller. While MetalLB has
+//! an address pool, it gets the new Services that name no class. Events and the finalizer follow
+//! upstream's service controller in `k8s.io/cloud-provider`.
 
 mod metallb;
 mod nodes;
@@ -40,19 +41,24 @@ pub const CONTROLLER: Controller = Controller {
     workers: 1,
     wakes: &[
         on::<Service>(if_relevant),
-        on::<Node>(|changed| wake(NodeNetwork::has_changed(changed))),
+        on::<Node>(|changed| enqueue_if(NodeNetwork::has_changed(changed))),
         on::<EndpointSlice>(if_local),
         on::<Ingress>(if_first_or_last),
-        on::<CustomResourceDefinition>(|changed| wake(changed.meta().name == metallb::POOL_CRD)),
-        on_any(|changed| wake(metallb::is_pool(&changed.entry.key))),
+        on::<CustomResourceDefinition>(|changed| {
+            enqueue_if(changed.meta().name == metallb::POOL_CRD)
+        }),
+        on_any(|changed| enqueue_if(metallb::is_pool(&changed.entry.key))),
     ],
     reconcile,
 };
 
-fn wake(wanted: bool) -> Vec<ObjectName> {
+/// Returns the controller's only work queue key if `wanted`.
+fn enqueue_if(wanted: bool) -> Vec<ObjectName> {
     Vec::from_iter(wanted.then(|| ObjectName::cluster("load-balancers")))
 }
 
+/// Indexes the Services of type LoadBalancer, and former ones that still need a cleanup, under the
+/// empty key.
 static RELEVANT: Index<Service> = Index::of_entry(|entry| {
     let is_relevant = entry.decode::<Service>().map_or_else(
         |_| !listed_addresses(entry).is_empty(),
@@ -73,24 +79,31 @@ fn listed_addresses(service: &Entry) -> Vec<IpAddr> {
 
 fn if_relevant(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut services = entries(changed).into_iter().flatten();
-    wake(services.any(|service| !RELEVANT.terms(service).is_empty()))
+    enqueue_if(services.any(|service| !RELEVANT.terms(service).is_empty()))
 }
 
+/// Enqueues when the endpoints of a Service with `externalTrafficPolicy: Local` change.
 fn if_local(changed: &Changed<'_>) -> Vec<ObjectName> {
     let names = service_slices::services(changed, None);
     let mut services = names
         .iter()
         .filter_map(|name| changed.cluster.get::<Service>(name).ok()?);
-    wake(services.any(|service| balancer::is_balanced(&service) && balancer::is_local(&service)))
+    enqueue_if(
+        services.any(|service| balancer::is_balanced(&service) && balancer::is_local(&service)),
+    )
 }
 
-/// Wakes when the first built-in Ingress appears or the last disappears. If several change together, the first in key
-/// order wakes.
+/// Enqueues when the first built-in Ingress appears or the last disappears, because ports 80 and
+/// 443 of the nodes are reserved while one exists.
+///
+/// The cluster state may already contain later changes, so counting the Ingresses would not work.
+/// Instead, the test is that no Ingress sorts before the changed one. If several are added or
+/// removed together, that holds for at least one of them.
 fn if_first_or_last(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] = versions::<Ingress>(changed)
         .map(|ingress| ingress.is_some_and(|ingress| caravel_ingress_rules::is_ours(&ingress)));
     let mut ingresses = ingress::built_in(changed.cluster);
-    wake(
+    enqueue_if(
         before != after
             && ingresses
                 .next()
@@ -108,6 +121,7 @@ fn reconcile(
     let has_crd = cluster.entry(&crd).is_some();
     let has_metallb = metallb::has_pool(cluster);
     let (mut plan, mut writes, mut requests) = (Plan::nothing(), Vec::new(), Vec::new());
+    // The addresses that the pools must not hand out.
     let mut foreign = Vec::new();
     for entry in cluster.lookup(&RELEVANT, None, "") {
         let Ok(service) = entry.decode::<Service>() else {
@@ -162,6 +176,8 @@ fn reconcile(
             if let Some(at) = on_nodes::hand_over(request, &mut outcome, now) {
                 plan.again(at);
             }
+            // If another controller keeps clearing the addresses, they are restored only at
+            // intervals.
             let contested = status::contested_until(&request.service, &outcome, has_crd);
             if let Some(at) = contested.filter(|at| *at > now) {
                 plan.again(at);
@@ -171,7 +187,8 @@ fn reconcile(
             writes.push((name_of(&*request.service), actions));
         }
     }
-    // A refused write stops the plan, so Services whose writes were refused, as by a webhook, are sorted last.
+    // A failed write stops all writes after it. So that one Service that a webhook rejects cannot
+    // block the others, the failures of each are counted, and those with the most are written last.
     writes.retain(|(_, actions)| !actions.is_empty());
     for (name, _) in &writes {
         let last = context.last;

@@ -68,13 +68,13 @@ fn reconcile(
 ) -> Result<Plan, Undecodable> {
     let endpoints = cluster
         .get::<Endpoints>(key)?
-        .filter(|endpoints| mirrored(&endpoints.metadata));
+        .filter(|endpoints| should_mirror(&endpoints.metadata));
     let service = cluster.get::<Service>(key)?;
-    let by_hand = service.is_some_and(|service| has_no_selector(&service));
+    let is_selectorless = service.is_some_and(|service| has_no_selector(&service));
     let mut wanted: BTreeMap<Shape, Vec<EndpointSlice>> = BTreeMap::new();
     for slice in endpoints
         .iter()
-        .filter(|_| by_hand)
+        .filter(|_| is_selectorless)
         .flat_map(|endpoints| slices(endpoints))
     {
         wanted.entry(shape(&slice)).or_default().push(slice);
@@ -106,7 +106,7 @@ fn reconcile(
     Ok(plan)
 }
 
-fn mirrored(metadata: &ObjectMeta) -> bool {
+fn should_mirror(metadata: &ObjectMeta) -> bool {
     let skipped = metadata
         .labels
         .as_ref()
@@ -119,7 +119,8 @@ fn mirrored(metadata: &ObjectMeta) -> bool {
     !skipped && !leader && metadata.deletion_timestamp.is_none()
 }
 
-/// The address type, and each port's name, number, protocol and application protocol.
+/// The fields by which a wanted slice is matched to an existing one: the address type, and each
+/// port's name, number, protocol and application protocol.
 type Shape = (String, Vec<[Option<String>; 4]>);
 
 fn shape(slice: &EndpointSlice) -> Shape {
@@ -130,7 +131,8 @@ fn shape(slice: &EndpointSlice) -> Shape {
     (slice.address_type.clone(), ports.collect())
 }
 
-/// Every slice gets all labels of the Endpoints, so they are copied only when it is created.
+/// Returns an action that builds the slice only when it is written. Every slice gets a copy of all
+/// labels of the Endpoints, which could take much memory if all were built at once.
 fn create(endpoints: Arc<Endpoints>, slice: EndpointSlice) -> Action {
     Action::create_later(move || {
         let inherited = endpoints.metadata.labels.clone().unwrap_or_default();
@@ -212,7 +214,7 @@ mod tests {
     use crate::testing::plan;
 
     #[tokio::test]
-    async fn endpoints_kept_by_hand_become_slices() {
+    async fn manually_managed_endpoints_become_slices() {
         let service = |spec: &str| {
             format!(
                 "{{apiVersion: v1, kind: Service, metadata: {{name: db, namespace: a, uid: s}}, spec: {{{spec}}}}}"
@@ -227,9 +229,9 @@ mod tests {
             format!("{{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, metadata: {{name: x, namespace: a, uid: x, labels: {{kubernetes.io/service-name: db, endpointslice.kubernetes.io/managed-by: endpointslicemirroring-controller.k8s.io}}}},
             addressType: IPv4, ports: [{{name: '', port: 5432, protocol: TCP}}], endpoints: [{{addresses: [{ip}], conditions: {{ready: true}}}}]}}")
         };
-        for (story, objects, expected) in [
+        for (label, objects, expected) in [
             (
-                "by hand",
+                "without a selector",
                 vec![service(""), endpoints("")],
                 "create endpointslice a/db-*\n",
             ),
@@ -239,7 +241,7 @@ mod tests {
                 "",
             ),
             (
-                "left out",
+                "with the label skip-mirror",
                 vec![
                     service(""),
                     endpoints(", labels: {endpointslice.kubernetes.io/skip-mirror: 'true'}"),
@@ -247,7 +249,7 @@ mod tests {
                 "",
             ),
             (
-                "as it should be",
+                "up to date",
                 vec![service(""), endpoints(""), slice("192.0.2.7")],
                 "",
             ),
@@ -265,7 +267,7 @@ mod tests {
             assert_eq!(
                 plan(&super::CONTROLLER, "a/db", &objects).await,
                 expected,
-                "{story}"
+                "{label}"
             );
         }
     }

@@ -1,4 +1,5 @@
-//! Maintains the EndpointSlices of a Service whose endpoints are the nodes' proxies.
+//! Maintains the EndpointSlices of a Service whose endpoints are the nodes' built-in proxies, such
+//! as the Service of a Gateway.
 
 use std::net::IpAddr;
 
@@ -12,7 +13,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use crate::cluster::Cluster;
 use crate::engine::action::Action;
 
-/// The same limit as for the nodes in a LoadBalancer Service's status.
+/// The maximum number of nodes that are listed as endpoints. The same limit applies to the nodes in
+/// a LoadBalancer Service's status.
 pub const MAX_NODES: usize = 32;
 
 pub struct Proxies<'a> {

@@ -1,7 +1,8 @@
-//! Marks a new ServiceCIDR as ready, and keeps its finalizer until no allocated IPAddress depends on it.
+//! Marks a new ServiceCIDR as ready, and keeps its finalizer until no allocated IPAddress depends
+//! on it.
 //!
-//! Follows `pkg/controller/servicecidrs`. An allocation checks the ServiceCIDR that it is from, so none can follow this
-//! controller's last check.
+//! Follows `pkg/controller/servicecidrs`. Allocating an address checks that its ServiceCIDR is not
+//! being deleted, so no address can be allocated after this controller has found the range unused.
 
 use std::net::IpAddr;
 
@@ -27,13 +28,14 @@ pub const CONTROLLER: Controller = Controller {
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 const IN_USE: &str = "There are still IPAddresses referencing the ServiceCIDR, please remove them or create a new ServiceCIDR";
 
-/// Wakes all ServiceCIDRs. There are few, and one may cover the addresses of another.
+/// Enqueues all ServiceCIDRs. There are few, and one may cover the addresses of another.
 fn all(changed: &Changed<'_>) -> Vec<ObjectName> {
     let cidrs = changed.cluster.small::<ServiceCIDR>(None);
     cidrs.map(|cidr| name_of(&*cidr)).collect()
 }
 
-/// Wakes the terminating ServiceCIDRs when an IPAddress is deleted, since they may have waited for it.
+/// Enqueues the terminating ServiceCIDRs when an IPAddress is deleted, since they may have waited
+/// for it.
 fn address_released(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted {
         return Vec::new();
@@ -46,6 +48,7 @@ fn address_released(changed: &Changed<'_>) -> Vec<ObjectName> {
 static BY_ADDRESS: Index<IPAddress> =
     Index::of_meta(|meta| Vec::from_iter(meta.name.parse().ok().map(sortable)));
 
+/// Formats an address so that the texts sort in numerical order.
 fn sortable(address: IpAddr) -> String {
     format!("{} {:032x}", Family::of(address), number(address))
 }
@@ -134,36 +137,44 @@ mod tests {
                 "{{apiVersion: networking.k8s.io/v1, kind: ServiceCIDR, metadata: {{name: {name}, uid: {name}{extra}}}, spec: {{cidrs: [{net}]}}, status: {{conditions: [{{type: Ready, status: '{ready}', reason: '', message: '', lastTransitionTime: '2026-01-01T00:00:00Z'}}]}}}}"
             )
         };
-        let held = ", finalizers: [networking.k8s.io/service-cidr-finalizer]";
-        let leaving = format!("{held}, deletionTimestamp: '2026-01-01T00:00:00Z'");
+        let finalizer = ", finalizers: [networking.k8s.io/service-cidr-finalizer]";
+        let terminating_metadata =
+            format!("{finalizer}, deletionTimestamp: '2026-01-01T00:00:00Z'");
         let address = "{apiVersion: networking.k8s.io/v1, kind: IPAddress, metadata: {name: 10.9.0.5, uid: i}, spec: {parentRef: {resource: services, name: s}}}".to_owned();
-        for (story, objects, expected) in [
+        for (label, objects, expected) in [
             (
                 "new",
                 vec![cidr("a", "10.9.0.0/24", "", "x")],
                 "update servicecidr a\n",
             ),
             (
-                "held",
-                vec![cidr("a", "10.9.0.0/24", held, "x")],
-                "status servicecidr a\n",
-            ),
-            ("ready", vec![cidr("a", "10.9.0.0/24", held, "True")], ""),
-            (
-                "in use",
-                vec![cidr("a", "10.9.0.0/24", &leaving, "True"), address.clone()],
+                "has the finalizer, but is not ready yet",
+                vec![cidr("a", "10.9.0.0/24", finalizer, "x")],
                 "status servicecidr a\n",
             ),
             (
-                "given back",
-                vec![cidr("a", "10.9.0.0/24", &leaving, "False")],
+                "ready",
+                vec![cidr("a", "10.9.0.0/24", finalizer, "True")],
+                "",
+            ),
+            (
+                "terminating, with an allocated address",
+                vec![
+                    cidr("a", "10.9.0.0/24", &terminating_metadata, "True"),
+                    address.clone(),
+                ],
+                "status servicecidr a\n",
+            ),
+            (
+                "terminating, with no allocated address",
+                vec![cidr("a", "10.9.0.0/24", &terminating_metadata, "False")],
                 "update servicecidr a\n",
             ),
             (
-                "another holds it",
+                "terminating, and another ServiceCIDR covers the address",
                 vec![
-                    cidr("a", "10.9.0.0/24", &leaving, "True"),
-                    cidr("b", "10.9.0.0/16", held, "True"),
+                    cidr("a", "10.9.0.0/24", &terminating_metadata, "True"),
+                    cidr("b", "10.9.0.0/16", finalizer, "True"),
                     address,
                 ],
                 "update servicecidr a\n",
@@ -172,7 +183,7 @@ mod tests {
             assert_eq!(
                 plan(&super::CONTROLLER, "a", &objects).await,
                 expected,
-                "{story}"
+                "{label}"
             );
         }
     }

@@ -1,4 +1,5 @@
-//! Finds the EndpointSlices of a Service, and the Service of an EndpointSlice, by the label that links them. Labels new slices.
+//! Finds the EndpointSlices of a Service, and the Service of an EndpointSlice, by the label that
+//! links them. It also builds the labels and metadata of new slices.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ pub fn all<'a>(
     cluster.lookup(&BY_SERVICE, Some(&service.namespace), &service.name)
 }
 
-/// The slices of one manager that are not being deleted.
+/// The Service's slices whose `managed-by` label is `manager`, and that are not being deleted.
 pub fn managed(cluster: &Cluster, service: &ObjectName, manager: &str) -> Vec<Arc<EndpointSlice>> {
     all(cluster, service)
         .filter(|entry| is_managed_by(&entry.meta, manager) && !entry.meta.is_terminating())
@@ -35,7 +36,8 @@ pub fn managed(cluster: &Cluster, service: &ObjectName, manager: &str) -> Vec<Ar
         .collect()
 }
 
-/// The Service of a changed slice, before and after. With a `manager`, only if that manages the slice.
+/// Returns the Services that a changed slice belonged to before and after the change. If `manager`
+/// is given, slices with another `managed-by` label are ignored.
 pub fn services(changed: &Changed<'_>, manager: Option<&str>) -> Vec<ObjectName> {
     let versions = entries(changed).into_iter().flatten();
     let mut names: Vec<_> = versions
@@ -47,7 +49,7 @@ pub fn services(changed: &Changed<'_>, manager: Option<&str>) -> Vec<ObjectName>
     names
 }
 
-/// `inherited`, and the labels that link a slice to its Service and its manager.
+/// Adds to `inherited` the labels that link a slice to its Service and its manager.
 pub fn labels(
     mut inherited: BTreeMap<String, String>,
     service: &str,

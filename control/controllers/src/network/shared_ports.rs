@@ -1,4 +1,8 @@
-//! The ports that a Gateway's Service shares with the Ingresses, and the hosts that Gateways and routes claim there (ADR 81).
+//! Reads which ports a Gateway shares with the Ingresses.
+//!
+//! The nodes' built-in proxy serves Ingresses on ports 80 and 443. A Gateway's LoadBalancer Service
+//! can have such a port exclusively, or *share* it. On a shared port, the proxy gives each host to
+//! the Ingress, Gateway or route that *claimed* (named) it first.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,13 +16,14 @@ use caravel_net::external::INGRESS_PORTS;
 use caravel_store::{Entry, View};
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 
-/// Marks the Service of a Gateway that can be served on the proxy's own ports. A Service that forges this annotation
-/// only loses its traffic.
+/// Marks the Service of a Gateway that can be served on the proxy's own ports. Forging this
+/// annotation gains a tenant nothing: the port's traffic then goes to the proxy and not to the
+/// Service.
 pub const ANNOTATION: &str = "gateway.caravel.io/shares-ports";
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
-/// Whether the Service may share the proxy's ports. It must have no source ranges: they apply only to traffic that
-/// nodes translate, so sharing would bypass them.
+/// Whether the Service may share the proxy's ports. It must have no source ranges: those are
+/// enforced by the nodes' NAT rules for the Service, which the traffic of a shared port bypasses.
 pub fn may_share(service: &Service) -> bool {
     let spec = service.spec.as_ref();
     let ranges = spec.and_then(|spec| spec.load_balancer_source_ranges.as_ref());
@@ -27,13 +32,14 @@ pub fn may_share(service: &Service) -> bool {
         && ranges.is_none_or(Vec::is_empty)
 }
 
-/// Those of the nodes' ports 80 and 443 that a Service has, shared or exclusively.
+/// Which of the ports 80 and 443 a Service has on the nodes' addresses, shared or exclusively.
 pub fn held(service: &Service) -> BTreeSet<Port> {
     let granted = &balancer::granted_ports(service) & &INGRESS_PORTS.into();
     &granted | &balancer::shared_ports(service)
 }
 
-/// A view of the shared ports and host claims in all published configs, as the proxies read them.
+/// The shared ports and host claims of all Gateways and routes, as the proxies read them from their
+/// ConfigMaps. The store updates it whenever a ConfigMap changes.
 #[derive(Clone, Default)]
 pub struct Records(pub SharedPorts);
 

@@ -74,6 +74,8 @@ fn reconcile(
     let publish = backends::publishes_unready(&service);
     let distribution =
         (service.spec.as_ref()).and_then(|spec| spec.traffic_distribution.as_deref());
+    // If an autoscaler can scale the Service's pods to zero, an annotation on the slices tells the
+    // Ingress proxies whether to hold its requests.
     let sleep = sleep::state_of(cluster, key);
     let mut actions = Vec::new();
     for family in balancer::families(&service) {
@@ -81,7 +83,8 @@ fn reconcile(
         for backend in backends::find(cluster, &service, &selector, family) {
             let node = backend.node.as_deref();
             let node = node.map(|name| cluster.entry(&Node::resource_type().key("", name)));
-            // The pods of a deleted Node remain until they are collected.
+            // Skip a pod whose Node was deleted. It exists until the pod garbage collector removes
+            // it.
             if matches!(node, Some(None)) && !publish {
                 continue;
             }
@@ -141,8 +144,9 @@ fn endpoint(backend: Backend, publish_unready: bool, zone: Option<String>) -> En
     }
 }
 
-/// Plans the writes that make the slices hold `wanted`. Existing endpoints stay in their slices, new ones fill the free
-/// space, and the rest get new slices.
+/// Plans the writes that make the slices hold `wanted`. Existing endpoints stay in their slices,
+/// new ones fill the free space, and the rest get new slices. `sleep` is the value for the slices'
+/// scale-to-zero annotation.
 fn arrange(
     service: &Arc<Service>,
     family: Family,
@@ -153,9 +157,10 @@ fn arrange(
     if wanted.is_empty() {
         wanted.insert(Vec::new(), Vec::new());
     }
-    // Every slice gets all labels of the Service, so they are copied only when it is written.
+    // Every slice gets all labels of the Service. To save memory, they are copied only when a slice
+    // is written.
     let labels = Arc::new(labels(service));
-    let mut left: Vec<&Arc<EndpointSlice>> = existing.iter().collect();
+    let mut unused: Vec<&Arc<EndpointSlice>> = existing.iter().collect();
     let update =
         |slice: &Arc<EndpointSlice>, ports: Vec<EndpointPort>, endpoints: Vec<Endpoint>| {
             let labels = labels.clone();
@@ -169,17 +174,17 @@ fn arrange(
     let (mut missing, mut updates) = (Vec::new(), Vec::new());
     for (ports, endpoints) in wanted {
         let ports: Vec<EndpointPort> = ports.into_iter().map(slice_port).collect();
-        let (here, others): (Vec<_>, Vec<_>) = left
+        let (with_these_ports, others): (Vec<_>, Vec<_>) = unused
             .into_iter()
             .partition(|slice| slice.ports.as_deref().unwrap_or_default() == ports);
-        left = others;
+        unused = others;
         let mut pending: BTreeMap<String, Endpoint> = endpoints
             .into_iter()
             .map(|endpoint| (identity(&endpoint), endpoint))
             .collect();
         // First keep the endpoints that stay, and then fill the free space with new ones.
         let mut kept: Vec<Vec<Endpoint>> = Vec::new();
-        for slice in &here {
+        for slice in &with_these_ports {
             kept.push(
                 slice
                     .endpoints
@@ -190,28 +195,28 @@ fn arrange(
             );
         }
         let mut pending = pending.into_values();
-        for held in &mut kept {
-            held.extend(
+        for contents in &mut kept {
+            contents.extend(
                 pending
                     .by_ref()
-                    .take(MAX_ENDPOINTS.saturating_sub(held.len())),
+                    .take(MAX_ENDPOINTS.saturating_sub(contents.len())),
             );
         }
         let rest: Vec<Endpoint> = pending.collect();
-        let mut empty_needed = rest.is_empty() && kept.iter().all(Vec::is_empty);
-        for (slice, held) in here.into_iter().zip(kept) {
-            if held.is_empty() && !std::mem::take(&mut empty_needed) {
-                left.push(slice);
+        let mut needs_empty_slice = rest.is_empty() && kept.iter().all(Vec::is_empty);
+        for (slice, contents) in with_these_ports.into_iter().zip(kept) {
+            if contents.is_empty() && !std::mem::take(&mut needs_empty_slice) {
+                unused.push(slice);
                 continue;
             }
             if slice.metadata.labels.as_ref() != Some(&*labels)
                 || annotation(&slice.metadata, SCALE_TO_ZERO) != sleep
-                || held != slice.endpoints.as_deref().unwrap_or_default()
+                || contents != slice.endpoints.as_deref().unwrap_or_default()
             {
-                updates.push(update(slice, ports.clone(), held));
+                updates.push(update(slice, ports.clone(), contents));
             }
         }
-        let chunks: Vec<Vec<Endpoint>> = if empty_needed {
+        let chunks: Vec<Vec<Endpoint>> = if needs_empty_slice {
             vec![Vec::new()]
         } else {
             rest.chunks(MAX_ENDPOINTS)
@@ -223,7 +228,7 @@ fn arrange(
     let mut creates = Vec::new();
     for (ports, chunk) in missing {
         // A surplus slice is reused. That saves a write, and works in a terminating namespace.
-        if let Some(surplus) = left.pop() {
+        if let Some(surplus) = unused.pop() {
             updates.push(update(surplus, ports, chunk));
         } else if service.metadata.deletion_timestamp.is_none() {
             // A terminating Service gets no new slice: the garbage collector may be deleting its slices, and the
@@ -236,7 +241,7 @@ fn arrange(
             }));
         }
     }
-    let deletes = left.into_iter().map(|slice| Action::delete(&**slice));
+    let deletes = unused.into_iter().map(|slice| Action::delete(&**slice));
     // Creates come first, so that no endpoint is missing in between.
     creates.into_iter().chain(updates).chain(deletes).collect()
 }
@@ -312,7 +317,7 @@ status: {{phase: Running, podIP: {ip}, conditions: [{{type: Ready, status: '{rea
     }
 
     #[tokio::test]
-    async fn a_service_shows_the_pods_behind_it() {
+    async fn slices_and_endpoints_list_the_selected_pods() {
         let pods = [
             pod("p1", "10.0.0.1", "True", ""),
             pod("p2", "10.0.0.2", "False", ""),
@@ -325,14 +330,14 @@ status: {{phase: Running, podIP: {ip}, conditions: [{{type: Ready, status: '{rea
         ];
         let objects: Vec<String> = std::iter::once(SERVICE.to_owned()).chain(pods).collect();
         let (store, _) = cluster(&objects).await;
-        let text = |controller| {
+        let created_object = |controller| {
             let plan = decide(controller, &store.snapshot(), "a/web", &Settings::default());
             let [crate::Action::Create { object, .. }] = plan.actions.as_slice() else {
                 panic!("{plan}")
             };
             object.to_value()
         };
-        let slice = text(&super::CONTROLLER);
+        let slice = created_object(&super::CONTROLLER);
         assert_eq!(
             slice["metadata"]["labels"]["service.kubernetes.io/headless"],
             ""
@@ -352,7 +357,7 @@ status: {{phase: Running, podIP: {ip}, conditions: [{{type: Ready, status: '{rea
                 r#""10.0.0.3" {"ready":false,"serving":true,"terminating":true}"#,
             ]
         );
-        let endpoints = text(&endpoints::CONTROLLER);
+        let endpoints = created_object(&endpoints::CONTROLLER);
         assert_eq!(
             endpoints["subsets"][0]["addresses"]
                 .as_array()

@@ -1,5 +1,9 @@
-//! Reads a Gateway's request for ACME certificates, and opens port 80 for HTTP-01 challenges if the Gateway has no
-//! listener there.
+//! Reads a Gateway's request for ACME certificates, and opens port 80 for HTTP-01 challenges if the
+//! Gateway has no listener there.
+//!
+//! A Gateway's Service of type LoadBalancer gets an address from a pool if there is one. Otherwise
+//! it uses the nodes' addresses, where only one Service can have port 80. The built-in Ingress
+//! proxy listens there too, and one Gateway can *share* the port with the Ingresses.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,6 +30,7 @@ use crate::network::shared_ports::{self, Records};
 const HTTP: u16 = 80;
 pub const NOT_SHARED: &str = "a Gateway has port 80 of the nodes, and does not share it yet";
 
+/// Indexes the Services that have port 80 on the nodes' addresses, under the empty key.
 static WITH_NODES_PORT_80: Index<Service> = Index::new(|service| {
     let has_it = shared_ports::held(service).contains(&caravel_net::Port::tcp(HTTP));
     Vec::from_iter(has_it.then(String::new))
@@ -35,12 +40,14 @@ pub fn range() -> KeyRange {
     KeyRange::prefix(&format!("{}{GROUP}/gateways/", key::ROOT))
 }
 
+/// Whether the Ingress proxy uses the nodes' port 80, for an Ingress or for a Gateway that shares
+/// it.
 fn proxy_has_port(cluster: &Cluster) -> bool {
     built_in(cluster).next().is_some() || cluster.view::<Records>().0.is_in_use()
 }
 
-/// Whether a Gateway that could share the nodes' port 80 still has it exclusively, so that no challenge reaches the
-/// proxy's own port.
+/// Whether a Gateway that could share the nodes' port 80 still has it exclusively, so that the
+/// challenges for Ingresses cannot reach the Ingress proxy.
 pub fn has_port_alone(cluster: &Cluster) -> bool {
     decoded::<Service, _>(cluster.lookup(&WITH_NODES_PORT_80, None, "")).any(|service| {
         shared_ports::may_share(&service)
@@ -49,8 +56,11 @@ pub fn has_port_alone(cluster: &Cluster) -> bool {
     })
 }
 
-/// Adds port 80, without listeners, to the config of a Gateway that requests certificates. If something else has the
-/// port, it is not added, since the whole Service would stay pending. Returns whether that is the case.
+/// Adds port 80, without listeners, to the proxy configuration of a Gateway that requests
+/// certificates. If something else already has the port, it is not added, since the Gateway's whole
+/// Service would then get no address.
+///
+/// Returns `true` if the port is needed but taken.
 pub fn open_port(
     cluster: &Cluster,
     gateway: &Object<spec::Gateway>,
@@ -68,7 +78,9 @@ pub fn open_port(
     let balancer = context.settings.load_balancer.as_ref();
     let is_free = balancer.is_none_or(|balancer| !balancer.pools.is_empty())
         || match cluster.lookup(&WITH_NODES_PORT_80, None, "").next() {
-            Some(holder) => holder.key.object() == service::name(&gateway.name()),
+            Some(service_with_port) => {
+                service_with_port.key.object() == service::name(&gateway.name())
+            }
             None => !proxy_has_port(cluster),
         };
     if is_free {
@@ -81,8 +93,8 @@ pub fn open_port(
     !is_free
 }
 
-/// The certificate requests of a namespace's Gateways. `terms` indexes the Gateways that may have the annotation by
-/// their namespace.
+/// The certificate requests of a namespace's Gateways. `terms` computes an object's index keys: its
+/// namespace if it may have the annotation `caravel.io/acme`, and otherwise none.
 pub fn requesters(
     cluster: &Cluster,
     terms: &(impl Fn(&Arc<Entry>) -> Vec<String> + Clone + Send + Sync + 'static),
@@ -141,13 +153,14 @@ fn add_listeners(requester: &mut Requester, gateway: &Object<spec::Gateway>) {
     }
 }
 
+/// Returns the proxy that receives the Gateway's HTTP-01 challenges, or the reason why none does.
 fn frontend(
     cluster: &Cluster,
     gateway: &Object<spec::Gateway>,
 ) -> Result<acme::Frontend, &'static str> {
-    let own = Frontend::observe(cluster, gateway).ok();
-    let own = own.filter(|own| !own.addresses().is_empty());
-    let own = own.ok_or("the Gateway has no address")?;
+    let observed = Frontend::observe(cluster, gateway).ok();
+    let observed = observed.filter(|observed| !observed.addresses().is_empty());
+    let observed = observed.ok_or("the Gateway has no address")?;
     let is_tls = |listener: &spec::Listener| {
         listener.port == HTTP && listener.mode().is_some_and(|mode| mode != Mode::Http)
     };
@@ -157,12 +170,12 @@ fn frontend(
     };
     if gateway.spec.listeners.iter().any(is_tls) {
         Err("HTTP-01 needs plain HTTP on port 80, where the Gateway has a TLS listener")
-    } else if !own.shared_ports().is_empty() {
+    } else if !observed.shared_ports().is_empty() {
         if has_port_alone(cluster) {
             return Err(NOT_SHARED);
         }
         Ok(acme::Frontend::Ingress)
-    } else if own.node_port(HTTP).is_some() {
+    } else if observed.node_port(HTTP).is_some() {
         Ok(acme::Frontend::Gateway(gateway.meta.uid.to_string()))
     } else if is_on_nodes() && proxy_has_port(cluster) {
         Ok(acme::Frontend::Ingress)

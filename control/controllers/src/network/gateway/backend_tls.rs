@@ -26,7 +26,7 @@ const MAX_ANCESTORS: usize = 16;
 type Policy = Object<spec::Policy>;
 
 /// The oldest policy for exactly this Service and section.
-fn winner(cluster: &Cluster, service: &ObjectName, section: Option<&str>) -> Option<Policy> {
+fn oldest_policy(cluster: &Cluster, service: &ObjectName, section: Option<&str>) -> Option<Policy> {
     let is_target = |target: &Reference| {
         target.is("", "Service")
             && target.name == service.name
@@ -39,18 +39,20 @@ fn winner(cluster: &Cluster, service: &ObjectName, section: Option<&str>) -> Opt
     policies.find(|policy| policy.spec.target_refs.iter().any(is_target))
 }
 
-/// Returns the policy's TLS settings, unless it has no valid CA, and the first problem with its references.
+/// Returns the policy's TLS settings, or `None` if it has no valid CA, and the first problem with
+/// its references. `bytes_read` counts the certificate data that this reconcile has read, which is
+/// limited.
 fn resolve(
     cluster: &Cluster,
     policy: &Policy,
-    read: &Cell<usize>,
+    bytes_read: &Cell<usize>,
 ) -> (Option<BackendTls>, Option<Problem>) {
     let validation = &policy.spec.validation;
     let referrer = Referrer {
         cluster,
         kind: KIND,
         namespace: &policy.meta.namespace,
-        read,
+        read: bytes_read,
     };
     let (ca, unresolved) = referrer.ca_bundle(&validation.ca_certificate_refs, "InvalidKind");
     let names = || validation.subject_alt_names.iter();
@@ -66,13 +68,17 @@ fn resolve(
 /// The TLS settings for a Service's port: `None` without a policy, and `Some(None)` if the policy is invalid. Requests
 /// must then fail, and not be sent in clear text.
 pub fn of_port(
-    Referrer { cluster, read, .. }: Referrer<'_>,
+    Referrer {
+        cluster,
+        read: bytes_read,
+        ..
+    }: Referrer<'_>,
     service: &ObjectName,
     port: Option<&str>,
 ) -> Option<Option<BackendTls>> {
-    let own = port.and_then(|_| winner(cluster, service, port));
-    let policy = own.or_else(|| winner(cluster, service, None))?;
-    Some(resolve(cluster, &policy, read).0)
+    let for_port = port.and_then(|_| oldest_policy(cluster, service, port));
+    let policy = for_port.or_else(|| oldest_policy(cluster, service, None))?;
+    Some(resolve(cluster, &policy, bytes_read).0)
 }
 
 pub fn reconcile(cluster: &Cluster, name: &ObjectName, context: &ReconcileContext<'_>) -> Plan {
@@ -94,7 +100,9 @@ pub fn reconcile(cluster: &Cluster, name: &ObjectName, context: &ReconcileContex
         let service = ObjectName::new(&name.namespace, &target.name);
         gateways.extend(configs.gateways_to(&service).cloned());
         let section = target.section_name.as_deref();
-        if winner(cluster, &service, section).is_some_and(|oldest| oldest.meta.name != name.name) {
+        if oldest_policy(cluster, &service, section)
+            .is_some_and(|oldest| oldest.meta.name != name.name)
+        {
             let why = format!(
                 "an older policy has the same target in Service {}",
                 service.name

@@ -1,7 +1,12 @@
-//! Finds the Gateway or route that named a host first, which decides who may order its certificate (ADR 61).
+//! Finds the Gateway or route that named a host first, which decides which namespaces may order an
+//! ACME certificate for it.
 //!
-//! A *claim* is a hostname with the revision at which an object first published it. The object's age would not do,
-//! because a tenant can add a host to an old object.
+//! A *claim* is a hostname with the revision at which an object was first published with it, in its
+//! ConfigMap for the proxies. The object's age would not do, because a tenant can add a host to an
+//! old object.
+//!
+//! A Gateway can *share* the nodes' ports 80 and 443 with the Ingresses. A second list of claims,
+//! the `Records`, decides who serves a host on those ports.
 
 use std::sync::Arc;
 
@@ -20,10 +25,10 @@ use super::service;
 use crate::cluster::Cluster;
 use crate::network::shared_ports::Records;
 
-/// A hostname, the revision at which it was claimed, and the key of the object that claims it.
+/// A hostname, the revision at which it was claimed, and the claiming object, named `KIND/NAME`.
 type Claim = (String, u64, ObjectName);
 
-/// A view of all claims, each with the Gateways that serve it.
+/// An index of all claims that the store keeps up to date, each with the Gateways that serve it.
 #[derive(Clone, Default)]
 struct Claims(OrdMap<Claim, Arc<[ObjectName]>>);
 
@@ -60,10 +65,12 @@ impl View for Claims {
     }
 }
 
-/// The revision of the first claim to a host, and the namespaces of the claiming object and of its Gateways.
+/// The revision of the first claim to a host, and the namespaces of the claiming object and of its
+/// Gateways.
 ///
-/// A wildcard counts too, unless it covers a whole top-level domain, or its Gateway has an address that no other
-/// namespace shares.
+/// A matching wildcard counts as a claim too, with two exceptions. One is a wildcard for a whole
+/// top-level domain. The other is a wildcard whose Gateways all have addresses of their own,
+/// because it takes no traffic from other namespaces.
 pub fn first(cluster: &Cluster, host: &str) -> Option<(u64, Vec<String>)> {
     let claims = cluster.view::<Claims>();
     let may_share_address = |gateway: &ObjectName| {
@@ -78,7 +85,8 @@ pub fn first(cluster: &Cluster, host: &str) -> Option<(u64, Vec<String>)> {
         let record = records.0.get(&name_of(&Kind::Gateway.key(gateway)).name);
         record.is_some_and(|record| !record.ports.is_empty())
     };
-    // On shared ports, only the claim that is served counts: see `on_shared_ports`.
+    // A claim is skipped if all its Gateways use shared ports and it is either in the `Records` or
+    // a wildcard. `on_shared_ports` then decides, by who actually serves the host.
     let is_superseded = |(hostname, _, source): &Claim, gateways: &[ObjectName]| {
         let record = records.0.get(&name_of(source).name);
         let is_recorded = record.is_some_and(|record| record.hosts.contains_key(hostname));

@@ -1,4 +1,5 @@
-//! GatewayClasses: creates the built-in one once its CRD exists, and accepts every class that names this controller.
+//! Reconciles GatewayClasses: creates the built-in one once its CRD exists, and accepts every class
+//! that names this controller.
 
 use caravel_api::ObjectName;
 use caravel_ingress_rules::CLASS;
@@ -39,7 +40,7 @@ pub fn own_gateway(
 pub fn reconcile(cluster: &Cluster, name: &ObjectName, context: &ReconcileContext<'_>) -> Plan {
     let action = match Object::<spec::Class>::get(cluster, Kind::GatewayClass, name) {
         Some(class) if class.spec.controller_name == CONTROLLER_NAME => {
-            report(cluster, &class, context)
+            update_status(cluster, &class, context)
         }
         None if name.name == CLASS && context.settings.ingress => create(cluster),
         _ => None,
@@ -70,7 +71,7 @@ fn create(cluster: &Cluster) -> Option<Action> {
     })
 }
 
-fn report(
+fn update_status(
     cluster: &Cluster,
     class: &Object<spec::Class>,
     context: &ReconcileContext<'_>,
@@ -86,8 +87,9 @@ fn report(
     };
     let accepted = [Condition::unless("Accepted", refusal.as_ref())];
     let conditions = condition::render(&accepted, class.status(), &class.meta, context.now);
-    // Missing features do not cause a write by themselves: CRDs before 1.4 prune the field, so it would be written for
-    // ever.
+    // CRDs before Gateway API 1.4 prune `supportedFeatures`. If its absence caused a write, the
+    // status would be written for ever. It is therefore written only if the conditions have
+    // changed, or if the stored list is present but outdated.
     let mut action = class.update_status(
         cluster,
         Kind::GatewayClass,

@@ -1,4 +1,4 @@
-//! Conditions in the status of the Gateway API's objects.
+//! Builds the conditions in the status of the Gateway API's objects.
 
 use caravel_api::{Meta, time};
 use jiff::Timestamp;
@@ -70,10 +70,12 @@ pub fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// Merges this controller's entries into a route's `parents` or a policy's `ancestors`. `field` names an entry's
-/// reference.
+/// Merges this controller's entries into a route's `parents` or a policy's `ancestors`. `old` is
+/// the stored list, and `field` is the name of the field that holds an entry's reference:
+/// `parentRef` or `ancestorRef`. `own` has this controller's references, each with its conditions.
 ///
-/// Existing entries keep their positions. Otherwise two controllers would reorder each other's entries for ever.
+/// Existing entries keep their positions. Otherwise two controllers would reorder each other's
+/// entries for ever.
 pub fn merge(
     (old, field): (&Value, &str),
     mut own: Vec<(Value, Vec<Condition>)>,

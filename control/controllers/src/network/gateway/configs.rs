@@ -1,5 +1,16 @@
-//! The ConfigMaps from which the proxies read Gateways and routes. This module publishes a config within its
-//! namespace's budget, and keeps a view of totals over all configs.
+//! Writes the ConfigMaps from which the nodes' proxies read Gateways and routes, and keeps totals
+//! over all of them.
+//!
+//! - A *config* is the resolved form of one Gateway or route. To *publish* it is to write it into
+//!   its ConfigMap.
+//! - A *key* names a Gateway or route by namespace, kind and name, as in `shop/HTTPRoute/web`.
+//! - The *cost* of a config estimates its memory in a proxy. Each namespace has a *budget* for the
+//!   total cost of its configs.
+//! - A *closed* route is published in place of one that is not accepted. It makes the requests for
+//!   some of the route's paths fail, so that they do not reach a broader rule. Closed routes have a
+//!   separate budget.
+//! - A *claim* is a hostname with the revision at which it was first published. The earliest claim
+//!   decides who may order a certificate for the host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,11 +31,13 @@ use crate::engine::action::Action;
 
 /// The ConfigMap key whose JSON maps each hostname to the revision at which it was first published.
 const CLAIMS: &str = "claims";
-/// The limit in upstream's CRDs. It is enforced again here, so that a looser CRD cannot overfill the ConfigMap.
+/// The maximum number of hostnames of one object, as in upstream's CRDs. It is enforced again here,
+/// so that a looser CRD cannot overfill the ConfigMap.
 const MAX_HOSTNAMES: usize = 64;
+/// The maximum length of a hostname.
 pub const MAX_LENGTH: usize = 253;
-/// The requeue interval of a refused object. Nothing wakes it when its namespace's budget frees up, or when an
-/// Ingress's wildcard releases its host.
+/// The requeue interval of an object that is not accepted or has lost a host. No event enqueues it
+/// when budget becomes free in its namespace, or when an Ingress's wildcard releases the host.
 pub const RETRY_SECONDS: i64 = 30;
 
 /// A parsed ConfigMap. `source` is the key of its Gateway or route, and `config` is `None` if it cannot be parsed.
@@ -62,6 +75,7 @@ impl Stored {
     }
 }
 
+/// Totals over all published configs. The store updates them whenever a ConfigMap changes.
 #[derive(Clone, Default)]
 pub struct Configs {
     /// The used budget, by namespace and by whether it is that of closed routes.
@@ -70,6 +84,7 @@ pub struct Configs {
     attached: OrdMap<(String, String), usize>,
     /// The number of routes, by a backend Service and the Gateway through which they reach it.
     reached: OrdMap<(ObjectName, ObjectName), usize>,
+    /// The published Gateways. Each count is 1.
     gateways: OrdMap<ObjectName, usize>,
 }
 
@@ -118,6 +133,7 @@ impl Configs {
         self.attached.get(&key).copied().unwrap_or(0)
     }
 
+    /// The Gateways that route to a Service.
     pub fn gateways_to<'a>(
         &'a self,
         service: &'a ObjectName,
@@ -173,7 +189,7 @@ pub fn name_of(key: &ObjectName) -> ObjectName {
 /// # Errors
 /// The config is too large, or would exceed its namespace's budget.
 pub fn admit(cluster: &Cluster, key: &ObjectName, config: &Config) -> Result<(), Problem> {
-    let json = serde_json::to_string(config).unwrap_or_default().len();
+    let json_len = serde_json::to_string(config).unwrap_or_default().len();
     let name = name_of(key);
     let entry = cluster
         .entry(&<ConfigMap as caravel_api::Kind>::resource_type().key(NAMESPACE, &name.name));
@@ -184,17 +200,17 @@ pub fn admit(cluster: &Cluster, key: &ObjectName, config: &Config) -> Result<(),
         BUDGET
     };
     let stored = entry.as_ref().and_then(Stored::of);
-    let own = stored
+    let own_cost = stored
         .filter(|stored| stored.account() == account)
         .map_or(0, |stored| stored.cost);
     let used = cluster.view::<Configs>().costs.get(&account).copied();
-    let others = used.unwrap_or(0).saturating_sub(own);
-    if budget::size(config, json) > MAX_JSON {
+    let others = used.unwrap_or(0).saturating_sub(own_cost);
+    if budget::size(config, json_len) > MAX_JSON {
         Err(problem(
             "BudgetExceeded",
             "it is too large with its CA certificates: split it",
         ))
-    } else if others + budget::cost(config, json) > limit {
+    } else if others + budget::cost(config, json_len) > limit {
         let why = "the Gateways and routes of this namespace exceed its budget: remove some, or move them to another namespace";
         Err(problem("BudgetExceeded", why))
     } else {
@@ -208,7 +224,8 @@ pub fn recorded_claims(stored: Option<&ConfigMap>) -> BTreeMap<String, u64> {
         .unwrap_or_default()
 }
 
-/// The value of [`CLAIMS`]. Hostnames that `stored` has keep their revisions.
+/// Builds the JSON for the ConfigMap key [`CLAIMS`]. Hostnames that `stored` has keep their
+/// revisions.
 fn record_claims(config: &Config, stored: Option<&ConfigMap>, now: Revision) -> String {
     let hostnames: BTreeSet<&String> = match config {
         Config::Gateway(gateway) => {
@@ -227,7 +244,9 @@ fn record_claims(config: &Config, stored: Option<&ConfigMap>, now: Revision) -> 
     serde_json::to_string(&BTreeMap::from_iter(claims)).unwrap_or_default()
 }
 
-/// Creates, updates or deletes the ConfigMap of an object.
+/// Creates or updates the ConfigMap of an object, or deletes it if `config` is `None`. The `Record`
+/// lists the object's ports and hosts on the nodes' ports 80 and 443, which it shares with
+/// Ingresses.
 pub fn publish(
     cluster: &Cluster,
     key: &ObjectName,

@@ -1,5 +1,5 @@
-//! Translates a route's filter for the proxies. A filter that cannot be applied makes its requests fail, since it may
-//! have guarded access.
+//! Translates a filter of an HTTPRoute or a GRPCRoute into the form that the proxies read. A filter
+//! that cannot be applied makes its requests fail, since it may have guarded access.
 
 use caravel_gateway::filters::Filter;
 use serde::Deserialize;

@@ -1,4 +1,5 @@
-//! Reconciles a Gateway: its config for the proxies, its status, and its Service.
+//! Reconciles a Gateway. It writes the Gateway's status, its Service of type LoadBalancer, and its
+//! *config*: the resolved listeners, which are *published* in a ConfigMap for the nodes' proxies.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,6 +45,7 @@ pub fn reconcile(
     let client =
         reference.map(|reference| referrer.certificate(reference, "InvalidClientCertificateRef"));
     let client = client.transpose();
+    // The frontend is the Gateway's Service, which provides its addresses and node ports.
     let frontend = Frontend::observe(cluster, &gateway)?;
     let mut config = config(
         &gateway,
@@ -53,6 +55,7 @@ pub fn reconcile(
     );
     let is_port_80_taken = acme::open_port(cluster, &gateway, &frontend, context, &mut config);
     let ports = BTreeSet::from_iter(config.ports.iter().map(|port| port.port));
+    // On the nodes' ports 80 and 443, the Gateway competes with Ingresses for hostnames.
     let shared = sharing::of_gateway(cluster, &frontend, &config);
     let conflict = sharing::conflict(cluster, &shared);
     let config = Config::Gateway(config);
@@ -82,8 +85,8 @@ pub fn reconcile(
         "conditions": condition::render(&conditions, gateway.status(), &gateway.meta, context.now),
         "listeners": Value::from_iter(listeners.iter().map(status)),
     });
-    // The Service is written last, so that a quota that refuses it cannot keep the status from
-    // reporting that.
+    // The Service is written last, because a failed write stops the ones after it. If a quota
+    // rejects the Service, the status must still be written to report that.
     let config = refusal.is_none().then_some((&config, &shared));
     plan.actions
         .extend(configs::publish(cluster, &key, config)?);

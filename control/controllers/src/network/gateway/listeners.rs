@@ -14,6 +14,7 @@ pub struct Listener<'a> {
     pub client_ca: Option<String>,
     /// The reason why the listener is not accepted, if any.
     pub refusal: Option<Problem>,
+    /// The first problem with its references, for the condition `ResolvedRefs`.
     unresolved: Option<Problem>,
     is_conflicted: bool,
 }
@@ -47,7 +48,8 @@ impl spec::Listener {
         kinds
     }
 
-    /// The listener's conflict with another one on its port, if any. Both are refused.
+    /// The listener's conflict with another one on its port, if any. Neither of the two is
+    /// accepted.
     fn conflict(&self, all: &[Self]) -> Option<Problem> {
         let is_plain = |listener: &Self| listener.mode() == Some(Mode::Http);
         let is_rival = |other: &&Self| {
@@ -121,11 +123,11 @@ impl<'a> Listener<'a> {
     }
 
     fn resolve_client_ca(&mut self, referrer: Referrer<'_>, frontend: &spec::FrontendSide) {
-        let own = frontend
+        let for_port = frontend
             .per_port
             .iter()
             .find(|per_port| per_port.port == self.spec.port);
-        let Some(validation) = &own
+        let Some(validation) = &for_port
             .map_or(&frontend.default, |per_port| &per_port.tls)
             .validation
         else {

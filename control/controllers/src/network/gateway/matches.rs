@@ -67,8 +67,8 @@ fn grpc(translated: &mut Match, is_regex: bool, service: Option<&str>, method: O
             translated.path = Path::Exact(format!("/{service}/{method}"))
         }
         (Some(service), None) => translated.path = Path::Prefix(format!("/{service}")),
-        // A header match is used, because a path match would take precedence over the matches that
-        // name a service.
+        // A method without a service is matched on the pseudo-header `:path`. As a path match, it
+        // would take precedence over the matches that name a service.
         (None, Some(method)) => translated.headers.push(Parameter {
             name: ":path".to_owned(),
             value: format!("/[^/]+/{method}"),

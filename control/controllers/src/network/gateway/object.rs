@@ -26,7 +26,7 @@ pub enum Kind {
     BackendTlsPolicy,
 }
 
-/// In the order of [`Kind`], each with its name and its plural.
+/// Each kind with its name and its plural, in the order of the variants of [`Kind`].
 const KINDS: [(Kind, &str, &str); 7] = [
     (Kind::GatewayClass, "GatewayClass", "gatewayclasses"),
     (Kind::Gateway, "Gateway", "gateways"),
@@ -60,7 +60,8 @@ impl Kind {
         cluster.catalog().reaching(&definition)
     }
 
-    /// The controller's key for an object.
+    /// The key of an object in the controller's work queue: its namespace, and `KIND/NAME` as the
+    /// name.
     pub fn key(self, name: &ObjectName) -> ObjectName {
         ObjectName::new(&name.namespace, format!("{}/{}", self.name(), name.name))
     }
@@ -72,6 +73,7 @@ impl Kind {
     }
 }
 
+/// A stored custom resource, with the part of its spec that the controller reads as `S`.
 pub struct Object<S> {
     pub meta: Arc<Meta>,
     pub spec: S,

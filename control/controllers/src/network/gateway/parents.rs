@@ -12,7 +12,7 @@ use super::references::Referrer;
 use super::spec::{self, Reference};
 use crate::engine::controller::ReconcileContext;
 
-type Test<'a> = &'a dyn Fn(&spec::Listener) -> bool;
+type Predicate<'a> = &'a dyn Fn(&spec::Listener) -> bool;
 
 /// The listeners that one `parentRef` attaches the route to, or the reason why there are none.
 /// Returns `None` if the parent is not a Gateway of this controller.
@@ -42,7 +42,8 @@ pub fn attach(
                 .iter()
                 .any(|name| hostname::intersect(name, &listener.hostname))
     };
-    let tests: [(Test<'_>, _, _); 3] = [
+    // Each step narrows the listeners down. If none is left, its reason and message are reported.
+    let steps: [(Predicate<'_>, _, _); 3] = [
         (
             &is_named,
             "NoMatchingParent",
@@ -60,8 +61,8 @@ pub fn attach(
         ),
     ];
     let mut listeners = Vec::from_iter(&gateway.spec.listeners);
-    for (test, reason, why) in tests {
-        listeners.retain(|listener| test(listener));
+    for (predicate, reason, why) in steps {
+        listeners.retain(|listener| predicate(listener));
         if listeners.is_empty() {
             return Some(Err(problem(reason, why)));
         }

@@ -1,5 +1,6 @@
-//! Resolves references to Secrets, ConfigMaps and Services. A reference to another namespace needs a ReferenceGrant
-//! there. Without one, the reported problem does not reveal whether the target exists.
+//! Resolves the references of Gateways, routes and policies to Secrets, ConfigMaps and Services. A
+//! reference to another namespace needs a ReferenceGrant there. Without one, the reported problem
+//! does not reveal whether the target exists.
 
 use std::cell::Cell;
 
@@ -32,13 +33,14 @@ pub struct Referrer<'a> {
 }
 
 impl Referrer<'_> {
-    fn may_read(&self, bytes: usize) -> bool {
+    /// Counts `bytes` against `MAX_READ`, and returns whether the total is still within it.
+    fn charge_read(&self, bytes: usize) -> bool {
         self.read.update(|read| read + bytes.max(MIN_READ));
         self.read.get() <= MAX_READ
     }
 
-    /// Returns the target's name if the reference is permitted. `wrong_kind` is the problem's reason if it is not to a
-    /// `kind` of the core group.
+    /// Returns the target's name if the reference is permitted. `wrong_kind` is the problem's
+    /// reason if the reference is not to this `kind` of the core group.
     fn permitted(
         &self,
         reference: &Reference,
@@ -76,7 +78,7 @@ impl Referrer<'_> {
         invalid: &'static str,
     ) -> Result<ObjectName, Problem> {
         let name = self.permitted(reference, "Secret", invalid)?;
-        if !self.may_read(0) {
+        if !self.charge_read(0) {
             return Err(problem(invalid, TOO_MANY));
         }
         let secret = self.cluster.get::<Secret>(&name).ok().flatten();
@@ -93,7 +95,8 @@ impl Referrer<'_> {
         }
     }
 
-    /// The valid CAs as PEM, if there are any, and the first problem.
+    /// Resolves references to ConfigMaps with CA certificates. Returns the valid ones as one PEM
+    /// bundle, if there are any, and the first problem.
     pub fn ca_bundle(
         &self,
         references: &[Reference],
@@ -121,7 +124,7 @@ impl Referrer<'_> {
         {
             None => "it does not exist",
             Some(None) => "it has no ca.crt",
-            Some(Some(pem)) if !self.may_read(pem.len()) => TOO_MANY,
+            Some(Some(pem)) if !self.charge_read(pem.len()) => TOO_MANY,
             Some(Some(pem)) if pem.len() > MAX_CA => "ca.crt is larger than 256 KiB",
             Some(Some(pem)) if certificate::roots(pem).is_empty() => {
                 "ca.crt has no PEM certificate"

@@ -1,4 +1,11 @@
-//! Reconciles an HTTPRoute, a GRPCRoute or a TLSRoute: its config for the proxies, and its status for each Gateway of this controller.
+//! Reconciles an HTTPRoute, a GRPCRoute or a TLSRoute. It writes the route's status for each
+//! Gateway of this controller, and its *config*: the resolved rules, which are *published* in a
+//! ConfigMap for the nodes' proxies.
+//!
+//! A route is *refused* (not accepted) if it is invalid or exceeds its namespace's memory *budget*
+//! in the proxies. Its *closed* form is then published instead. That keeps only the matches of
+//! rules that redirect or have no backend, and makes their requests fail. Such a rule may hide a
+//! path, which a broader rule would otherwise expose.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -68,10 +75,13 @@ pub fn reconcile(
         services: std::mem::take(&mut resolver.services),
         is_closed: false,
     };
+    // On the nodes' ports 80 and 443, the route competes with Ingresses for hostnames. `shared`
+    // lists those that it asks for, and the object that asked first gets each.
     let mut shared = sharing::of_route(cluster, &key, &config)?;
     let conflict = sharing::conflict(cluster, &shared);
     let config = Config::Route(config);
-    // The budget is checked first, because it bounds the regular expressions that are compiled.
+    // The budget is checked before the route is compiled, because it limits the number and size of
+    // the regular expressions to compile.
     let mut refusal = is_attached
         .then(|| configs::admit(cluster, &key, &config).err())
         .flatten();
@@ -87,8 +97,8 @@ pub fn reconcile(
     }
     let config = match config {
         Config::Route(route) if refusal.is_some() => {
-            // A refused route with no rule to close is still published without rules, so that it keeps its hosts on
-            // shared ports.
+            // If the closed form would be empty, the route is still published without rules, so
+            // that it does not lose its hostnames to an Ingress.
             let without_rules = (!shared.hosts.is_empty()).then(|| config::Route {
                 name: route.name.clone(),
                 parents: route.parents.clone(),
@@ -131,8 +141,9 @@ struct Resolver<'a> {
     services: Vec<config::Service>,
     /// The references that were resolved, each with its position in `services`.
     known: Vec<(Reference, Option<usize>)>,
-    /// The first unresolved reference. `unsupported` is likewise the first unsupported feature.
+    /// The first reference that could not be resolved.
     unresolved: Option<Problem>,
+    /// The first feature that is not supported.
     unsupported: Option<Problem>,
 }
 
@@ -149,7 +160,7 @@ impl<'a> Resolver<'a> {
 
     fn rule(&mut self, number: usize, rule: &spec::Rule) -> config::Rule {
         if rule.retry.is_some() || rule.session_persistence.is_some() {
-            self.report(format!(
+            self.report_unsupported(format!(
                 "rule {number}: retry and sessionPersistence are ignored"
             ));
         }
@@ -188,13 +199,16 @@ impl<'a> Resolver<'a> {
                 if filter["type"] == "ExtensionRef" {
                     self.unresolved.get_or_insert(problem("InvalidKind", &why));
                 }
-                self.report(format!("Dropped Rule {number}, whose requests fail: {why}"));
+                self.report_unsupported(format!(
+                    "Dropped Rule {number}, whose requests fail: {why}"
+                ));
                 Some(Filter::Unsupported)
             }
         };
         given.iter().filter_map(translate).collect()
     }
 
+    /// Returns the position of a backend in `services`, or `None` if it must get no requests.
     fn service(&mut self, reference: &Reference) -> Option<usize> {
         if let Some((_, position)) = self.known.iter().find(|(known, _)| known == reference) {
             return *position;
@@ -210,8 +224,8 @@ impl<'a> Resolver<'a> {
             .map_err(|problem| _ = self.unresolved.get_or_insert(problem))
             .ok()?;
         let tls = backend_tls::of_port(self.referrer, &name, port.name.as_deref());
-        // A Service with an invalid policy gets no requests. It is still listed, so that the policy's status names this
-        // route's Gateways.
+        // A Service with an invalid BackendTLSPolicy (`Some(None)`) gets no requests. It is still
+        // listed, so that the policy's status names this route's Gateways.
         self.services.push(config::Service {
             name,
             port: reference.port.unwrap_or(0),
@@ -220,7 +234,7 @@ impl<'a> Resolver<'a> {
         (tls != Some(None)).then_some(self.services.len() - 1)
     }
 
-    fn report(&mut self, why: String) {
+    fn report_unsupported(&mut self, why: String) {
         self.unsupported
             .get_or_insert(problem("UnsupportedValue", why));
     }

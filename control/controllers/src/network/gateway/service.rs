@@ -1,7 +1,11 @@
 //! Maintains a Gateway's Service of type LoadBalancer, which gives it an address.
 //!
-//! The Service's endpoints are the nodes that run the proxy, at the Service's own node ports. Node ports are unique in
-//! the cluster, so the proxy can tell from the port which Gateway a connection is for.
+//! The Service's endpoints are the nodes that run the proxy, at the Service's own node ports. Node
+//! ports are unique in the cluster, so the proxy can tell from the port which Gateway a connection
+//! is for.
+//!
+//! Without an address pool, the Service uses the nodes' addresses. The Ingress proxy has ports 80
+//! and 443 there, and one Gateway can *share* them with the Ingresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -29,12 +33,14 @@ use crate::network::shared_ports;
 use crate::query::summary::{Summaries, Summary};
 
 const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
+/// The annotation by which a Service requests specific addresses from the load balancer.
 pub const REQUESTED: &str = "caravel.io/load-balancer-ips";
 /// The annotation that lists the labels and annotations that the controller has set, so that it can remove them later.
 const MANAGED: &str = "gateway.caravel.io/managed-keys";
 /// The maximum number of addresses in a Gateway's status.
 const MAX_ADDRESSES: usize = 16;
 
+/// The internal addresses and the labels of a Ready node that runs the proxy.
 #[derive(PartialEq)]
 pub struct ProxyNode {
     addresses: Vec<IpAddr>,
@@ -52,6 +58,7 @@ impl Summary for ProxyNode {
     }
 }
 
+/// The name of a Gateway's Service.
 pub fn name(gateway: &ObjectName) -> ObjectName {
     let readable = format!("{}-caravel", gateway.name);
     if names::dns_1035_label(&readable).is_empty() {
@@ -118,8 +125,9 @@ impl<'a> Frontend<'a> {
         })
     }
 
-    /// The Service's port, if its type is still LoadBalancer. A tenant can change the type, and an ExternalName Service
-    /// can name any node port.
+    /// The Service's port, if its type is still LoadBalancer. A tenant could change the type to
+    /// ExternalName, for which node ports are not validated, and so make the proxy listen on any
+    /// port.
     fn port(&self, number: u16) -> Option<&ServicePort> {
         let spec = self.service.as_ref()?.spec.as_ref();
         let spec = spec.filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"))?;
@@ -139,7 +147,8 @@ impl<'a> Frontend<'a> {
         all.take(MAX_ADDRESSES).collect()
     }
 
-    /// Those of the nodes' ports 80 and 443 that the Service has, shared or exclusively.
+    /// Which of the ports 80 and 443 the Service has on the nodes' addresses, shared or
+    /// exclusively.
     pub fn held_ports(&self) -> BTreeSet<Port> {
         let service = self.service.as_deref();
         service.map(shared_ports::held).unwrap_or_default()
@@ -150,6 +159,7 @@ impl<'a> Frontend<'a> {
         service.map(balancer::shared_ports).unwrap_or_default()
     }
 
+    /// Whether the Service has port 80 or 443 on the nodes' addresses exclusively.
     pub fn has_port_alone(&self) -> bool {
         let granted = self.service.as_deref().map(balancer::granted_ports);
         granted.is_some_and(|granted| !granted.is_disjoint(&self.held_ports()))
@@ -165,6 +175,7 @@ impl<'a> Frontend<'a> {
         })
     }
 
+    /// The addresses in the Gateway's `spec.addresses`.
     fn requested(&self) -> Vec<&str> {
         let values = self
             .gateway

@@ -1,12 +1,16 @@
-//! Records the hosts that a Gateway or route claims on the nodes' ports 80 and 443, which it shares with Ingresses (ADR
-//! 81).
+//! Computes the hosts that a Gateway or route asks for on the nodes' ports 80 and 443, where it
+//! competes with Ingresses.
 //!
-//! Each claim has a *rank*, usually the revision at which it was made. The lowest rank gets the whole host.
+//! A *claim* is one such hostname. Its *rank* is usually the revision at which it was made, and the
+//! lowest rank gets the whole host. An object's claims are stored as a `Record` in its ConfigMap
+//! for the proxies. Two ranks are special: `FIRST` precedes all others, and a wildcard with
+//! `YIELDING` added to its rank loses to every Ingress for a host below it.
 //!
 //! ```text
 //! revision 10   an Ingress in namespace a names shop.test
 //! revision 20   an HTTPRoute in namespace b names shop.test
-//!               -> the Ingress keeps the host, and the route gets the condition caravel.io/HostConflict
+//!               -> the Ingress keeps the host, and the route gets the condition
+//!                  caravel.io/HostConflict
 //! ```
 
 use caravel_api::ObjectName;
@@ -27,11 +31,14 @@ use crate::cluster::Cluster;
 use crate::network::ingress_routes::Routes;
 use crate::network::shared_ports::Records;
 
-/// Upstream's CRDs allow 16 hostnames for a route, and 64 for each of the two Gateways that can have these ports.
+/// The maximum number of claims of one object. Upstream's CRDs allow a route 16 hostnames. It can
+/// also inherit those of 64 listeners from each of two Gateways, one for each port.
 const MAX_HOSTNAMES: usize = 144;
 
-/// A Gateway's claims. A listener claims its exact hostname. A wildcard is left to the routes to claim, unless its port
-/// requires client certificates.
+/// Computes a Gateway's claims and its shared ports. A listener with an exact hostname claims it. A
+/// listener with a wildcard or no hostname claims nothing, and its routes claim their own hosts.
+/// The exception is a port that requires client certificates: every listener there claims its
+/// hostname, so that no Ingress serves those hosts without the check.
 pub fn of_gateway(cluster: &Cluster, frontend: &Frontend<'_>, gateway: &config::Gateway) -> Record {
     let key = Kind::Gateway.key(&gateway.name);
     let (held, shared) = (frontend.held_ports(), frontend.shared_ports());
@@ -44,7 +51,7 @@ pub fn of_gateway(cluster: &Cluster, frontend: &Frontend<'_>, gateway: &config::
             let hostnames = port.listeners.iter().map(|listener| &listener.hostname);
             let is_exact = |name: &str| !name.is_empty() && !name.starts_with('*');
             for name in hostnames.filter(|name| is_exact(name) || port.client_ca.is_some()) {
-                claim(cluster, &key, name, frontend, &mut record);
+                add_claim(cluster, &key, name, frontend, &mut record);
             }
         }
     }
@@ -74,11 +81,11 @@ pub fn of_route(
                     .any(|parent| parent.listener == listener.name)
         });
         for listener in listeners {
-            for own in hostnames.unwrap_or(&any) {
-                if hostname::matches(&listener.hostname, own) {
-                    claim(cluster, key, own, &frontend, &mut record);
-                } else if hostname::matches(own, &listener.hostname) {
-                    claim(cluster, key, &listener.hostname, &frontend, &mut record);
+            for route_host in hostnames.unwrap_or(&any) {
+                if hostname::matches(&listener.hostname, route_host) {
+                    add_claim(cluster, key, route_host, &frontend, &mut record);
+                } else if hostname::matches(route_host, &listener.hostname) {
+                    add_claim(cluster, key, &listener.hostname, &frontend, &mut record);
                 }
             }
         }
@@ -86,7 +93,7 @@ pub fn of_route(
     Ok(record)
 }
 
-/// Restricts the claims of a refused route to the hosts that it already had.
+/// Restricts the claims of a route that is not accepted to the hosts that it already had.
 pub fn retain_stored(cluster: &Cluster, key: &ObjectName, record: &mut Record) {
     let records = cluster.view::<Records>();
     let stored = records.0.get(&configs::name_of(key).name);
@@ -96,7 +103,7 @@ pub fn retain_stored(cluster: &Cluster, key: &ObjectName, record: &mut Record) {
 }
 
 /// Adds a hostname to `record`. It keeps the rank of the object's stored claim, if there is one.
-fn claim(
+fn add_claim(
     cluster: &Cluster,
     key: &ObjectName,
     name: &str,
@@ -113,14 +120,16 @@ fn claim(
     }
 }
 
-/// The rank of a new claim, which never takes a host from an Ingress that is served in another namespace.
+/// The rank of a new claim. It never takes a host from an Ingress that is served in another
+/// namespace. It inherits an earlier rank for the same host from its own namespace, so that a site
+/// can move from an Ingress to a route, or between routes, without losing the host.
 fn new_rank(cluster: &Cluster, key: &ObjectName, name: &str, frontend: &Frontend<'_>) -> u64 {
     let (records, routes) = (cluster.view::<Records>(), cluster.view::<Routes>());
     let mut claims = records.0.claims(name);
     let sibling = claims.find(|claim| claim.source.namespace == key.namespace);
     let is_top_level = |suffix: &str| suffix.matches('.').count() < 2;
     let next = cluster.revision().0 + 1;
-    let own = match (name.strip_prefix('*'), routes.0.host_claim(name)) {
+    let own_rank = match (name.strip_prefix('*'), routes.0.host_claim(name)) {
         _ if frontend.has_port_alone() && predates_records(cluster, key) => FIRST,
         (Some(suffix), _) if is_top_level(suffix) => YIELDING + next,
         (Some(suffix), _) if is_shared_domain(cluster, suffix, &key.namespace) => YIELDING + next,
@@ -130,11 +139,11 @@ fn new_rank(cluster: &Cluster, key: &ObjectName, name: &str, frontend: &Frontend
         },
         _ => next,
     };
-    sibling.map_or(own, |claim| claim.revision.min(own))
+    sibling.map_or(own_rank, |claim| claim.revision.min(own_rank))
 }
 
-/// Whether release 0.4.0 published the object. In that release, a Gateway could get the port only if no Ingress existed
-/// yet.
+/// Whether release 0.4.0 wrote the object's ConfigMap, which then has no `Record`. In that release,
+/// a Gateway could get the port only if no Ingress existed yet, so its claims come first.
 fn predates_records(cluster: &Cluster, key: &ObjectName) -> bool {
     let stored = cluster.get::<ConfigMap>(&configs::name_of(key));
     matches!(stored, Ok(Some(stored)) if stored.data.iter().all(|data| !data.contains_key(KEY)))

@@ -6,7 +6,8 @@ use caravel_api::ObjectName;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// A reference of any type: to a parent, a backend, a Secret or a ConfigMap. It is copied unchanged into statuses.
+/// A reference of any type: to a parent, a backend, a Secret or a ConfigMap. It is copied unchanged
+/// into statuses.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Reference {

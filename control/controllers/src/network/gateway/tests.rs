@@ -1,4 +1,9 @@
-//! Changes objects one at a time and reconciles only what that wakes. After each change, no other key may have work left.
+//! Tests the Gateway controller, which publishes each Gateway and route as a *config* in a
+//! ConfigMap for the proxies.
+//!
+//! The tests change one object at a time, and reconcile only the keys that the controller's event
+//! handlers (*wakes*) return. Afterwards, no key may have work left, which would show a missing
+//! event.
 
 mod sharing;
 
@@ -19,7 +24,9 @@ use crate::{Action, Cluster, Executor as _, Settings};
 struct World {
     store: Store,
     executor: Arc<FakeExecutor>,
+    /// The state up to which changes have been passed to the event handlers.
     dispatched: Snapshot,
+    /// All keys that have been reconciled so far.
     keys: BTreeSet<ObjectName>,
 }
 
@@ -46,7 +53,8 @@ fn crd(kind: Kind) -> String {
 }
 
 impl World {
-    /// With the Gateway `infra/public`, whose listener takes routes of namespaces with the label `team`.
+    /// Creates the CRDs, the namespace `shop`, and the Gateway `infra/public`, whose listener
+    /// accepts routes from namespaces with the label `team`.
     async fn new() -> Self {
         let (store, executor) = cluster(&[""; 0]).await;
         let mut world = Self {
@@ -96,7 +104,8 @@ impl World {
         (version, key)
     }
 
-    /// `id` is the kind, the namespace and the name.
+    /// Stores an object, and reconciles until nothing changes. `id` is the kind, the namespace and
+    /// the name, separated by spaces. The namespace is empty for a cluster-scoped object.
     async fn put(&mut self, id: &str, mut object: Value) {
         let words = Vec::from_iter(id.split(' '));
         (object["apiVersion"], object["kind"]) = (self.key(id).0.into(), words[0].into());
@@ -133,7 +142,7 @@ impl World {
         decide(&CONTROLLER, &self.store.snapshot(), &key, &settings).actions
     }
 
-    fn woken(&mut self) -> BTreeSet<ObjectName> {
+    fn take_woken_keys(&mut self) -> BTreeSet<ObjectName> {
         let before = std::mem::replace(&mut self.dispatched, self.store.snapshot());
         let (cluster, mut keys) = (Cluster::from(self.dispatched.clone()), BTreeSet::new());
         for (old, new) in self.dispatched.changes_since(&before) {
@@ -156,7 +165,7 @@ impl World {
     async fn settle(&mut self) {
         let epoch = self.store.leadership().borrow().unwrap();
         for _ in 0..10 {
-            for key in self.woken() {
+            for key in self.take_woken_keys() {
                 for action in self.plan(&key) {
                     self.executor.apply(epoch, "", action).await.unwrap();
                 }
@@ -164,7 +173,11 @@ impl World {
             }
         }
         for key in &self.keys {
-            assert_eq!(self.plan(key), [], "{key} was not woken, or never rests");
+            assert_eq!(
+                self.plan(key),
+                [],
+                "{key} was not woken, or never converges"
+            );
         }
     }
 
@@ -176,7 +189,7 @@ impl World {
         Vec::from_iter(conditions.map(|condition| condition["reason"].as_str().unwrap())).join(" ")
     }
 
-    /// The config that the proxies get for that route.
+    /// The config that the proxies get for the route `shop/web`.
     fn served(&self) -> Value {
         let stored = self.get("ConfigMap kube-system httproute.shop.web");
         let config: Value = stored["data"]["config"]
@@ -185,6 +198,7 @@ impl World {
         config["route"].clone()
     }
 
+    /// Stores the route `shop/web`.
     async fn route(&mut self, hostname: &str, rules: Value) {
         let parents = json!([{"namespace": "infra", "name": "public"}]);
         let spec = json!({"parentRefs": parents, "hostnames": [hostname], "rules": rules});
@@ -288,6 +302,7 @@ async fn costly_and_unsupported_routes_say_why_and_open_nothing() {
         world.route("a.test", json!([rule])).await;
         assert_eq!(world.reasons(), expected);
         let served = world.served();
+        // A route that is not accepted is published as *closed*: its requests fail.
         assert_eq!(served["isClosed"], true);
         assert_eq!(served["rules"][0]["filters"], json!(["unsupported"]));
     }
@@ -346,7 +361,7 @@ async fn a_gateway_that_requests_certificates_takes_port_80_only_if_it_is_free()
     let metadata = json!({"annotations": {"caravel.io/acme": "true"}});
     let gateway = json!({"metadata": metadata, "spec": spec});
     world.put("Gateway infra public", gateway).await;
-    let opens = |world: &World, acme, pools| {
+    let opens_port_80 = |world: &World, acme, pools| {
         let balancer = crate::settings::LoadBalancer {
             pools,
             api_address: None,
@@ -363,17 +378,22 @@ async fn a_gateway_that_requests_certificates_takes_port_80_only_if_it_is_free()
         let plan = decide(&CONTROLLER, &world.store.snapshot(), key, &settings);
         format!("{:?}", plan.actions).contains("\"port-80\"")
     };
-    assert!(opens(&world, true, Vec::new()));
-    assert!(!opens(&world, false, Vec::new()));
+    assert!(opens_port_80(&world, true, Vec::new()));
+    assert!(!opens_port_80(&world, false, Vec::new()));
     let ingress = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
         "metadata": {"namespace": "shop", "name": "web"}, "spec": {"ingressClassName": "caravel"},
     });
     world.executor.put(&ingress).await.unwrap();
-    assert!(!opens(&world, true, Vec::new()));
-    assert!(opens(&world, true, vec!["192.0.2.0/24".parse().unwrap()]));
+    assert!(!opens_port_80(&world, true, Vec::new()));
+    assert!(opens_port_80(
+        &world,
+        true,
+        vec!["192.0.2.0/24".parse().unwrap()]
+    ));
 }
 
+/// The object that named a host first has the *claim* to it, and may order its certificate.
 #[tokio::test]
 async fn a_host_is_claimed_from_when_it_is_named_whatever_the_age_of_the_object() {
     let mut world = World::new().await;

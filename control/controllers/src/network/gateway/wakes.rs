@@ -1,6 +1,9 @@
-//! The wakes of the Gateway controller, which find the Gateways, routes and policies that a change affects.
+//! The event handlers (*wakes*) of the Gateway controller. Each returns the keys of the Gateways,
+//! routes and policies that a change affects, and so enqueues them.
 //!
-//! Each of those objects is indexed by a term for every object that it refers to, such as `Service/shop/web`.
+//! Each of those objects is indexed under one *term* for every object that it refers to, such as
+//! `Service/shop/web`. A *published config* is the ConfigMap in which the controller passes a
+//! resolved Gateway or route to the proxies.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,8 +40,8 @@ pub fn term(kind: &str, name: &ObjectName) -> String {
     format!("{kind}/{}/{}", name.namespace, name.name)
 }
 
-/// The term for the ReferenceGrants in `namespace` that allow references from this kind and namespace, and for the
-/// objects that need them.
+/// The term that links ReferenceGrants with the objects that need them. It stands for references
+/// into `namespace` from objects of `from_kind` in `from_namespace`.
 pub fn grant_term(namespace: &str, from_kind: &str, from_namespace: &str) -> String {
     format!("grant/{namespace}/{from_kind}/{from_namespace}")
 }
@@ -49,16 +52,16 @@ fn text<'a>(object: &'a Value, field: &str) -> Option<&'a str> {
 
 fn terms(entry: &Arc<Entry>) -> Vec<String> {
     let object: Value = serde_json::from_slice(&entry.json).unwrap_or_default();
-    let (spec, own) = (&object["spec"], entry.meta.namespace.as_str());
+    let (spec, own_namespace) = (&object["spec"], entry.meta.namespace.as_str());
     let kind = text(&object, "kind").unwrap_or_default();
-    let mut terms = BTreeSet::from([term("Namespace", &ObjectName::cluster(own))]);
+    let mut terms = BTreeSet::from([term("Namespace", &ObjectName::cluster(own_namespace))]);
     if let Some(class) = text(spec, "gatewayClassName") {
         terms.insert(term("GatewayClass", &ObjectName::cluster(class)));
         terms.insert(term("Service", &service::name(&entry.key.object())));
     }
     for from in items(&spec["from"]) {
         let field = |name| text(from, name).unwrap_or_default();
-        terms.insert(grant_term(own, field("kind"), field("namespace")));
+        terms.insert(grant_term(own_namespace, field("kind"), field("namespace")));
     }
     let mut pending = vec![("", spec)];
     while let Some((field, value)) = pending.pop() {
@@ -68,10 +71,12 @@ fn terms(entry: &Arc<Entry>) -> Vec<String> {
         };
         pending.extend(fields.iter().map(|(name, value)| (name.as_str(), value)));
         if let Some((_, target)) = REFERENCES.iter().find(|(name, _)| *name == field) {
-            let namespace = text(value, "namespace").unwrap_or(own);
+            let namespace = text(value, "namespace").unwrap_or(own_namespace);
             let name = ObjectName::new(namespace, text(value, "name").unwrap_or_default());
             terms.insert(term(target, &name));
-            terms.extend((namespace != own).then(|| grant_term(namespace, kind, own)));
+            terms.extend(
+                (namespace != own_namespace).then(|| grant_term(namespace, kind, own_namespace)),
+            );
         }
     }
     terms.into_iter().collect()
@@ -95,7 +100,7 @@ fn referrers(cluster: &Cluster, term: &str) -> Vec<ObjectName> {
 }
 
 /// The objects that have a term in common with `entry`, among the terms that begin with `prefix`.
-fn sharing(cluster: &Cluster, entry: &Arc<Entry>, prefix: &str) -> Vec<ObjectName> {
+fn with_common_term(cluster: &Cluster, entry: &Arc<Entry>, prefix: &str) -> Vec<ObjectName> {
     let shared = terms(entry)
         .into_iter()
         .filter(|term| term.starts_with(prefix));
@@ -126,10 +131,10 @@ pub fn of_custom_resource(changed: &Changed<'_>) -> Vec<ObjectName> {
         }
         Kind::Gateway => keys.extend(referrers(cluster, &term(kind.name(), &name))),
         Kind::ReferenceGrant => {
-            keys.extend(versions.flat_map(|entry| sharing(cluster, entry, "grant/")))
+            keys.extend(versions.flat_map(|entry| with_common_term(cluster, entry, "grant/")))
         }
         Kind::BackendTlsPolicy => {
-            keys.extend(versions.flat_map(|entry| sharing(cluster, entry, "Service/")))
+            keys.extend(versions.flat_map(|entry| with_common_term(cluster, entry, "Service/")))
         }
         Kind::HttpRoute | Kind::GrpcRoute | Kind::TlsRoute => {}
     }
@@ -186,7 +191,8 @@ pub fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
     keys
 }
 
-/// Wakes the objects that claim a host which the Ingress has added or removed.
+/// Wakes the Gateways and routes that compete with the Ingress for a host that it has added or
+/// removed.
 pub fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
     let records = changed.cluster.view::<Records>();
     if records.0.is_empty() {
@@ -213,13 +219,14 @@ pub fn of_secret(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
-/// Wakes the users of a CA bundle. For a published config, wakes its source, and a route's Gateways and policies, whose
-/// statuses depend on it.
+/// If the ConfigMap is a CA bundle, wakes the objects that use it. If it is a published config,
+/// wakes the object that it was made from. For a route's config, it also wakes the route's Gateways
+/// and the BackendTLSPolicies of its Services, because their statuses depend on it.
 pub fn of_config_map(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let (cluster, own) = (changed.cluster, term("ConfigMap", &changed.name()));
-    let mut keys = referrers(cluster, &own);
-    for policy in search(cluster, Kind::BackendTlsPolicy, &own) {
-        keys.extend(sharing(cluster, &policy, "Service/"));
+    let (cluster, config_map_term) = (changed.cluster, term("ConfigMap", &changed.name()));
+    let mut keys = referrers(cluster, &config_map_term);
+    for policy in search(cluster, Kind::BackendTlsPolicy, &config_map_term) {
+        keys.extend(with_common_term(cluster, &policy, "Service/"));
     }
     for stored in entries(changed)
         .into_iter()
@@ -261,7 +268,7 @@ pub fn of_namespace(changed: &Changed<'_>) -> Vec<ObjectName> {
     referrers(changed.cluster, &term("Namespace", &changed.name()))
 }
 
-fn served(cluster: &Cluster) -> Vec<ObjectName> {
+fn published_gateways(cluster: &Cluster) -> Vec<ObjectName> {
     let configs = cluster.view::<Configs>();
     configs
         .gateways()
@@ -271,7 +278,7 @@ fn served(cluster: &Cluster) -> Vec<ObjectName> {
 
 pub fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     if Kind::Gateway.resource_type(changed.cluster).is_some() && ProxyNode::has_changed(changed) {
-        served(changed.cluster)
+        published_gateways(changed.cluster)
     } else {
         Vec::new()
     }
@@ -279,5 +286,5 @@ pub fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
 
 /// Wakes all Gateways, since the IngressClass selects the nodes that run the proxy.
 pub fn of_ingress_class(changed: &Changed<'_>) -> Vec<ObjectName> {
-    served(changed.cluster)
+    published_gateways(changed.cluster)
 }

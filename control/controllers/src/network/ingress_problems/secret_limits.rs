@@ -1,4 +1,6 @@
-//! Counts the Secrets that built-in Ingresses name, to tell whether the routing table may have reached a limit.
+//! Counts the Secrets that built-in Ingresses name. The proxies receive only a limited number of
+//! Secrets, for each namespace and in total, and the counts show cheaply whether a limit is
+//! exceeded.
 
 use std::sync::Arc;
 
@@ -13,7 +15,9 @@ use k8s_openapi::api::networking::v1::Ingress;
 pub(super) struct NamedSecrets {
     /// How often each Secret is named, by namespace and name.
     references: OrdMap<String, OrdMap<String, isize>>,
+    /// The number of distinct Secrets in all namespaces.
     total: usize,
+    /// The namespaces that name too many Secrets.
     over_limit: OrdSet<String>,
 }
 
@@ -33,6 +37,8 @@ impl NamedSecrets {
         let namespace = &entry.meta.namespace;
         let mut references = self.references.remove(namespace).unwrap_or_default();
         self.total -= references.len();
+        // A Secret for basic authentication is sent to the proxies under a derived name, and so
+        // counts separately from a TLS Secret with the same name.
         let users = auth_users(&ingress).map(|(layout, secret)| layout.feed_name(&secret).name);
         for name in secret_names(&ingress).chain(users.as_deref()) {
             let count = references.remove(name).unwrap_or(0) + step;

@@ -1,4 +1,5 @@
-//! Reports for single Ingresses, compared with the routing table of all of them.
+//! Tests the Events that report an Ingress's problems. The controller computes them for one Ingress
+//! at a time, and they must match a routing table that is built from all Ingresses.
 
 use caravel_api::Kind;
 use caravel_ingress_rules::Table;
@@ -26,7 +27,7 @@ fn rule(host: &str, path: &str, path_type: &str) -> Value {
         "http": {"paths": [{"path": path, "pathType": path_type, "backend": backend}]}})
 }
 
-/// The number decides its name and age.
+/// An Ingress with random rules. `number` determines its namespace, name and age.
 fn random_ingress(random: &mut StdRng, number: u32) -> Value {
     let rules = [(); 2].map(|()| {
         rule(
@@ -89,7 +90,7 @@ async fn an_ingress_has_the_conflicts_that_the_whole_table_shows() {
 }
 
 #[tokio::test]
-async fn a_change_wakes_every_ingress_whose_problems_it_changes() {
+async fn a_change_enqueues_every_ingress_whose_problems_it_changes() {
     let random = &mut StdRng::seed_from_u64(2);
     let objects = Vec::from_iter((0..8).map(|number| random_ingress(random, number).to_string()));
     let (store, executor) = cluster(&objects).await;
@@ -104,7 +105,7 @@ async fn a_change_wakes_every_ingress_whose_problems_it_changes() {
         let after = store.snapshot();
         let text = |field: &str| object["metadata"][field].as_str().unwrap();
         let key = Ingress::resource_type().key(text("namespace"), text("name"));
-        let woken = of_ingress(&Changed {
+        let enqueued = of_ingress(&Changed {
             entry: &after.entry(&key).unwrap(),
             previous: before.entry(&key).as_ref(),
             deleted: false,
@@ -113,7 +114,7 @@ async fn a_change_wakes_every_ingress_whose_problems_it_changes() {
         let names = after
             .list(&Ingress::resource_type().prefix(None))
             .map(|entry| entry.key.object());
-        for name in names.filter(|name| !woken.contains(name)) {
+        for name in names.filter(|name| !enqueued.contains(name)) {
             let name = name.to_string();
             assert_eq!(
                 events(&before, &name),

@@ -38,7 +38,8 @@ pub(super) fn has_assigned(service: &Service) -> bool {
         .any(|key| annotation(&service.metadata, key).is_some())
 }
 
-/// Whether a third controller wrote the Service's addresses, so that MetalLB's annotation is a leftover.
+/// Whether a controller other than MetalLB and the built-in one wrote the Service's addresses, so
+/// that MetalLB's annotation is a leftover.
 pub(super) fn has_successor(service: &Entry) -> bool {
     let object: Value = serde_json::from_slice(&service.json).unwrap_or_default();
     let entries = object["metadata"]["managedFields"].as_array();

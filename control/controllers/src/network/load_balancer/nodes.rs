@@ -20,9 +20,11 @@ pub(super) struct NodeNetwork {
     /// At most one address of each IP family.
     pub public_addresses: Vec<IpAddr>,
     pub internal_addresses: Vec<IpAddr>,
+    /// The CIDRs that the node reaches without a router.
     pub segments: Vec<IpNet>,
     pub ports_in_use: BTreeSet<Port>,
-    /// Whether the node's proxy can share a port between Ingresses and a Gateway. That of release 0.4.0 cannot.
+    /// Whether the node's proxy can share a port between Ingresses and a Gateway. The proxy of
+    /// release 0.4.0 cannot.
     pub shares_ports: bool,
 }
 
@@ -39,7 +41,8 @@ impl Summary for NodeNetwork {
             .flatten();
         Some(Self {
             name: node.metadata.name.clone()?,
-            // A node of an older release has no segments, and would take a port without checking that it is free.
+            // A node that reports no segments runs an older release, which would take a port
+            // without checking that it is free.
             is_usable: node::is_ready(node) && !node::is_excluded(node) && segments.is_some(),
             is_excluded: node::is_excluded(node),
             public_addresses: public.into_iter().flatten().collect(),

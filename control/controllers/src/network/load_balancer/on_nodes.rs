@@ -1,8 +1,11 @@
-//! Publishes Services on the addresses of the Ready nodes. A port stays with whatever had it first. This module is
+//! Publishes LoadBalancer Services on the addresses of the Ready nodes. Each port of those
+//! addresses can serve only one Service, and stays with the one that had it first. This module is
 //! pure.
 //!
-//! Nodes normally *translate* a Service's port to its endpoints. But one Gateway can *share* each of the Ingresses'
-//! ports. Nodes do not translate such a port, and the proxy serves both the Gateway and the Ingresses on it (ADR 81).
+//! Nodes normally *translate* a Service's port to its endpoints with NAT. Ports 80 and 443 belong
+//! to the Ingress proxy while an Ingress exists, but one Gateway's Service can *share* each of
+//! them. Nodes do not translate a shared port, and the proxy serves both the Gateway and the
+//! Ingresses on it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -31,7 +34,7 @@ pub(super) fn assign(
     requests: &[&Request],
 ) -> Vec<Outcome> {
     let usable = Vec::from_iter(nodes.iter().copied().filter(|node| node.is_usable));
-    let claims = |request: &Request, port: Port| {
+    let family_ports = |request: &Request, port: Port| {
         Vec::from_iter(request.families.iter().map(|family| (*family, port)))
     };
     let mut taken = BTreeSet::<(Family, Port)>::new();
@@ -41,16 +44,17 @@ pub(super) fn assign(
     let mut granted = Vec::new();
     for request in requests {
         let mut held = &granted_ports(&request.service) & &request.ports;
-        // A port that was the Service's own node port may belong to another Service by now.
+        // A port in the node port range is allowed only while it is the Service's own node port.
+        // After that, it may have been allocated to another Service.
         held.retain(|port| reserved_for(config, request, *port).is_none());
         held.retain(|port| {
-            claims(request, *port)
+            family_ports(request, *port)
                 .iter()
-                .all(|claim| !taken.contains(claim))
+                .all(|pair| !taken.contains(pair))
         });
         let mut shared = &balancer::shared_ports(&request.service) & &request.shareable;
         shared.retain(|port| all_shared.insert(*port));
-        taken.extend(held.iter().flat_map(|port| claims(request, *port)));
+        taken.extend(held.iter().flat_map(|port| family_ports(request, *port)));
         granted.push((held, shared));
     }
     let has_ingress = has_ingress || !all_shared.is_empty();
@@ -58,18 +62,18 @@ pub(super) fn assign(
     // Then each Service gets its remaining ports, if all of them are free.
     let mut outcomes = Vec::new();
     for (request, (held, shared)) in requests.iter().zip(granted) {
-        let mut offered = &request.shareable - &all_shared;
-        offered.retain(|_| can_share);
-        let user = |port: &Port| {
-            let is_taken = claims(request, *port)
+        let mut newly_shared = &request.shareable - &all_shared;
+        newly_shared.retain(|_| can_share);
+        let conflict = |port: &Port| {
+            let is_taken = family_ports(request, *port)
                 .iter()
-                .any(|claim| taken.contains(claim));
+                .any(|pair| taken.contains(pair));
             let user = reserved_for(config, request, *port)
                 .or(all_shared
                     .contains(port)
                     .then_some("the built-in Ingress controller and a Gateway"))
                 .or(
-                    (has_ingress && INGRESS_PORTS.contains(port) && !offered.contains(port))
+                    (has_ingress && INGRESS_PORTS.contains(port) && !newly_shared.contains(port))
                         .then_some("the built-in Ingress controller"),
                 )
                 .or(is_taken.then_some("another Service"))?;
@@ -78,7 +82,10 @@ pub(super) fn assign(
             ))
         };
         let mut outcome = match (
-            request.ports.difference(&(&held | &shared)).find_map(user),
+            request
+                .ports
+                .difference(&(&held | &shared))
+                .find_map(conflict),
             &request.requested,
         ) {
             (Some(why), _) => Outcome::pending(Mode::Nodes, "PortInUse", why),
@@ -94,17 +101,24 @@ pub(super) fn assign(
         };
         (outcome.ports, outcome.shared) = (held, shared);
         if !outcome.addresses.is_empty() {
-            all_shared.extend(offered.iter().copied());
-            outcome.shared.extend(offered);
+            all_shared.extend(newly_shared.iter().copied());
+            outcome.shared.extend(newly_shared);
             outcome.ports.extend(&request.ports - &outcome.shared);
         }
-        taken.extend(outcome.ports.iter().flat_map(|port| claims(request, *port)));
+        taken.extend(
+            outcome
+                .ports
+                .iter()
+                .flat_map(|port| family_ports(request, *port)),
+        );
         outcomes.push(outcome);
     }
     outcomes
 }
 
-/// Stops the translation of ports that have become shared, or returns the time at which to stop it.
+/// Handles ports that are both translated and shared. During the first [`HANDOVER_SECONDS`], it
+/// returns the time at which that period ends. Afterwards, it removes them from the translated
+/// ports.
 pub(super) fn hand_over(
     request: &Request,
     outcome: &mut Outcome,

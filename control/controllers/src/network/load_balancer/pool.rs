@@ -1,5 +1,5 @@
-//! Gives each Service its own address from the pools. An address stays with the Service that has it. This module is
-//! pure.
+//! Gives each LoadBalancer Service its own address from the configured pools. A Service keeps the
+//! address that it already has. This module is pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -29,10 +29,13 @@ struct Allocator<'a> {
     config: &'a LoadBalancer,
     /// The addresses of nodes, servers and the API, and those of other controllers' Services.
     reserved: BTreeSet<IpAddr>,
+    /// The Services that use each allocated address.
     holders: BTreeMap<IpAddr, Vec<&'a Request>>,
 }
 
-/// Returns an outcome for each request, in the same order. `requests` are sorted with the oldest first.
+/// Returns an outcome for each request, in the same order. `requests` are sorted with the oldest
+/// first. `foreign` has the addresses that something else uses, such as the servers or other
+/// controllers' Services.
 pub(super) fn assign(
     config: &LoadBalancer,
     nodes: &[&NodeNetwork],
@@ -67,8 +70,8 @@ pub(super) fn assign(
             problem: (request.requested.clone().err()).map(|why| ("InvalidAddress", why)),
         });
     }
-    // These are reserved only after Services have kept their addresses, so that a node cannot take one away by
-    // reporting it as its own.
+    // The addresses of nodes and others are reserved only now, after the Services have kept theirs.
+    // Otherwise a node could take a Service's address away by reporting it as its own.
     allocator.reserved.extend(of_nodes.chain(foreign));
     // An address that a Service is giving up becomes free only once no status lists it.
     let listed = requests
@@ -110,6 +113,7 @@ pub(super) fn assign(
     outcomes
 }
 
+/// The reason and the message of a warning.
 type Problem = (&'static str, String);
 
 impl<'a> Allocator<'a> {
@@ -155,8 +159,9 @@ impl<'a> Allocator<'a> {
     }
 }
 
-/// Whether two Services may share an address: they must be in one namespace, both request it, and use different ports.
-/// With `Local` they need the same nodes, so both must have that policy and the same selector, as in MetalLB.
+/// Whether two Services may share an address: they must be in one namespace, both request it, and
+/// use different ports. With `externalTrafficPolicy: Local`, they must have endpoints on the same
+/// nodes, so both must have that policy and the same selector, as in MetalLB.
 fn may_share(a: &Request, b: &Request, address: IpAddr) -> bool {
     let is_willing = |request: &Request| request.requested(Family::of(address)).is_some();
     let selector = |request: &Request| request.service.spec.as_ref()?.selector.clone();
@@ -172,8 +177,9 @@ fn may_share(a: &Request, b: &Request, address: IpAddr) -> bool {
         && a.ports.is_disjoint(&b.ports)
 }
 
-/// Reports an address that no node announces. If some nodes are on its network segment, only those announce it. With
-/// `Local`, a node also needs an endpoint.
+/// Returns a problem if no node can announce the address to the network, as with ARP. If some nodes
+/// are on the address's network segment, only those can. With `externalTrafficPolicy: Local`, a
+/// node also needs an endpoint.
 fn unannounced(request: &Request, nodes: &[&NodeNetwork], address: IpAddr) -> Option<Problem> {
     let is_on_segment = |node: &NodeNetwork| {
         let mut segments = node.segments.iter();

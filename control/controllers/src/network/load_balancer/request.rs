@@ -1,4 +1,8 @@
-//! The input and the result of the load balancer's decision for one Service.
+//! The input ([`Request`]) and the result ([`Outcome`]) of the load balancer's decision for one
+//! Service.
+//!
+//! The built-in Ingress proxy uses ports 80 and 443, on the nodes' addresses or on an address from
+//! the pool. A Gateway's Service can *share* those ports, and the proxy then serves both.
 
 use crate::cluster::Cluster;
 use std::collections::BTreeSet;
@@ -43,7 +47,8 @@ pub(super) struct Request {
 pub(super) struct Outcome {
     pub mode: Mode,
     pub addresses: Vec<IpAddr>,
-    /// The Service's ports on the nodes' addresses. It keeps them even while no node can serve it.
+    /// The ports that the Service has exclusively on the nodes' addresses. It keeps them even while
+    /// no node can serve it.
     pub ports: BTreeSet<Port>,
     /// The ports on which the proxy serves it together with the Ingresses. It keeps these too.
     pub shared: BTreeSet<Port>,
@@ -76,7 +81,8 @@ impl Request {
         let addresses = requested.as_deref().unwrap_or_default();
         let is_at_ingress_address =
             shareable == ports && !addresses.is_empty() && addresses.iter().all(is_of_ingresses);
-        // Sharing must not expose a Gateway beyond the node's address that it requests.
+        // A shared port is open on all addresses of the Ingresses. A Gateway that requests some
+        // other specific address therefore cannot share.
         shareable.retain(|_| addresses.is_empty() || is_at_ingress_address);
         Self {
             is_at_ingress_address,

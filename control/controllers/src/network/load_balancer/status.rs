@@ -1,5 +1,8 @@
-//! Builds the writes that publish an outcome in a Service's status. The condition's message begins with the addresses
-//! that were written, which shows whether another controller has replaced them since.
+//! Builds the writes that record the load balancer's decision (an `Outcome`) in a Service's status.
+//!
+//! Besides the addresses, the status gets a condition with a message like `Addresses: 192.0.2.1.
+//! Ports: TCP/80.` It repeats the addresses that were written, which shows whether another
+//! controller has replaced them since.
 
 use caravel_api::storage::annotation;
 use caravel_api::time;
@@ -15,11 +18,14 @@ use crate::engine::events::EventRecord;
 
 pub(super) const IDENTITY: &str = "service-controller";
 const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
-/// Marks the finalizer as this controller's even if the status is lost, as after a restore.
+/// The annotation that shows that this controller added the finalizer, even if the status is lost,
+/// as after a restore.
 const MANAGED: &str = "caravel.io/load-balancer-managed";
 /// The minimum interval between two writes of addresses that another controller keeps clearing.
 const CONTEST_SECONDS: i64 = 10;
-/// The same interval while MetalLB is installed and the outcome is unchanged, so that nodes have nothing new to learn.
+/// The longer interval that applies while MetalLB is installed and the addresses and ports are
+/// unchanged. MetalLB clears the status even if it has no pool, and the nodes still read the
+/// addresses from the condition.
 const METALLB_CONTEST_SECONDS: i64 = 300;
 
 fn describe(ingress: &[LoadBalancerIngress]) -> String {
@@ -55,20 +61,23 @@ pub(super) fn left_to_metallb(service: &Service, now: Timestamp) -> Option<Actio
         .then_some(Action::Emit(event))
 }
 
-/// Whether the Service has addresses that another controller wrote. MetalLB may have adopted ours.
+/// Whether another controller manages the Service's addresses. Either it has replaced them, or
+/// MetalLB has adopted the same addresses that this controller wrote.
 pub(super) fn is_foreign(service: &Service) -> bool {
     !balancer::ingress(service).is_empty() && (!is_as_written(service) || is_of_metallb(service))
 }
 
-/// Whether MetalLB has assigned the Service's addresses. A tenant can write its annotation too, so that is ignored for
-/// a Service on the nodes' addresses, whose ports this controller grants.
+/// Whether MetalLB has assigned the Service's addresses, according to MetalLB's annotation.
+///
+/// The annotation is ignored for a Service on the nodes' addresses. A tenant could forge it there,
+/// to keep those addresses without this controller checking its ports.
 pub(super) fn is_of_metallb(service: &Service) -> bool {
     let is_on_nodes = Mode::of(service) == Some(Mode::Nodes) && is_as_written(service);
     metallb::has_assigned(service) && !is_on_nodes
 }
 
-/// The time before which a Service whose addresses were cleared is not written again. Nodes keep serving the addresses
-/// meanwhile.
+/// The time before which a Service whose addresses were cleared is not written again. This avoids a
+/// write loop with the controller that cleared them. Nodes keep serving the addresses meanwhile.
 pub(super) fn contested_until(
     service: &Service,
     outcome: &Outcome,
@@ -87,7 +96,8 @@ pub(super) fn contested_until(
     Some(time::after(condition.last_transition_time.0, seconds))
 }
 
-/// The Service without this controller's condition and finalizer, and with `ingress` if that is given.
+/// The Service without this controller's condition and finalizer, and with its addresses replaced
+/// by `ingress` if that is given.
 fn stripped(service: &Service, ingress: Option<Vec<LoadBalancerIngress>>) -> Service {
     let mut new = service.clone();
     let status = new.status.get_or_insert_default();

@@ -1,4 +1,10 @@
 //! Tests the addresses and warnings that Services get, for given Services and nodes.
+//!
+//! With an empty pool, Services get the nodes' addresses. With `None`, the load balancer is
+//! disabled. Three nodes always exist: 192.0.2.1, 192.0.2.2 (whose port 81 is in use), and
+//! 192.0.2.3 (which is not ready). Port 22 and the pool address 192.0.2.9 are reserved. An expected
+//! result like `a: 1 2 b: PortInUse` means that Service `a` gets the addresses that end in 1 and 2,
+//! and that `b` gets only a warning.
 
 use caravel_net::Port;
 use serde_json::{Value, json};
@@ -16,24 +22,25 @@ fn node(number: u8, ready: &str, in_use: &str) -> Value {
             "declaredFeatures": ["SharedIngressPorts"], "conditions": [{"type": "Ready", "status": ready}]}})
 }
 
-fn service(name: &str, port: u16, more: Value) -> Value {
+fn service(name: &str, port: u16, extra_spec: Value) -> Value {
     let mut service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"namespace": "ns", "name": name},
         "spec": {"type": "LoadBalancer", "ports": [{"port": port}]}});
     let spec = service["spec"].as_object_mut().unwrap();
-    spec.extend(more.as_object().cloned().unwrap_or_default());
+    spec.extend(extra_spec.as_object().cloned().unwrap_or_default());
     service
 }
 
-/// Gives the Service the address `has`, with a condition that says that this controller wrote `wrote`.
-fn holding(mut service: Value, reason: &str, wrote: &str, has: &str) -> Value {
+/// Puts the address `in_status` into the Service's status, with a condition that says that this
+/// controller wrote `in_condition`. They differ if another controller has replaced the address.
+fn holding(mut service: Value, reason: &str, in_condition: &str, in_status: &str) -> Value {
     let ports = if reason == "NodeAddresses" {
         " Ports: TCP/80."
     } else {
         ""
     };
     service["metadata"]["finalizers"] = json!(["service.kubernetes.io/load-balancer-cleanup"]);
-    service["status"] = json!({"loadBalancer": {"ingress": [{"ip": has}]}, "conditions": [{"type": "caravel.io/LoadBalancer",
-        "status": "True", "reason": reason, "message": format!("Addresses: {wrote}.{ports}"), "lastTransitionTime": "2026-01-01T00:00:00Z"}]});
+    service["status"] = json!({"loadBalancer": {"ingress": [{"ip": in_status}]}, "conditions": [{"type": "caravel.io/LoadBalancer",
+        "status": "True", "reason": reason, "message": format!("Addresses: {in_condition}.{ports}"), "lastTransitionTime": "2026-01-01T00:00:00Z"}]});
     service
 }
 
@@ -58,7 +65,8 @@ async fn plan(pool: Option<&str>, objects: &[Value]) -> Plan {
     decide(&super::CONTROLLER, &snapshot, "all", &settings)
 }
 
-/// For each write, the Service's name, the last byte of each address, its pool of MetalLB and the reason of a warning.
+/// Describes each write by the Service's name, the last byte of each address, the value of
+/// MetalLB's annotation, and the reason of a warning.
 async fn outcome(pool: Option<&str>, objects: &[Value]) -> String {
     let mut words = Vec::new();
     for action in plan(pool, objects).await.actions {
@@ -85,7 +93,7 @@ async fn outcome(pool: Option<&str>, objects: &[Value]) -> String {
 #[tokio::test]
 async fn without_a_pool_services_get_the_nodes_that_have_the_port_free() {
     let plain = |name, port| service(name, port, json!({}));
-    let at = |ip: &str| service("a", 80, json!({"loadBalancerIP": ip}));
+    let requesting = |ip: &str| service("a", 80, json!({"loadBalancerIP": ip}));
     let local = || service("a", 80, json!({"externalTrafficPolicy": "Local"}));
     let held = |name| holding(plain(name, 80), "NodeAddresses", "192.0.2.1", "192.0.2.1");
     let held_node_port = |node_port: u16| {
@@ -120,9 +128,9 @@ async fn without_a_pool_services_get_the_nodes_that_have_the_port_free() {
         (vec![holding(plain("a", 443), "NodeAddresses", "192.0.2.1", "192.0.2.1"), ingress], "a: PortInUse"),
         (vec![local()], "a: 1 2"),
         (vec![local(), slice], "a: 2"),
-        (vec![at("192.0.2.2")], "a: 2"),
-        (vec![at("192.0.2.3")], "a: InvalidAddress"),
-        (vec![at("two")], "a: InvalidAddress"),
+        (vec![requesting("192.0.2.2")], "a: 2"),
+        (vec![requesting("192.0.2.3")], "a: InvalidAddress"),
+        (vec![requesting("two")], "a: InvalidAddress"),
         (vec![service("a", 80, json!({"ipFamilies": ["IPv6"]}))], "a: NoNodes"),
     ];
     for (objects, expected) in cases {
@@ -152,7 +160,7 @@ async fn an_address_that_only_excluded_nodes_could_announce_is_reported() {
 #[tokio::test]
 async fn a_pool_gives_each_service_its_own_address() {
     let plain = |name| service(name, 22, json!({}));
-    let at = |name, port, last: u8| {
+    let requesting = |name, port, last: u8| {
         service(
             name,
             port,
@@ -160,7 +168,7 @@ async fn a_pool_gives_each_service_its_own_address() {
         )
     };
     let local = |name, port, app: &str| {
-        let mut service: Value = at(name, port, 10);
+        let mut service: Value = requesting(name, port, 10);
         service["spec"]["externalTrafficPolicy"] = json!("Local");
         service["spec"]["selector"] = json!({"app": app});
         service
@@ -173,17 +181,17 @@ async fn a_pool_gives_each_service_its_own_address() {
         (vec![plain("a"), plain("b"), plain("c")], "a: 10 b: 11 c: PoolExhausted"),
         (vec![plain("a"), held("b", "192.0.2.10")], "a: 11"),
         (vec![plain("a"), undecodable], "a: 11"),
-        (vec![plain("a"), at("b", 80, 10)], "a: 11 b: 10"),
-        (vec![at("a", 80, 10), held("b", "192.0.2.10")], "a: AddressInUse"),
-        (vec![at("a", 80, 10), at("b", 81, 10), at("c", 81, 10)], "a: 10 b: 10 c: AddressInUse"),
+        (vec![plain("a"), requesting("b", 80, 10)], "a: 11 b: 10"),
+        (vec![requesting("a", 80, 10), held("b", "192.0.2.10")], "a: AddressInUse"),
+        (vec![requesting("a", 80, 10), requesting("b", 81, 10), requesting("c", 81, 10)], "a: 10 b: 10 c: AddressInUse"),
         (vec![local("a", 80, "dns"), local("b", 81, "dns")], "a: 10 b: 10"),
         (vec![local("a", 80, "dns"), local("b", 81, "web")], "a: 10 b: AddressInUse"),
-        (vec![local("a", 80, "dns"), at("b", 81, 10)], "a: 10 b: AddressInUse"),
-        (vec![at("a", 80, 9)], "a: AddressInUse"),
-        (vec![at("a", 80, 77)], "a: InvalidAddress"),
-        (vec![at("a", 80, 1)], "a: 1"),
+        (vec![local("a", 80, "dns"), requesting("b", 81, 10)], "a: 10 b: AddressInUse"),
+        (vec![requesting("a", 80, 9)], "a: AddressInUse"),
+        (vec![requesting("a", 80, 77)], "a: InvalidAddress"),
+        (vec![requesting("a", 80, 1)], "a: 1"),
         (vec![held("a", "192.0.2.77")], "a: 10"),
-        (vec![plain("a"), holding(at("b", 80, 11), "PoolAddress", "192.0.2.10", "192.0.2.10")], "a: PoolExhausted b: 11"),
+        (vec![plain("a"), holding(requesting("b", 80, 11), "PoolAddress", "192.0.2.10", "192.0.2.10")], "a: PoolExhausted b: 11"),
     ];
     for (objects, expected) in cases {
         let found = outcome(Some("192.0.2.9-192.0.2.11"), &objects).await;
@@ -195,7 +203,7 @@ async fn a_pool_gives_each_service_its_own_address() {
 async fn services_of_other_controllers_are_left_to_them() {
     let plain = || service("a", 80, json!({}));
     let class = |class: &str| service("a", 80, json!({"loadBalancerClass": class}));
-    let held = |has| holding(plain(), "NodeAddresses", "192.0.2.1", has);
+    let held = |ip| holding(plain(), "NodeAddresses", "192.0.2.1", ip);
     let mut restored = plain();
     restored["metadata"]["annotations"] = json!({"caravel.io/load-balancer-managed": "true"});
     let mut foreign = plain();
@@ -230,7 +238,7 @@ async fn metallb_takes_over_once_it_can_serve_and_hands_back_when_it_cannot() {
         service["status"]["conditions"][0]["lastTransitionTime"] = written.into();
         service
     };
-    let assigned = |mut service: Value, ip: &str| {
+    let assigned_by_metallb = |mut service: Value, ip: &str| {
         service["metadata"]["annotations"] = json!({super::metallb::ALLOCATED[0]: "metallb"});
         service["status"]["loadBalancer"] = json!({"ingress": [{"ip": ip}]});
         service
@@ -243,22 +251,23 @@ async fn metallb_takes_over_once_it_can_serve_and_hands_back_when_it_cannot() {
     let [first, second, other] = ["192.0.2.10", "192.0.2.11", "192.0.2.77"];
     #[rustfmt::skip] // a table
     let cases = [
-        // The Services; the writes while MetalLB has no pool; the writes while it has one.
+        // The columns are the Services, the writes while MetalLB has no pool, and the writes while
+        // it has one.
         (vec![plain("a")], "a: 10", ""),
         (vec![held(first)], "", ""),
         (vec![cleared(second, "2025-01-01T00:00:00Z")], "a: 11", "a: 11"),
         (vec![cleared(first, crate::testing::NOW), plain("b")], "b: 11", ""),
-        (vec![assigned(held(first), other)], "a: 10", "a: 77 metallb"),
-        (vec![assigned(held(first), first)], "", "a: 10 metallb"),
-        (vec![assigned(plain("a"), other)], "a: 10", ""),
-        (vec![assigned(holding(plain("a"), "NodeAddresses", "192.0.2.1", ""), "192.0.2.1")], "a: 10", "a: 10"),
-        (vec![written_by(assigned(plain("a"), other), "controller")], "a: 10", ""),
-        (vec![written_by(assigned(plain("a"), other), "kube-vip")], "", ""),
-        (vec![assigned(class("example.com/other"), other)], "", ""),
+        (vec![assigned_by_metallb(held(first), other)], "a: 10", "a: 77 metallb"),
+        (vec![assigned_by_metallb(held(first), first)], "", "a: 10 metallb"),
+        (vec![assigned_by_metallb(plain("a"), other)], "a: 10", ""),
+        (vec![assigned_by_metallb(holding(plain("a"), "NodeAddresses", "192.0.2.1", ""), "192.0.2.1")], "a: 10", "a: 10"),
+        (vec![written_by(assigned_by_metallb(plain("a"), other), "controller")], "a: 10", ""),
+        (vec![written_by(assigned_by_metallb(plain("a"), other), "kube-vip")], "", ""),
+        (vec![assigned_by_metallb(class("example.com/other"), other)], "", ""),
         (vec![class("caravel.io/load-balancer")], "a: 10", "a: 10"),
     ];
     assert_eq!(
-        outcome(None, &[assigned(held(first), first)]).await,
+        outcome(None, &[assigned_by_metallb(held(first), first)]).await,
         "a: metallb"
     );
     let a_minute_ago = [crd.clone(), cleared(first, "2026-01-01T00:00:00Z")];
@@ -270,6 +279,7 @@ async fn metallb_takes_over_once_it_can_serve_and_hands_back_when_it_cannot() {
     }
     let metallb = [crd, pool];
     for (services, without_pool, with_pool) in cases {
+        // Each case runs without MetalLB, with only its CRD, and with its CRD and a pool.
         for (installed, expected) in [without_pool, without_pool, with_pool].iter().enumerate() {
             let objects = [&metallb[..installed], &services].concat();
             let found = outcome(Some("192.0.2.10-192.0.2.11"), &objects).await;
@@ -279,8 +289,8 @@ async fn metallb_takes_over_once_it_can_serve_and_hands_back_when_it_cannot() {
 }
 
 #[test]
-fn cleared_addresses_stay_in_service() {
-    for (wrote, kind, expected) in [
+fn addresses_that_were_cleared_from_the_status_are_read_from_the_condition() {
+    for (in_condition, kind, expected) in [
         (
             "192.0.2.1, 2001:db8::1",
             "LoadBalancer",
@@ -296,7 +306,7 @@ fn cleared_addresses_stay_in_service() {
         let mut cleared = holding(
             service("a", 80, json!({"type": kind})),
             "NodeAddresses",
-            wrote,
+            in_condition,
             "",
         );
         cleared["status"]["loadBalancer"] = json!({});
@@ -306,17 +316,18 @@ fn cleared_addresses_stay_in_service() {
     }
 }
 
+/// The Ingress proxy has ports 80 and 443. One Gateway's Service can share each with the Ingresses.
 #[tokio::test]
 async fn one_gateway_shares_each_port_of_the_ingresses() {
-    let with = |name: &str, more: Value| {
-        let mut service = service(name, 80, more);
+    let gateway_with = |name: &str, extra_spec: Value| {
+        let mut service = service(name, 80, extra_spec);
         service["metadata"]["annotations"] = json!({"gateway.caravel.io/shares-ports": "true"});
         service
     };
-    let gateway = |name| with(name, json!({}));
-    let at = |ip: &str| with("a", json!({"loadBalancerIP": ip}));
-    let ranges = || with("a", json!({"loadBalancerSourceRanges": ["192.0.2.0/24"]}));
-    let has = |service, ports: &str| {
+    let gateway = |name| gateway_with(name, json!({}));
+    let requesting = |ip: &str| gateway_with("a", json!({"loadBalancerIP": ip}));
+    let ranges = || gateway_with("a", json!({"loadBalancerSourceRanges": ["192.0.2.0/24"]}));
+    let with_ports = |service, ports: &str| {
         let mut service = holding(service, "NodeAddresses", "", "192.0.2.3");
         service["status"]["conditions"][0]["message"] =
             format!("Addresses: 192.0.2.3. {ports}").into();
@@ -326,24 +337,27 @@ async fn one_gateway_shares_each_port_of_the_ingresses() {
         json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
         "metadata": {"namespace": "ns", "name": "i"}, "spec": {"ingressClassName": "caravel"}})
     };
+    // The ports in a Service's condition. Port 80 is either exclusive or shared, or both for a few
+    // seconds during the change from exclusive to shared.
     let [alone, both, shared] = [
         "Ports: TCP/80.",
         "Shared: TCP/80. Ports: TCP/80.",
         "Shared: TCP/80.",
     ];
-    let mut just_shared = has(gateway("a"), both);
+    let mut just_shared = with_ports(gateway("a"), both);
     just_shared["status"]["conditions"][0]["lastTransitionTime"] = crate::testing::NOW.into();
     let mut old_node = node(4, "True", "");
     old_node["status"]["declaredFeatures"] = json!([]);
-    let mut address = holding(
+    let mut ingress_service = holding(
         service("caravel-ingress", 80, json!({})),
         "PoolAddress",
         "192.0.2.10",
         "192.0.2.10",
     );
-    address["metadata"]["namespace"] = "kube-system".into();
-    address["metadata"]["labels"] = json!({"app.kubernetes.io/managed-by": "ingress.caravel.io"});
-    let three = with(
+    ingress_service["metadata"]["namespace"] = "kube-system".into();
+    ingress_service["metadata"]["labels"] =
+        json!({"app.kubernetes.io/managed-by": "ingress.caravel.io"});
+    let three_ports = gateway_with(
         "a",
         json!({"ports": [{"port": 80}, {"port": 443}, {"port": 8443}]}),
     );
@@ -351,24 +365,25 @@ async fn one_gateway_shares_each_port_of_the_ingresses() {
     let pending = "";
     #[rustfmt::skip] // a table
     let cases = [
+        // The columns are the pool, the objects, and the ports that each written Service gets.
         ("", vec![gateway("a")], vec![alone]),
-        ("", vec![ingress(), three], vec![stored.split_once(". ").unwrap().1]),
+        ("", vec![ingress(), three_ports], vec![stored.split_once(". ").unwrap().1]),
         ("", vec![ingress(), gateway("a"), gateway("b")], vec![shared, pending]),
-        ("", vec![ingress(), gateway("a"), has(gateway("b"), shared)], vec![pending, shared]),
-        ("", vec![ingress(), gateway("a"), has(service("b", 80, json!({})), alone)], vec![pending, alone]),
-        ("", vec![ingress(), at("192.0.2.1")], vec![pending]),
-        // The Gateway was first.
-        ("", vec![ingress(), has(gateway("a"), alone)], vec![both]),
+        ("", vec![ingress(), gateway("a"), with_ports(gateway("b"), shared)], vec![pending, shared]),
+        ("", vec![ingress(), gateway("a"), with_ports(service("b", 80, json!({})), alone)], vec![pending, alone]),
+        ("", vec![ingress(), requesting("192.0.2.1")], vec![pending]),
+        // The Gateway had the port before the first Ingress was created.
+        ("", vec![ingress(), with_ports(gateway("a"), alone)], vec![both]),
         ("", vec![ingress(), just_shared], vec![both]),
-        ("", vec![ingress(), has(gateway("a"), both)], vec![shared]),
-        ("", vec![ingress(), has(at("192.0.2.1"), alone)], vec![alone]),
-        // The last Ingress has moved.
-        ("", vec![has(gateway("a"), shared), service("b", 443, json!({}))], vec![shared, pending]),
-        ("", vec![ingress(), has(ranges(), shared)], vec![pending]),
-        ("", vec![ingress(), has(ranges(), alone)], vec![alone]),
+        ("", vec![ingress(), with_ports(gateway("a"), both)], vec![shared]),
+        ("", vec![ingress(), with_ports(requesting("192.0.2.1"), alone)], vec![alone]),
+        // The last Ingress has been deleted.
+        ("", vec![with_ports(gateway("a"), shared), service("b", 443, json!({}))], vec![shared, pending]),
+        ("", vec![ingress(), with_ports(ranges(), shared)], vec![pending]),
+        ("", vec![ingress(), with_ports(ranges(), alone)], vec![alone]),
         ("", vec![ingress(), old_node.clone(), gateway("a")], vec![pending]),
-        ("", vec![ingress(), old_node, has(gateway("a"), alone)], vec![alone]),
-        ("192.0.2.10-192.0.2.11", vec![address, at("192.0.2.10")], vec![shared]),
+        ("", vec![ingress(), old_node, with_ports(gateway("a"), alone)], vec![alone]),
+        ("192.0.2.10-192.0.2.11", vec![ingress_service, requesting("192.0.2.10")], vec![shared]),
     ];
     for (row, (pool, objects, expected)) in cases.into_iter().enumerate() {
         let plan = plan(Some(pool), &objects).await;

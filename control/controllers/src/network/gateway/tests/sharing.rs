@@ -1,4 +1,7 @@
-//! Tests sequences in which Ingresses and the route `shop/web` compete for one host on a shared port.
+//! Tests sequences in which Ingresses and the route `shop/web` compete for one host.
+//!
+//! The route's Gateway can have the nodes' port 80 exclusively, or *share* it with the Ingresses.
+//! An object *claims* a host by naming it, and on a shared port the earliest claim wins.
 
 use caravel_ingress_rules::shared_ports::Owner;
 
@@ -11,15 +14,18 @@ const HOST: &str = "www.shop.test";
 
 #[derive(Clone, Copy)]
 enum Step {
-    /// The load balancer gives port 80 to the Gateway, as `Shared` or among its own `Ports`.
+    /// The load balancer gives port 80 to the Gateway. The text is the label in its condition:
+    /// `Shared` for a shared port, and `Ports` for an exclusive one.
     Port(&'static str),
     /// Creates an Ingress with this namespace and host.
     Ingress(&'static str, &'static str),
+    /// Deletes the Ingress of this namespace.
     Delete(&'static str),
+    /// Creates or updates the route with this hostname.
     Route(&'static str),
-    /// The route's ConfigMap is as release 0.4.0 wrote it.
+    /// Rewrites the route's ConfigMap as release 0.4.0 wrote it, without recorded claims.
     Upgrade,
-    /// The route gets an invalid regular expression.
+    /// Gives the route an invalid regular expression, so that it is not accepted.
     Refuse,
 }
 use Step::{Delete, Ingress, Port, Refuse, Route, Upgrade};
@@ -63,7 +69,8 @@ async fn play(steps: &[Step]) -> World {
     world
 }
 
-/// The kind that serves [`HOST`], and whether the conflict is reported on the route or on the Ingress `other/web`.
+/// Returns who serves [`HOST`], followed by `event` if the Ingress `other/web` gets an Event about
+/// the conflict, and by `condition` if the route gets a condition about it.
 fn outcome(world: &World) -> String {
     let snapshot = world.store.snapshot();
     let (records, routes) = (snapshot.view::<Records>(), snapshot.view::<Routes>());
@@ -110,7 +117,7 @@ async fn no_claim_takes_a_host_that_is_served() {
         (&[Route(HOST), other, shared], "ingress condition"),
         (&[Route(HOST), Port("Ports"), other, shared], "gateway event"),
         (&[Route(HOST), Port("Ports"), other, Upgrade, shared], "gateway event"),
-        // A site moves while another namespace waits for its host.
+        // A site moves from an Ingress to a route while another namespace waits for its host.
         (&[shared, Ingress("shop", HOST), other, Route(HOST)], "ingress condition"),
         (&[shared, Ingress("shop", HOST), other, Route(HOST), Delete("shop")], "gateway event"),
         (&[shared, Ingress("shop", "*.shop.test"), Route(HOST)], "gateway"),
