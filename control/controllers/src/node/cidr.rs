@@ -1,8 +1,9 @@
 //! Allocates pod CIDRs: each node gets the lowest free one of each IP family, and none is given
 //! twice.
 //!
-//! Follows `pkg/controller/nodeipam`. All nodes share one key, so allocations are serial: each is
-//! decided on a snapshot that contains the previous one, and is fenced by the leader's epoch.
+//! Follows `pkg/controller/nodeipam`. One reconcile handles all nodes, so allocations are serial,
+//! and each reconcile sees the results of the previous one. The writes of a former leader are
+//! refused, so two leaders cannot allocate the same CIDR.
 
 mod allocated;
 
@@ -28,6 +29,7 @@ pub const CONTROLLER: Controller = Controller {
 
 const IDENTITY: &str = "node-controller";
 
+/// Indexes the nodes that need a pod CIDR, under the empty key.
 static WAITING: Index<Node> = Index::new(|node| Vec::from_iter(is_waiting(node).then(String::new)));
 
 fn is_waiting(node: &Node) -> bool {
@@ -35,7 +37,8 @@ fn is_waiting(node: &Node) -> bool {
     own.is_none_or(str::is_empty) && node.metadata.deletion_timestamp.is_none()
 }
 
-/// Wakes the single key when a node starts to need a pod CIDR, or when one may have become free.
+/// Enqueues the controller's only key when a node starts to need a pod CIDR, or when one may have
+/// become free.
 fn if_ranges_differ(changed: &Changed<'_>) -> Vec<ObjectName> {
     let nodes = versions::<Node>(changed);
     let [waited, waits] = nodes
@@ -59,10 +62,10 @@ fn reconcile(
     }));
     let mut plan = Plan::nothing();
     for node in decoded::<Node, _>(cluster.lookup(&WAITING, None, "")) {
-        let parts = free
+        let cidrs = free
             .iter_mut()
             .map(|subnets| Some(subnets.next()?.to_string()));
-        let Some(parts) = parts.collect::<Option<Vec<String>>>() else {
+        let Some(cidrs) = cidrs.collect::<Option<Vec<String>>>() else {
             let message = format!(
                 "Node {} status is now: CIDRNotAvailable",
                 node.metadata.name()
@@ -78,9 +81,10 @@ fn reconcile(
 
         let mut node = (*node).clone();
         let spec = node.spec.get_or_insert_default();
-        spec.pod_cidr = parts.first().cloned();
-        spec.pod_cidrs = Some(parts);
-        // A node gets its CIDRs once, at about the time when upstream's node lifecycle controller emits this Event.
+        spec.pod_cidr = cidrs.first().cloned();
+        spec.pod_cidrs = Some(cidrs);
+        // Upstream's node lifecycle controller emits this Event for a new node. It is emitted here
+        // because a node gets its CIDRs exactly once, right after it registers.
         let name = node.metadata.name();
         let event = EventRecord::normal(
             reference(&node),
@@ -100,7 +104,7 @@ mod tests {
     use crate::testing::{cluster, decide};
 
     #[tokio::test]
-    async fn every_node_gets_its_own_part() {
+    async fn every_node_gets_its_own_cidr() {
         let node = |name: &str, cidr: &str| {
             format!(
                 "{{apiVersion: v1, kind: Node, metadata: {{name: {name}, uid: {name}}}, spec: {{podCIDR: '{cidr}'}}}}"

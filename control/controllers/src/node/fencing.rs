@@ -1,10 +1,11 @@
-//! Deletes the pods that an unreachable node has promised to stop by itself, so that they can be replaced elsewhere
-//! (ADR 90).
+//! Deletes the pods that an unreachable node has promised to stop by itself, so that they can be
+//! replaced elsewhere. Such a pod is *fenced*: it has opted in to run only while its node renews
+//! its Lease.
 //!
-//! - The *coverage* is an annotation on a node's Lease. It lists the pods that the node stops if it cannot renew the
-//!   Lease in time.
-//! - A *revocation* replaces the coverage once that time has passed. The leader writes it, and its pods count as
-//!   stopped.
+//! - The *coverage* is an annotation on a node's Lease. It lists the pods that the node stops if it
+//!   cannot renew the Lease in time.
+//! - A *revocation* replaces the coverage once that time has passed. The leader writes it, and its
+//!   pods count as stopped.
 //! - A node is *silent* from the revocation until it renews its Lease again.
 //!
 //! ```text
@@ -14,8 +15,9 @@
 //!   3. p is marked as failed and force-deleted
 //! ```
 //!
-//! Each step depends on the stored result of the one before. The revocation is conditional on the Lease's version, so a
-//! renewal either prevents it or sees it.
+//! Each step depends on the stored result of the one before. The revocation is conditional on the
+//! Lease's version, so a concurrent renewal either comes first and prevents it, or comes second and
+//! learns of it.
 
 #[cfg(test)]
 mod tests;
@@ -68,7 +70,8 @@ fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     Vec::from_iter(matters.then(|| changed.name()))
 }
 
-/// Wakes a revoked node when one of its pods is deleted, because the revocation can be removed after the last one.
+/// Enqueues a node with a revocation when one of its pods is deleted, because the revocation can be
+/// removed after the last one.
 fn of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     let is_deleted = changed.deleted || changed.meta().is_terminating();
     let node = changed.meta().node.iter();
@@ -100,6 +103,8 @@ fn reconcile(
     };
     let lease = entry.decode::<Lease>()?;
     if let Some(coverage) = Coverage::of(&lease).filter(|coverage| !coverage.pods.is_empty()) {
+        // The time counts from when this leader saw the renewal, since the node's clock may be
+        // wrong.
         let expiry = time::after((context.seen)(entry.revision), coverage.seconds.into());
         if expiry <= context.now {
             return Ok(Plan::of(vec![Action::update(&revoked(
@@ -115,7 +120,7 @@ fn reconcile(
         if revocation.pods.contains(entry.meta.uid.as_str())
             && let Some(pod) = outlines::<Pod, _>([entry]).next()
         {
-            plan.isolate(free(entry, &pod, &key.name, context.now));
+            plan.isolate(deletion_actions(entry, &pod, &key.name, context.now));
         }
     }
     if plan.actions.is_empty() && !is_silent {
@@ -130,7 +135,8 @@ fn reconcile(
     Ok(plan)
 }
 
-/// The Lease with a revocation in place of its coverage. The revocation also lists the volumes that only its pods use.
+/// The Lease with a revocation in place of its coverage. The revocation also lists the volumes that
+/// only the stopped pods use, which can safely be attached elsewhere.
 fn revoked(cluster: &Cluster, lease: &Lease, coverage: Coverage) -> Result<Lease, Undecodable> {
     let earlier = Revocation::of(lease).unwrap_or_default();
     let pods = &coverage.pods | &earlier.pods;
@@ -191,14 +197,14 @@ fn with_taint(node: &Node, is_wanted: bool) -> Option<Node> {
     Some(node)
 }
 
-/// The actions that fail and delete a fenced pod. There are none for a pod that has succeeded, or that only a finalizer
-/// keeps.
-fn free(entry: &Arc<Entry>, pod: &Pod, node: &str, now: Timestamp) -> Vec<Action> {
-    let is_free = match pod.metadata.deletion_grace_period_seconds {
+/// The actions that fail and delete a fenced pod. There are none for a pod that has succeeded, or
+/// for one that was already force-deleted and only waits for a finalizer.
+fn deletion_actions(entry: &Arc<Entry>, pod: &Pod, node: &str, now: Timestamp) -> Vec<Action> {
+    let needs_nothing = match pod.metadata.deletion_grace_period_seconds {
         None => phase(pod) == "Succeeded",
         Some(grace) => grace == 0 && is_terminal(pod),
     };
-    if is_free {
+    if needs_nothing {
         return Vec::new();
     }
     let message =

@@ -3,10 +3,11 @@
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
 
+/// The namespace of the nodes' Leases.
 pub const LEASES: &str = "kube-node-lease";
 pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
-/// The deprecated label takes precedence.
+/// The labels for a node's region. As for `ZONE`, the deprecated one takes precedence.
 const REGION: [&str; 2] = [
     "failure-domain.beta.kubernetes.io/region",
     "topology.kubernetes.io/region",

@@ -15,14 +15,15 @@ use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
 pub use crate::node::fields::{LEASES, NOT_READY, UNREACHABLE, condition, evicting_since};
-use crate::node::zone_rate_limit::{Pods, Zones};
+use crate::node::zone_rate_limit::{Eviction, Zones};
 use crate::node::{IDENTITY, heartbeat, unready_pods};
 use crate::query::summary::{Summaries, Summary};
 
 pub const CONTROLLER: Controller = Controller {
     name: "node-health",
     identity: IDENTITY,
-    // A node's pods are marked as not ready one commit at a time, and a zone that fails has hundreds of nodes.
+    // Many workers are needed when a zone fails: it may have hundreds of nodes, and the pods of
+    // each are marked as not ready one write after another.
     workers: 32,
     wakes: &[on::<Node>(itself), on::<Lease>(of_lease)],
     reconcile,
@@ -48,7 +49,8 @@ const BY_CONDITION: [(&str, &str, &str); 6] = [
     ),
 ];
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
-/// The name in `Plan::waits` while the zone's rate limit allows a node to be tainted.
+/// The name of a timer in `Plan::waits`, which runs while consecutive reconciles list it. It
+/// measures how long the zone's rate limit has allowed a taint while this node waited for it.
 const QUEUED: &str = "queued";
 
 /// A node whose Ready condition is not True.
@@ -65,8 +67,8 @@ impl Summary for Unready {
     }
 }
 
-/// Wakes a Lease's node, except when a ready node renews it. That only postpones the deadline, which the node's timer
-/// rechecks.
+/// Enqueues a Lease's node, except when a ready node renews it. A renewal only postpones the node's
+/// deadline, and the node is requeued at the old deadline anyway.
 fn of_lease(changed: &Changed<'_>) -> Vec<ObjectName> {
     if changed.meta().namespace != LEASES {
         return Vec::new();
@@ -93,7 +95,7 @@ fn reconcile(
     let mut plan = Plan::nothing();
     let dead_at = heartbeat::deadline(cluster, &node, context, &mut plan);
     if dead_at < context.now {
-        if let Some(unknown) = unknown(&node, context.now) {
+        if let Some(unknown) = with_unknown_conditions(&node, context.now) {
             plan.push(Action::update_status(&unknown));
         }
     } else {
@@ -102,14 +104,14 @@ fn reconcile(
     }
     let evicts = plan.actions.is_empty() && should_evict(cluster, &node, context, &mut plan);
     if plan.actions.is_empty()
-        && let Some(tainted) = tainted(&node, evicts, context.now)
+        && let Some(tainted) = with_required_taints(&node, evicts, context.now)
     {
-        let repels = |node: &Node| {
+        let has_unready_taint = |node: &Node| {
             has_taint(node, NOT_READY, "NoSchedule") || has_taint(node, UNREACHABLE, "NoSchedule")
         };
-        let (went, was) = (repels(&tainted), repels(&node));
+        let (is_tainted, was_tainted) = (has_unready_taint(&tainted), has_unready_taint(&node));
         let mut actions = vec![Action::update(&tainted)];
-        if went && !was && was_ready(&node) {
+        if is_tainted && !was_tainted && was_ready(&node) {
             let message = format!("Node {} status is now: NodeNotReady", key.name);
             actions.push(Action::Emit(EventRecord::normal(
                 reference(&*node),
@@ -123,7 +125,9 @@ fn reconcile(
     if plan.actions.is_empty() {
         plan.isolate(with_beta_labels(&node).as_ref().map(Action::update));
     }
-    // A node that has resumed its heartbeats reports its pods' readiness itself, even before it reports its conditions.
+    // Mark the pods as not ready if the node is NotReady or still unreachable. A node that has
+    // resumed its heartbeats is skipped even while its condition is still Unknown, because it
+    // reports its pods' readiness itself.
     let grace_seconds = match condition(&node, "Ready").map(|ready| ready.status.as_str()) {
         Some("False") => context.settings.node_period_seconds,
         Some("Unknown") if dead_at < context.now => context.settings.node_grace_seconds,
@@ -133,8 +137,9 @@ fn reconcile(
     Ok(plan)
 }
 
-/// Whether the node should have a `NoExecute` taint, which evicts its pods. That depends on other nodes, whose changes
-/// do not wake this key, so a node that is not ready is requeued periodically.
+/// Whether the node should have a `NoExecute` taint, which evicts its pods. That depends on other
+/// nodes, whose changes do not enqueue this one, so a node that is not ready is requeued
+/// periodically.
 fn should_evict(
     cluster: &Cluster,
     node: &Node,
@@ -148,18 +153,18 @@ fn should_evict(
     }
     let period = context.settings.node_period_seconds;
     let queued = context.last.waited.get(QUEUED).copied().unwrap_or_default();
-    let verdict = cluster.view::<Zones>().pods(node, queued, context.now);
-    if matches!(verdict, Pods::Queued | Pods::Leave) {
+    let verdict = cluster.view::<Zones>().decide(node, queued, context.now);
+    if matches!(verdict, Eviction::Queued | Eviction::Allowed) {
         plan.waits.insert(QUEUED.to_owned());
     }
-    let (leave, again) = match verdict {
-        Pods::Leave => (true, period),
-        Pods::Queued => (evicting_since(node).is_some(), 1),
-        Pods::Wait(seconds) => (evicting_since(node).is_some(), seconds.min(period)),
-        Pods::Stay => (false, period),
+    let (evicts, again) = match verdict {
+        Eviction::Allowed => (true, period),
+        Eviction::Queued => (evicting_since(node).is_some(), 1),
+        Eviction::Wait(seconds) => (evicting_since(node).is_some(), seconds.min(period)),
+        Eviction::Suspended => (false, period),
     };
     plan.again(time::after(context.now, again));
-    leave
+    evicts
 }
 
 /// Whether the Ready condition has changed since the node's creation. If not, the node is new and has never been ready.
@@ -172,7 +177,7 @@ fn was_ready(node: &Node) -> bool {
 }
 
 /// The node with every condition set to Unknown, or `None` if they already are.
-fn unknown(node: &Node, now: Timestamp) -> Option<Node> {
+fn with_unknown_conditions(node: &Node, now: Timestamp) -> Option<Node> {
     let mut node = node.clone();
     let created = node.metadata.creation_timestamp.clone();
     let conditions = node
@@ -235,7 +240,7 @@ fn has_taint(node: &Node, key: &str, effect: &str) -> bool {
 
 /// The node with the taints that its conditions require, or `None` if it already has exactly those. `evicts` adds the
 /// `NoExecute` taint.
-fn tainted(node: &Node, evicts: bool, now: Timestamp) -> Option<Node> {
+fn with_required_taints(node: &Node, evicts: bool, now: Timestamp) -> Option<Node> {
     let unschedulable = node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
     let mut wanted: Vec<(&str, &str)> = Vec::new();
     for (taint, kind, status) in BY_CONDITION {
@@ -250,15 +255,15 @@ fn tainted(node: &Node, evicts: bool, now: Timestamp) -> Option<Node> {
         wanted.push((UNSCHEDULABLE, "NoSchedule"));
     }
     // A node that has not reported a Ready condition yet keeps the taint that it was registered with.
-    let silent = condition(node, "Ready").is_none();
-    let ours = |taint: &Taint| {
+    let has_no_ready_condition = condition(node, "Ready").is_none();
+    let is_managed_here = |taint: &Taint| {
         let condition = BY_CONDITION.iter().find(|(key, ..)| *key == taint.key);
         let is_managed = match taint.effect.as_str() {
             "NoSchedule" => condition.is_some() || taint.key == UNSCHEDULABLE,
             "NoExecute" => condition.is_some_and(|(_, kind, _)| *kind == "Ready"),
             _ => false,
         };
-        is_managed && !(silent && taint.key == NOT_READY)
+        is_managed && !(has_no_ready_condition && taint.key == NOT_READY)
     };
     let old = node
         .spec
@@ -268,7 +273,7 @@ fn tainted(node: &Node, evicts: bool, now: Timestamp) -> Option<Node> {
     let mut new: Vec<Taint> = old
         .iter()
         .filter(|taint| {
-            !ours(taint) || wanted.contains(&(taint.key.as_str(), taint.effect.as_str()))
+            !is_managed_here(taint) || wanted.contains(&(taint.key.as_str(), taint.effect.as_str()))
         })
         .cloned()
         .collect();
@@ -325,6 +330,8 @@ mod tests {
         let other = node("True", "").replace("name: n, uid: n", "name: o, uid: o");
         let unreachable = "{key: node.kubernetes.io/unreachable, effect: NoSchedule}, {key: node.kubernetes.io/unreachable, effect: NoExecute}";
         let not_ready = unreachable.replace("unreachable", "not-ready");
+        // The columns are a label, the seconds since the Lease was seen to change, the objects, and
+        // the plan. The current time is 00:01:00.
         for (story, silent, objects, expected) in [
             (
                 "alive",
@@ -342,7 +349,7 @@ mod tests {
                 "then tainted, its pods not ready",
                 51,
                 vec![node("Unknown", ""), lease("2026-01-02"), pod.clone()],
-                // MemoryPressure and others are not known yet.
+                // The status is written again, because the node lacks its other conditions.
                 "status node n\nstatus pod a/p\nevent Warning NodeNotReady: Node is not ready\nagain at 2026-01-01T00:01:01Z\n",
             ),
             (
@@ -423,10 +430,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_pod_that_is_reported_before_its_node_does_not_flap() {
-        // Seconds since the previous reconcile and since the node's heartbeat, the node's and the pod's Ready, and whether the pod is marked.
+        // The columns are a label, the seconds since the previous reconcile and since the node's
+        // heartbeat, the node's and the pod's Ready status, and whether the pod is marked as not
+        // ready.
         #[rustfmt::skip]
         let story = [
-            ("the node falls silent", 0, 51, "Unknown", "True", true),
+            ("the heartbeats stop", 0, 51, "Unknown", "True", true),
             ("the update conflicted", 1, 52, "Unknown", "True", true),
             ("all are marked", 1, 53, "Unknown", "False", false),
             ("the node reports the pod", 100, 153, "Unknown", "True", false),

@@ -1,6 +1,11 @@
-//! Decides when a node's heartbeats are overdue. A heartbeat is a change of its Lease, or of its Ready condition's `lastHeartbeatTime`.
+//! Decides when a node's heartbeats are overdue. A heartbeat is a change of its Lease, or of its
+//! Ready condition's `lastHeartbeatTime`.
 //!
-//! Both count from when the leader saw the change, because the node's clock may be wrong. Other writes to the Node are not heartbeats.
+//! Both count from when the leader saw the change, because the node's clock may be wrong. Other
+//! writes to the Node are not heartbeats.
+//!
+//! The code keeps named *timers* between reconciles. A timer runs while consecutive plans list its
+//! name in `waits`, and the next reconcile reads its elapsed time from `waited`.
 
 use caravel_api::{Kind, ObjectMetaExt, Revision, time};
 use jiff::Timestamp;
@@ -13,6 +18,7 @@ use crate::engine::controller::ReconcileContext;
 use crate::node::fields::{LEASES, condition};
 use crate::node::revocation;
 
+/// The names of timers. `HAS_LEASE` only records that the Lease has existed.
 const HAS_LEASE: &str = "has a Lease";
 const LOST_LEASE: &str = "lost its Lease";
 const RECONNECTING: &str = "reconnecting";
@@ -35,7 +41,8 @@ pub(super) fn deadline(
             .map(|entry| (context.seen)(entry.revision))
     };
     let waited = &context.last.waited;
-    let mut started = |timer: &str| {
+    // Starts a timer or keeps it running, and returns when it started.
+    let mut run_timer = |timer: &str| {
         plan.waits.insert(timer.to_owned());
         let elapsed = waited.get(timer).copied().unwrap_or_default();
         time::after(context.now, -elapsed.as_secs().cast_signed())
@@ -44,8 +51,9 @@ pub(super) fn deadline(
     let writable = (context.seen)(Revision(0));
     let renewed = match seen(Lease::resource_type().key(LEASES, name)) {
         Some(renewed) => {
-            started(HAS_LEASE);
-            // A revocation is the leader's own write and not a heartbeat, so subtract the silence that preceded it.
+            run_timer(HAS_LEASE);
+            // When fencing revokes a Lease, the leader itself writes to it, which is not a
+            // heartbeat. Count from the last real renewal, which was `silence` seconds earlier.
             let silence = revocation::of_silent_node(cluster, name)
                 .unwrap_or_default()
                 .seconds;
@@ -53,7 +61,7 @@ pub(super) fn deadline(
         }
         // The Lease was deleted. The node gets one grace period, since its next heartbeat creates the Lease again.
         None if waited.contains_key(HAS_LEASE) || waited.contains_key(LOST_LEASE) => {
-            started(LOST_LEASE).max(writable)
+            run_timer(LOST_LEASE).max(writable)
         }
         None => writable,
     };
@@ -63,15 +71,16 @@ pub(super) fn deadline(
         .and_then(|ready| ready.last_heartbeat_time.as_ref())
         .or(node.metadata.creation_timestamp.as_ref())
         .map_or(0, |stamp| stamp.0.as_second());
-    let reported = changed.min(started(&format!("status of {stamp}")));
+    // The timer's name contains the heartbeat's timestamp, so it restarts when that changes.
+    let reported = changed.min(run_timer(&format!("status of {stamp}")));
 
-    let mut heard = renewed.max(reported);
+    let mut last_heartbeat = renewed.max(reported);
     let steps = cluster.count_of(Node::resource_type(), None) / RECONNECTING_NODES;
     if steps > 0 {
-        heard = heard.max(time::after(
-            started(RECONNECTING),
+        last_heartbeat = last_heartbeat.max(time::after(
+            run_timer(RECONNECTING),
             RECONNECTING_SECONDS * steps as i64,
         ));
     }
-    time::after(heard, context.settings.node_grace_seconds)
+    time::after(last_heartbeat, context.settings.node_grace_seconds)
 }

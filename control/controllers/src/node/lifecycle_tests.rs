@@ -1,4 +1,4 @@
-//! Heartbeats, taints and labels of nodes, and the eviction of their pods.
+//! Tests the heartbeats, taints and labels of nodes, and the eviction of their pods.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use crate::{Action, Controller, Outcomes, Plan, ReconcileContext, Settings};
 
 const LEASE: &str = "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: m, namespace: kube-node-lease}}";
 
-/// Words such as `Ready=False`, `not-ready:NoExecute` and `example.com/label=value`.
+/// Builds a node from words: conditions like `Ready=False`, taints like `not-ready:NoExecute`,
+/// labels like `example.com/label=value`, and `cordoned`.
 fn node(name: &str, words: &str) -> String {
     let (mut labels, mut taints, mut conditions) = (json!({}), Vec::new(), Vec::new());
     for word in words.split_whitespace() {
@@ -29,6 +30,8 @@ fn node(name: &str, words: &str) -> String {
     .to_string()
 }
 
+/// The input for the next reconcile, after the timers that `plan` has started have run for
+/// `seconds`.
 fn after(seconds: u64, plan: Plan) -> Outcomes {
     let waited = plan
         .waits
@@ -40,6 +43,7 @@ fn after(seconds: u64, plan: Plan) -> Outcomes {
     }
 }
 
+/// Reconciles twice, `seconds` apart, and returns the second plan.
 async fn second_plan(seconds: u64, controller: &Controller, key: &str, objects: &[String]) -> Plan {
     let snapshot = cluster(objects).await.0.snapshot();
     let settings = Settings::default();
@@ -47,6 +51,7 @@ async fn second_plan(seconds: u64, controller: &Controller, key: &str, objects: 
     decide_deferred(0, &last, controller, &snapshot, key, &settings)
 }
 
+/// The object that the plan's first action writes, or null.
 fn written(plan: &Plan) -> Value {
     match plan.actions.first() {
         Some(Action::Update { object, .. } | Action::UpdateStatus { object, .. }) => {
@@ -60,7 +65,9 @@ fn written(plan: &Plan) -> Value {
 async fn only_the_lease_and_the_ready_condition_are_heartbeats() {
     const AHEAD: &str = "2027-01-01T00:00:00Z";
     const BEHIND: &str = "2025-01-01T00:00:00Z";
-    // The status heartbeat; seconds since it changed, since any write to the Node, and since the Lease changed.
+    // The columns are a label, the Ready condition's `lastHeartbeatTime`, the seconds since that
+    // changed, since any write to the Node and since the Lease changed, and the reason with which
+    // Ready becomes Unknown, if it does.
     #[rustfmt::skip]
     let cases = [
         ("new", None, 5, 5, None, None),
@@ -73,7 +80,7 @@ async fn only_the_lease_and_the_ready_condition_are_heartbeats() {
         ("the same with a slow clock", Some(BEHIND), 5, 5, Some(900), None),
         ("both expired", Some(NOW), 51, 51, Some(51), Some("NodeStatusUnknown")),
         ("no Lease", Some(NOW), 50, 50, None, None),
-        ("labelled after its death", Some(NOW), 51, 1, None, Some("NodeStatusUnknown")),
+        ("a write to the Node is not a heartbeat", Some(NOW), 51, 1, None, Some("NodeStatusUnknown")),
         ("the same with a fast clock", Some(AHEAD), 51, 1, Some(51), Some("NodeStatusUnknown")),
     ];
     for (story, stamp, reported, changed, renewed, expected) in cases {
@@ -154,7 +161,9 @@ async fn taints_follow_the_conditions_and_the_zone() {
     const KEEPS_PODS: &str = "not-ready:NoSchedule";
     const EVICTS: &str = "not-ready:NoSchedule not-ready:NoExecute";
     const UNREACHABLE: &str = "unreachable:NoSchedule unreachable:NoExecute";
-    // The node, the nodes whose names sort before it, and the seconds since its first reconcile.
+    // The columns are the node, the nodes whose names sort before it, the seconds since its first
+    // reconcile, and its expected taints. A zone's nodes get the NoExecute taint one in 10 s, in
+    // the order of their names.
     #[rustfmt::skip]
     let cases: [(&str, &[&str], u64, &str); _] = [
         ("Ready=True NetworkUnavailable=True", &[], 0, "network-unavailable:NoSchedule"),
@@ -163,7 +172,7 @@ async fn taints_follow_the_conditions_and_the_zone() {
         ("cordoned", &[UP], 0, "unschedulable:NoSchedule"),
         (DOWN, &[UP], 0, EVICTS),
         ("Ready=Unknown", &[UP], 0, UNREACHABLE),
-        // A swap does not wait for the rate limit.
+        // Replacing one NoExecute taint with the other does not wait for the rate limit.
         ("Ready=False unreachable:NoExecute", &[UP], 0, EVICTS),
         ("Ready=Unknown not-ready:NoExecute", &[UP, DOWN, DOWN], 0, UNREACHABLE),
         ("Ready=False not-ready:NoExecute", &[DOWN], 0, KEEPS_PODS),
@@ -172,7 +181,7 @@ async fn taints_follow_the_conditions_and_the_zone() {
         // Nodes without a condition count as unready, but are not in the queue.
         (DOWN, &[UP, "", ""], 0, KEEPS_PODS),
         (DOWN, &[UP, ""], 0, EVICTS),
-        // The taint of the node ahead is refused.
+        // The nodes ahead never get their taint. Each delays this node by only 10 s.
         (DOWN, &[UP, DOWN], 9, KEEPS_PODS),
         (DOWN, &[UP, DOWN], 10, EVICTS),
         (DOWN, &[UP, UP, UP, DOWN, DOWN], 10, KEEPS_PODS),
@@ -230,7 +239,8 @@ async fn beta_labels_follow_the_stable_ones() {
 async fn a_pod_is_evicted_by_the_first_taint_that_it_no_longer_tolerates() {
     const TERMINATING: &str = "deletionTimestamp: 2026-01-01T00:00:00Z";
     type Tolerated = &'static [Option<i64>];
-    // The pod's node, its metadata, its seconds for the taints `a` and `b`, and the seconds that have passed.
+    // The columns are the pod's node, its metadata, its `tolerationSeconds` for the taints `a` and
+    // `b` (`None` is for ever), the seconds that have passed, and whether it is evicted.
     #[rustfmt::skip]
     let cases: [(&str, &str, Tolerated, u64, bool); _] = [
         ("null", "", &[], 0, false),

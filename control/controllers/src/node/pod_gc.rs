@@ -25,10 +25,10 @@ pub const CONTROLLER: Controller = Controller {
 
 const QUARANTINE_SECONDS: i64 = 40;
 
-/// Wakes a pod that is terminating, or whose node does not exist.
+/// Enqueues a pod that is terminating, or whose node does not exist.
 fn candidate(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
-    let orphaned = match &meta.node {
+    let is_candidate = match &meta.node {
         Some(node) => {
             changed
                 .cluster
@@ -38,7 +38,7 @@ fn candidate(changed: &Changed<'_>) -> Vec<ObjectName> {
         }
         None => meta.is_terminating(),
     };
-    if orphaned && !changed.deleted {
+    if is_candidate && !changed.deleted {
         itself(changed)
     } else {
         Vec::new()
@@ -82,8 +82,9 @@ fn reconcile(
                 .entry(&Node::resource_type().key("", node))
                 .is_none() =>
         {
-            // The quarantine starts when the node was first found missing. Its agent may still run the pod, and be
-            // about to register again.
+            // The quarantine starts when the node was first found missing, and is measured by a
+            // timer that runs while each plan lists it in `waits`. The node's agent may still run
+            // the pod, and be about to register again.
             let waited = context
                 .last
                 .waited

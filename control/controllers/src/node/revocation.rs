@@ -1,5 +1,7 @@
-//! Reads the revocation that fencing writes into a node's Lease (see `fencing`), without decoding
-//! the Leases that have none.
+//! Reads the *revocation* in a node's Lease, without decoding the Leases that have none.
+//!
+//! A node promises to stop its *fenced* pods if it cannot renew its Lease in time. Once that time
+//! has passed, the leader writes the revocation, an annotation that lists those pods as stopped.
 
 use std::sync::Arc;
 
@@ -21,7 +23,7 @@ pub(crate) fn of_silent_node(cluster: &Cluster, node: &str) -> Option<Revocation
     Revocation::of_silent_node(&*entry.decode::<Lease>().ok()?)
 }
 
-/// A wake that returns the node of a Lease that has or had a revocation.
+/// An event handler that returns the node of a Lease that has or had a revocation.
 pub(crate) fn changed_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     let matters = changed.meta().namespace == LEASES
         && (is_revoked(changed.entry) || changed.previous.is_some_and(is_revoked));

@@ -31,7 +31,8 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// The name in `Plan::waits` once the pod's deletion has been planned.
+/// A marker that one reconcile passes to the next through `Plan::waits`. It records that the pod's
+/// deletion has been planned, so the pod's disappearance is not reported as a cancelled eviction.
 const EVICTING: &str = "evicting";
 
 /// A node that has a NoExecute taint.
@@ -47,7 +48,8 @@ impl Summary for Tainted {
     }
 }
 
-/// Wakes a pod that is on a tainted node, or that still has the condition that stores its timer.
+/// Enqueues a pod that is on a tainted node, or that is *marked*: it still has the pod condition in
+/// which the start of its eviction timer is stored.
 fn if_threatened(changed: &Changed<'_>) -> Vec<ObjectName> {
     let Some(node) = &changed.meta().node else {
         return Vec::new();
@@ -144,7 +146,8 @@ fn reconcile(
     Ok(plan)
 }
 
-/// Emits an Event if an eviction was pending for the pod and is now cancelled.
+/// Emits an Event if an eviction was pending for the pod and is now cancelled. It was pending if
+/// the previous reconcile left a timer running in `waited`.
 fn cancelled(key: &ObjectName, context: &ReconcileContext<'_>) -> Plan {
     if context.last.waited.is_empty() || context.last.waited.contains_key(EVICTING) {
         return Plan::nothing();
@@ -195,34 +198,35 @@ mod tests {
         };
         // The taint's `timeAdded` does not matter.
         let taint = "{key: k, value: v, effect: NoExecute, timeAdded: 2025-01-01T00:00:30Z}";
-        let by_hand = "{key: k, value: v, effect: NoExecute}";
-        let gone = "status pod a/p\ndelete pod a/p\n";
-        let five = "{key: k, operator: Exists, tolerationSeconds: 300}";
+        let without_time_added = "{key: k, value: v, effect: NoExecute}";
+        let evicted = "status pod a/p\ndelete pod a/p\n";
+        let five_minutes = "{key: k, operator: Exists, tolerationSeconds: 300}";
+        // `waited` is in seconds, and the current time is 00:01:00.
         for (waited, taints, tolerations, expected) in [
             (0, "", "", ""),
-            (0, taint, "", gone),
+            (0, taint, "", evicted),
             (0, "{key: k, effect: NoSchedule}", "", ""),
             (0, taint, "{operator: Exists}", ""),
             (0, taint, "{key: k, value: v, effect: NoExecute}", ""),
-            (0, taint, "{key: k, value: w}", gone),
+            (0, taint, "{key: k, value: w}", evicted),
             (
                 0,
                 taint,
-                five,
+                five_minutes,
                 "status pod a/p\nagain at 2026-01-01T00:06:00Z\n",
             ),
             (
                 100,
-                by_hand,
-                five,
+                without_time_added,
+                five_minutes,
                 "status pod a/p\nagain at 2026-01-01T00:04:20Z\n",
             ),
-            (300, by_hand, five, gone),
+            (300, without_time_added, five_minutes, evicted),
             (
                 0,
-                by_hand,
+                without_time_added,
                 "{key: k, operator: Exists, tolerationSeconds: -1}",
-                gone,
+                evicted,
             ),
             // The first matching toleration applies.
             (

@@ -23,7 +23,8 @@ pub const CONTROLLER: Controller = Controller {
     name: "terminated-pod-gc",
     identity: "pod-garbage-collector",
     workers: 1,
-    // A Namespace always exists, so this wakes the single key at the start.
+    // The controller has one key, which requeues itself periodically. A Namespace always exists, so
+    // this handler enqueues it for the first time.
     wakes: &[on::<Namespace>(|_| vec![ObjectName::cluster("pods")])],
     reconcile,
 };
@@ -80,7 +81,8 @@ impl View for Terminated {
 }
 
 impl Terminated {
-    /// At most one batch of the pods above the threshold, in the order of their deletion.
+    /// Returns up to [`BATCH`] pods to delete. Each is taken from the namespace that has the most
+    /// left.
     fn excess(&self, threshold: usize) -> Vec<&Key> {
         let total: usize = self.0.values().map(OrdSet::len).sum();
         let mut queues: Vec<_> = self.0.values().map(OrdSet::iter).collect();

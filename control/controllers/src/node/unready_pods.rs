@@ -1,8 +1,13 @@
-//! Marks the pods of an unreachable or NotReady node as not ready, which removes them from their Services.
+//! Marks the pods of an unreachable or NotReady node as not ready, which removes them from their
+//! Services.
 //!
-//! Upstream's `MarkPodsNotReady` runs once, when the node's condition changes. This code runs at every reconcile, so it
-//! must remember that it has marked them all. A recovering node may report a pod as ready before it renews its Lease or
-//! its own status, and marking that pod again would make it flap.
+//! Upstream's `MarkPodsNotReady` runs once, when the node's condition changes. This code runs at
+//! every reconcile, so it must remember that it has marked them all. A recovering node may report a
+//! pod as ready before it renews its Lease or its own status, and marking that pod again would make
+//! it flap.
+//!
+//! The state is kept in named *timers*. A timer runs while consecutive plans list its name in
+//! `waits`, and the next reconcile reads its elapsed time from `waited`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +24,11 @@ use crate::engine::events::EventRecord;
 use crate::node::IDENTITY;
 use crate::query::pod_summary::PodSummary;
 
-/// The name in `Plan::waits` from when none of the node's pods is ready.
-const RECOVERY: &str = "recovery";
-/// The name in `Plan::waits` from when one of them is ready again. It times the grace period.
-const HEARTBEAT: &str = "heartbeat";
+/// The timer that starts once none of the node's pods is ready. It records that all were marked.
+const ALL_MARKED: &str = "recovery";
+/// The timer that starts when one of the pods is ready again after that. It measures the grace
+/// period.
+const READY_AGAIN: &str = "heartbeat";
 
 /// Marks the node's ready pods. A pod that becomes ready after all were marked is left alone for `grace_seconds`.
 pub(super) fn reconcile(
@@ -35,14 +41,17 @@ pub(super) fn reconcile(
     let waited = &context.last.waited;
     let grace = Duration::from_secs(grace_seconds.unsigned_abs());
     if !super::pods_on(cluster, node).any(is_ready) {
-        plan.waits.insert(RECOVERY.to_owned());
-    } else if waited.contains_key(RECOVERY)
-        && waited.get(HEARTBEAT).is_none_or(|elapsed| *elapsed < grace)
+        plan.waits.insert(ALL_MARKED.to_owned());
+    } else if waited.contains_key(ALL_MARKED)
+        && waited
+            .get(READY_AGAIN)
+            .is_none_or(|elapsed| *elapsed < grace)
     {
-        plan.waits.extend([RECOVERY, HEARTBEAT].map(str::to_owned));
+        plan.waits
+            .extend([ALL_MARKED, READY_AGAIN].map(str::to_owned));
     } else {
         mark(cluster, node, context.now, plan);
-        // Requeue to confirm that all are marked, since changes to pods do not wake this controller.
+        // Requeue to confirm that all are marked, since changes to pods do not enqueue the node.
         plan.again(time::after(context.now, 1));
     }
 }
@@ -66,7 +75,8 @@ fn mark(cluster: &Cluster, node: &str, now: Timestamp, plan: &mut Plan) {
             condition.status = "False".to_owned();
             condition.last_transition_time = Some(time::time(now));
         }
-        // The event comes second, so that an update that conflicts and is repeated is reported once.
+        // The Event follows the update, and is emitted only if that succeeds. An update that
+        // conflicts and is retried is therefore reported once.
         let event = EventRecord::warning(
             reference(&*pod),
             IDENTITY,

@@ -16,10 +16,10 @@ use k8s_openapi::api::core::v1::Node;
 
 use crate::node::fields::{condition, evicting_since, zone_of};
 
-/// The seconds between two nodes, for upstream's `--node-eviction-rate` of 0.1 and `--secondary-node-eviction-rate` of
-/// 0.01.
-const PACE: i64 = 10;
-const SLOW_PACE: i64 = 100;
+/// The seconds between the tainting of two nodes, for upstream's `--node-eviction-rate` of 0.1 and
+/// `--secondary-node-eviction-rate` of 0.01.
+const INTERVAL: i64 = 10;
+const SLOW_INTERVAL: i64 = 100;
 /// Upstream's `--unhealthy-zone-threshold` of 0.55, as a percentage.
 const UNHEALTHY_PERCENT: usize = 55;
 /// Upstream's `--large-cluster-size-threshold`, in nodes.
@@ -28,16 +28,16 @@ const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
 
 /// The decision on evicting the pods of a node that is not ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pods {
+pub enum Eviction {
     /// The node may be tainted now, which evicts its pods.
-    Leave,
+    Allowed,
     /// The rate limit allows no taint now, or too many of the zone's nodes are not ready. Check again after this many
     /// seconds.
     Wait(i64),
     /// The rate limit allows a taint now, but another node is ahead of this one.
     Queued,
     /// No node of the cluster is ready, so no pod is evicted.
-    Stay,
+    Suspended,
 }
 
 #[derive(Clone, Default, PartialEq)]
@@ -52,13 +52,13 @@ struct Zone {
 
 impl Zone {
     /// The seconds between the tainting of two nodes, or `None` if none may be tainted.
-    fn pace(&self) -> Option<i64> {
+    fn interval(&self) -> Option<i64> {
         let all = self.ready + self.unready;
         let is_mostly_unhealthy =
             self.ready > 0 && self.unready > 2 && self.unready * 100 >= all * UNHEALTHY_PERCENT;
         match (is_mostly_unhealthy, all > LARGE_ZONE) {
-            (false, _) => Some(PACE),
-            (true, true) => Some(SLOW_PACE),
+            (false, _) => Some(INTERVAL),
+            (true, true) => Some(SLOW_INTERVAL),
             (true, false) => None,
         }
     }
@@ -79,11 +79,11 @@ impl Zones {
     fn count(&mut self, node: &Node, is_added: bool) {
         let name = node.metadata.name().to_owned();
         let labels = node.metadata.labels.as_ref();
-        let counts = labels.is_none_or(|labels| !labels.contains_key(EXCLUDED));
+        let is_counted = labels.is_none_or(|labels| !labels.contains_key(EXCLUDED));
         let step = if is_added {
-            isize::from(counts)
+            isize::from(is_counted)
         } else {
-            -isize::from(counts)
+            -isize::from(is_counted)
         };
         let key = zone(node);
         let mut zone = self.zones.remove(&key).unwrap_or_default();
@@ -106,30 +106,31 @@ impl Zones {
         }
     }
 
-    /// Decides on the pods of `node`, which is not ready and has been [`Pods::Queued`] for `queued`.
-    pub fn pods(&self, node: &Node, queued: Duration, now: Timestamp) -> Pods {
+    /// Decides whether `node`, which is not ready, may be tainted. `queued` is how long the result
+    /// has been [`Eviction::Queued`].
+    pub fn decide(&self, node: &Node, queued: Duration, now: Timestamp) -> Eviction {
         let Some(zone) = self.zones.get(&zone(node)).filter(|_| self.ready > 0) else {
-            return Pods::Stay;
+            return Eviction::Suspended;
         };
-        let Some(pace) = zone.pace() else {
-            return Pods::Wait(PACE);
+        let Some(interval) = zone.interval() else {
+            return Eviction::Wait(INTERVAL);
         };
         // Ignore a `timeAdded` in the future, which a clock that was ahead wrote.
         let last = zone
             .tainted
             .range(..(time::after(now, 1), String::new()))
             .next_back();
-        let turn = last.map_or(now, |(last, _)| time::after(*last, pace));
-        // The taint of a node ahead may be refused permanently, so each of them delays this one by at most one
-        // interval.
-        let overdue = (queued.as_secs() / pace.unsigned_abs()) as usize;
+        let next_taint_at = last.map_or(now, |(last, _)| time::after(*last, interval));
+        // Nodes are tainted in the order of their names. The write for a node ahead may fail for
+        // ever, so one of them is skipped for each interval that this node has waited.
+        let overdue = (queued.as_secs() / interval.unsigned_abs()) as usize;
         let next = zone.waiting.iter().nth(overdue);
-        if turn > now {
-            Pods::Wait((turn.as_second() - now.as_second()).max(1))
+        if next_taint_at > now {
+            Eviction::Wait((next_taint_at.as_second() - now.as_second()).max(1))
         } else if next.is_some_and(|next| next.as_str() < node.metadata.name()) {
-            Pods::Queued
+            Eviction::Queued
         } else {
-            Pods::Leave
+            Eviction::Allowed
         }
     }
 }
@@ -156,7 +157,8 @@ mod tests {
     use crate::testing::now;
     use serde_json::json;
 
-    /// In `a1+ a2- b1!30`, zone a has a ready and an unready node, and a node of zone b was tainted 30 s ago.
+    /// Parses nodes from a short notation. In `a1+ a2- b1!30`, zone a has a ready and an unready
+    /// node, and a node of zone b was tainted 30 s ago.
     fn nodes(text: &str) -> Vec<Node> {
         let node = |text: &str| {
             let (name, state) = text.split_at(2);
@@ -175,54 +177,60 @@ mod tests {
         text.split(' ').map(node).collect()
     }
 
-    /// Nodes that were counted and removed again leave no trace.
-    fn decide<'a>(all: impl Iterator<Item = &'a Node>, node: &Node, now: Timestamp) -> Pods {
+    /// Decides for `node` among `all`. Some other nodes are added and removed again, which must not
+    /// affect the result.
+    fn decide<'a>(all: impl Iterator<Item = &'a Node>, node: &Node, now: Timestamp) -> Eviction {
         let mut zones = Zones::default();
         let gone = nodes("a0+ a8- a9!1 c1+");
         gone.iter().for_each(|node| zones.count(node, true));
         all.for_each(|node| zones.count(node, true));
         gone.iter().for_each(|node| zones.count(node, false));
-        zones.pods(node, Duration::ZERO, now)
+        zones.decide(node, Duration::ZERO, now)
     }
 
     #[test]
     fn nodes_are_tainted_one_by_one_and_not_in_a_small_unhealthy_zone() {
-        for (all, of, expected) in [
-            ("a1+ a2-", "a2", Pods::Leave),
-            ("a1-", "a1", Pods::Stay),
-            ("a1- a2- b1-", "a1", Pods::Stay),
+        // The columns are the nodes, the one to decide for, and the decision.
+        for (all, name, expected) in [
+            ("a1+ a2-", "a2", Eviction::Allowed),
+            ("a1-", "a1", Eviction::Suspended),
+            ("a1- a2- b1-", "a1", Eviction::Suspended),
             // One zone has failed entirely, and another is healthy.
-            ("a1- a2- a3- b1+", "a1", Pods::Leave),
-            ("a1- a2- a3- b1+", "a2", Pods::Queued),
-            ("a1!4 a2- a3- b1+", "a2", Pods::Wait(6)),
-            ("a1!10 a2- a3- b1+", "a2", Pods::Leave),
-            ("a1!-500 a2- b1+", "a2", Pods::Leave),
-            ("a1!4 b1- b2+", "b1", Pods::Leave),
+            ("a1- a2- a3- b1+", "a1", Eviction::Allowed),
+            ("a1- a2- a3- b1+", "a2", Eviction::Queued),
+            ("a1!4 a2- a3- b1+", "a2", Eviction::Wait(6)),
+            ("a1!10 a2- a3- b1+", "a2", Eviction::Allowed),
+            ("a1!-500 a2- b1+", "a2", Eviction::Allowed),
+            ("a1!4 b1- b2+", "b1", Eviction::Allowed),
             // The zone is small and mostly unhealthy.
-            ("a1+ a2+ a3- a4- a5-", "a3", Pods::Wait(10)),
-            ("a1+ a2+ a3+ a4- a5- a6-", "a4", Pods::Leave),
-            ("a1+ a2- a3-", "a2", Pods::Leave),
+            ("a1+ a2+ a3- a4- a5-", "a3", Eviction::Wait(10)),
+            ("a1+ a2+ a3+ a4- a5- a6-", "a4", Eviction::Allowed),
+            ("a1+ a2- a3-", "a2", Eviction::Allowed),
         ] {
             let all_nodes = nodes(all);
             let node = all_nodes
                 .iter()
-                .find(|node| node.metadata.name.as_deref() == Some(of))
+                .find(|node| node.metadata.name.as_deref() == Some(name))
                 .unwrap();
             assert_eq!(
                 decide(all_nodes.iter(), node, now()),
                 expected,
-                "{of} of {all}"
+                "{name} of {all}"
             );
         }
-        let large = |silent: usize| {
+        // A zone of 60 nodes, of which `tainted` were tainted 50 s ago, and one more unready node.
+        let large = |tainted: usize| {
             let names = (0..60).map(|n| {
-                let state = if n < silent { "!50" } else { "+" };
+                let state = if n < tainted { "!50" } else { "+" };
                 format!("{}{}{state}", 'z', char::from(b'A' + n as u8))
             });
             let mut all = nodes(&names.collect::<Vec<_>>().join(" "));
             all.extend(nodes("zz-"));
             decide(all.iter(), all.last().unwrap(), now())
         };
-        assert_eq!((large(10), large(40)), (Pods::Leave, Pods::Wait(50)));
+        assert_eq!(
+            (large(10), large(40)),
+            (Eviction::Allowed, Eviction::Wait(50))
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! A view of the allocated pod CIDRs, in which the cost of finding a free one does not grow with the number of nodes.
+//! Tracks the allocated pod CIDRs, so that the cost of finding a free one does not grow with the
+//! number of nodes. It is a `View`, which the store updates whenever a Node changes.
 
 use std::sync::Arc;
 
@@ -119,10 +120,10 @@ mod tests {
                 allocated.count(new.trunc(), 1);
                 used.push(new.trunc());
             }
-            let is_free = |part: &IpNet| {
+            let is_free = |subnet: &IpNet| {
                 !used
                     .iter()
-                    .any(|net| net.contains(part) || part.contains(net))
+                    .any(|net| net.contains(subnet) || subnet.contains(net))
             };
             let expected = Vec::from_iter(range.subnets(24).unwrap().filter(is_free));
             assert_eq!(Vec::from_iter(allocated.free(range, 24)), expected);
@@ -130,12 +131,12 @@ mod tests {
     }
 
     #[test]
-    fn adjacent_ranges_are_one_and_the_last_address_ends_the_search() {
+    fn adjacent_ranges_merge_and_the_search_stops_at_the_highest_address() {
         let mut allocated = Allocated::default();
         let range: IpNet = "ffff:ffff:ffff:ff00::/56".parse().unwrap();
-        for part in range.subnets(64).unwrap() {
-            assert_eq!(allocated.free(range, 64).next(), Some(part));
-            allocated.count(part, 1);
+        for subnet in range.subnets(64).unwrap() {
+            assert_eq!(allocated.free(range, 64).next(), Some(subnet));
+            allocated.count(subnet, 1);
             assert!(allocated.0.len() <= 2);
         }
         assert_eq!(allocated.free(range, 64).next(), None);

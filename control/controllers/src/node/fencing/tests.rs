@@ -1,4 +1,9 @@
-//! Tests the steps from a silent node to deleted pods, and the node's return.
+//! Tests fencing: the steps from a node that stops renewing its Lease to the deletion of its pods,
+//! and the node's return.
+//!
+//! The *coverage*, an annotation of the Lease, lists the pods that the node stops by itself if it
+//! cannot renew the Lease in time. After that time, the leader replaces it with a *revocation*,
+//! taints the node, and deletes those pods.
 
 use super::*;
 use crate::testing::{cluster, plan_after};
@@ -7,6 +12,7 @@ const COVERAGE: &str =
     r#"caravel.io/fencing-coverage: '{"pods": ["p"], "seconds": 20, "renewal": 1000000}'"#;
 const REVOCATION: &str =
     r#"caravel.io/fencing-revocation: '{"pods": ["p"], "volumes": [], "seconds": 20}'"#;
+/// The spec of a Lease that its node has renewed. The time matches `renewal` in [`COVERAGE`].
 const HELD: &str = "holderIdentity: n1, renewTime: '1970-01-01T00:00:01.000000Z'";
 
 fn lease(annotation: &str, spec: &str) -> String {
@@ -26,25 +32,27 @@ fn pod(name: &str, node: &str, phase: &str, claims: &[&str]) -> String {
 }
 
 #[tokio::test]
-async fn only_covered_pods_are_freed_and_only_after_the_revocation_and_the_taint() {
+async fn only_covered_pods_are_deleted_and_only_after_the_revocation_and_the_taint() {
     let running = || pod("p", "n1", "Running", &[]);
     let uncovered = || pod("q", "n1", "Running", &[]);
-    let freed = "status pod, delete pod, event Warning";
+    let deleted = "status pod, delete pod, event Warning";
     #[rustfmt::skip] // a table
     let cases = [
+        // The columns are the seconds since the Lease changed, the Lease, whether the node has the
+        // fencing taint, the pod, and the start of each line of the plan.
         (19, lease(COVERAGE, HELD), false, running(), "again at"),
         (20, lease(COVERAGE, HELD), false, running(), "update lease"),
-        // Nodes of a release without fencing.
+        // A node of a release without fencing writes no coverage, or leaves an outdated one.
         (999, lease("", HELD), false, running(), ""),
         (999, lease(COVERAGE, &HELD.replace("01.0", "02.0")), false, running(), ""),
         (0, lease(REVOCATION, ""), false, running(), "update node"),
-        (0, lease(REVOCATION, ""), true, running(), freed),
+        (0, lease(REVOCATION, ""), true, running(), deleted),
         (0, lease(REVOCATION, ""), true, uncovered(), ""),
         (0, lease(REVOCATION, ""), true, pod("p", "n2", "Running", &[]), ""),
         (0, lease(REVOCATION, ""), true, pod("p", "n1", "Succeeded", &[]), ""),
         // The node is back.
         (0, lease(REVOCATION, HELD), true, running(), "update node"),
-        (0, lease(REVOCATION, HELD), false, running(), freed),
+        (0, lease(REVOCATION, HELD), false, running(), deleted),
         (0, lease(REVOCATION, HELD), false, uncovered(), "update lease"),
     ];
     for (index, (silent, lease, is_tainted, pod, expected)) in cases.into_iter().enumerate() {
@@ -65,7 +73,7 @@ async fn only_covered_pods_are_freed_and_only_after_the_revocation_and_the_taint
 }
 
 #[tokio::test]
-async fn a_volume_that_another_pod_may_write_to_is_not_freed() {
+async fn a_revocation_omits_a_volume_that_an_uncovered_pod_also_uses() {
     let claim = |name| {
         format!(
             "{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: {name}, namespace: a}}, spec: {{volumeName: {name}}}}}"
@@ -115,5 +123,6 @@ async fn a_revocation_is_not_a_heartbeat() {
         .unwrap();
     let deadline =
         crate::node::heartbeat::deadline(&cluster, &node, &context, &mut Plan::nothing());
+    // The 20 s before the revocation count against the node's grace period of 50 s.
     assert_eq!(deadline, time::after(now, 30));
 }

@@ -1,7 +1,8 @@
 //! Computes how long a pod may still stay on a tainted node.
 //!
-//! Each taint key has a timer. The pod has another, which runs while the node has any taint that the pod tolerates for
-//! a limited time, so that alternating taints cannot keep the pod there for ever.
+//! Each taint key has a timer. The pod has another, which runs while the node has any taint that
+//! the pod tolerates for a limited time, so that alternating taints cannot keep the pod there for
+//! ever.
 //!
 //! ```text
 //! the pod tolerates not-ready and unreachable for 300 s each
@@ -10,8 +11,9 @@
 //!   300 s   the pod's timer reaches the longest toleration, and the pod is evicted
 //! ```
 //!
-//! Timers run on the leader's monotonic clock. The start of the pod's timer is also stored as a pod condition, which a
-//! new leader reads once (`docs/adr/016-*`).
+//! A timer runs, on the leader's monotonic clock, while consecutive plans list its name in `waits`.
+//! The start of the pod's timer is also stored as a pod condition (the *mark*), which a new leader
+//! reads once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -47,11 +49,13 @@ pub fn left(
     };
     let by_taints = tolerated
         .iter()
-        .map(|(key, patience)| patience.saturating_sub(waited(&format!("taint {key}"))));
+        .map(|(key, toleration)| toleration.saturating_sub(waited(&format!("taint {key}"))));
     let by_taints = by_taints.min().unwrap_or_default();
     let elapsed = waited("pod");
 
-    // `Plan::tried` carries a number of seconds to the next reconcile, in its field `times`.
+    // Keeps a number of seconds until the next reconcile, in the counter `times` of `Plan::tried`.
+    // Two are kept: how long the pod's timer had run under earlier leaders, and the longest
+    // toleration since that timer started.
     let mut remember = |what: &str, update: &dyn Fn(Option<u64>) -> u64| {
         let name = format!("{uid} {what}");
         let seconds = update(last.tried.get(&name).map(|known| known.times.into()));
@@ -118,7 +122,8 @@ mod tests {
     use crate::testing::{cluster, decide_deferred};
     use crate::{Outcomes, Settings};
 
-    /// The pod's next plan, as text, after steps that each set a taint (or none) for a number of seconds.
+    /// The pod's next plan, as text, after steps that each set a taint (`KEY=VALUE`, or none) for a
+    /// number of seconds. The current time is always 01:00, in minutes and seconds.
     async fn after(status: &str, steps: &[(&str, u64)]) -> String {
         let pod = format!(
             "{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a, uid: p}}, status: {{{status}}}, spec: {{nodeName: n1, tolerations: [\
@@ -162,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn the_released_condition_is_still_read() {
+    fn the_condition_that_a_release_stored_is_still_read() {
         let released = include_str!("../../../../../tests/upgrade/timers/pod.json");
         let pod = serde_json::from_str(released).unwrap();
         assert_eq!(marked_for(&pod, crate::testing::now()), 20);
@@ -179,7 +184,7 @@ mod tests {
             "status pod a/p; delete pod a/p; ",
             "status pod a/p; again at 01:10Z; ",
         );
-        for (story, status, steps, expected) in [
+        for (label, status, steps, expected) in [
             (
                 "the value changes",
                 String::new(),
@@ -199,7 +204,7 @@ mod tests {
                 evicted,
             ),
             (
-                "a break resets",
+                "a time without taints resets the timers",
                 String::new(),
                 &[("a=", 25), ("", 1), ("a=", 20), ("a=", 0)],
                 in_ten,
@@ -217,13 +222,13 @@ mod tests {
                 evicted,
             ),
             (
-                "a new leader",
+                "a new leader continues from the condition",
                 marked("00:39"),
                 &[("a=", 0)],
                 "again at 01:10Z; ",
             ),
             (
-                "which reads the condition once",
+                "a new leader reads the condition only once",
                 marked("00:39"),
                 &[("a=", 10), ("a=", 0)],
                 evicted,
@@ -247,7 +252,7 @@ mod tests {
                 "delete pod a/p; ",
             ),
         ] {
-            assert_eq!(after(&status, steps).await, expected, "{story}");
+            assert_eq!(after(&status, steps).await, expected, "{label}");
         }
     }
 }
