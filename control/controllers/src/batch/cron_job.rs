@@ -1,7 +1,11 @@
 //! The CronJob controller: starts Jobs on a schedule, and keeps a limited history of finished ones.
 //!
-//! Follows `pkg/controller/cronjob`. A Job is named after its scheduled minute, so a new leader cannot start it again.
-//! After missed runs, only the latest is started, and only within `startingDeadlineSeconds`.
+//! Follows `pkg/controller/cronjob`. A Job is named after its scheduled minute, so a new leader
+//! cannot start the same run a second time. After missed runs, only the latest is started, and only
+//! within `startingDeadlineSeconds`.
+//!
+//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. An
+//! `Outline` is a copy of an object without its large fields.
 
 use std::collections::BTreeSet;
 
@@ -40,9 +44,9 @@ pub const CONTROLLER: Controller = Controller {
 
 const IDENTITY: &str = "cronjob-controller";
 /// This many missed runs cause a `TooManyMissedTimes` warning.
-const MISSED_MANY: i64 = 100;
-/// A stored time that is more than this many seconds ahead means that a clock was or is wrong. Upstream runs nothing
-/// until that time.
+const TOO_MANY_MISSED_RUNS: i64 = 100;
+/// If a stored time, such as `lastScheduleTime`, is more than this many seconds in the future, then
+/// a clock was or is wrong, and the time is ignored. Upstream would start no Job until that time.
 const MAX_FUTURE_SECONDS: i64 = 86_400;
 
 /// A CronJob, its Jobs, and the status and plan that this reconcile builds.
@@ -103,13 +107,13 @@ fn jobs_of(cluster: &Cluster, cron: &CronJob) -> Vec<Outline<Job>> {
         .filter_map(|entry| {
             Outline::of(entry)
                 .ok()
-                .or_else(|| still_active(cron, entry))
+                .or_else(|| stand_in_if_active(cron, entry))
         })
         .collect()
 }
 
 /// A stand-in for an undecodable Job in `status.active`: it counts as running, so that the concurrency policy holds.
-fn still_active(cron: &CronJob, entry: &Entry) -> Option<Outline<Job>> {
+fn stand_in_if_active(cron: &CronJob, entry: &Entry) -> Option<Outline<Job>> {
     let mut active = cron.status.as_ref()?.active.iter().flatten();
     let listed = active.find(|listed| listed.uid.as_deref() == Some(entry.meta.uid.as_str()))?;
     let metadata = ObjectMeta {
@@ -129,7 +133,7 @@ fn uid(job: &Job) -> &str {
 }
 
 /// The time for which this controller scheduled the Job, or `None` if something else created it.
-fn due(job: &Job) -> Option<Timestamp> {
+fn scheduled_time(job: &Job) -> Option<Timestamp> {
     job.metadata.annotations.as_ref()?.get(DUE)?.parse().ok()
 }
 
@@ -143,54 +147,58 @@ impl Cron<'_> {
     }
 
     /// The time of the last run, or else of the CronJob's creation.
-    fn stored_time(&self) -> Timestamp {
+    fn last_run_or_creation(&self) -> Timestamp {
         let created = self.object.metadata.creation_timestamp.as_ref();
         let last = self.status.last_schedule_time.as_ref().or(created);
         last.map_or(self.now, |time| time.0)
     }
 
-    /// Runs after this time are due. If the stored time is far in the future, only those of the last minute are.
-    fn since(&self) -> Timestamp {
-        let stored = Some(self.stored_time())
+    /// The time after which scheduled runs have yet to be started. That is normally the time of the
+    /// last run. If that time is far in the future, only the runs of the last minute are started.
+    fn due_after(&self) -> Timestamp {
+        let stored = Some(self.last_run_or_creation())
             .filter(|stored| *stored <= time::after(self.now, MAX_FUTURE_SECONDS));
         stored.unwrap_or_else(|| time::after(self.now, -59))
     }
 
     /// The UIDs in `status.active`.
-    fn listed(&self) -> BTreeSet<String> {
+    fn active_uids(&self) -> BTreeSet<String> {
         let active = self.status.active.iter().flatten();
         active.filter_map(|listed| listed.uid.clone()).collect()
     }
 
     /// Updates the status from the Jobs that exist.
     fn sync_status(&mut self) {
-        let (active, mut ended_jobs) = (self.listed(), BTreeSet::new());
-        let future = time::after(self.now, MAX_FUTURE_SECONDS);
-        // `@every` counts from the stored time, so a future one is reset. Other schedules keep it, in case the current
-        // clock is the wrong one.
-        if self.object.spec.schedule.contains("@every") && self.stored_time() > future {
+        let (active, mut finished_uids) = (self.active_uids(), BTreeSet::new());
+        let latest_plausible = time::after(self.now, MAX_FUTURE_SECONDS);
+        // An `@every` schedule counts from the last run, so it would never fire while that is far
+        // in the future. The time is therefore reset. Other schedules keep it, in case this
+        // server's clock is the wrong one.
+        if self.object.spec.schedule.contains("@every")
+            && self.last_run_or_creation() > latest_plausible
+        {
             self.status.last_schedule_time = Some(time::time(self.now));
         }
         let jobs = self.jobs.clone();
         for job in &jobs {
             let name = job.metadata.name().to_owned();
-            let due = due(job).filter(|due| *due <= future);
-            // `lastScheduleTime` is derived from the Job, and not set at its creation, so that a change of leader
-            // cannot lose it.
+            let due = scheduled_time(job).filter(|due| *due <= latest_plausible);
+            // `lastScheduleTime` is derived from the existing Jobs. If it were written right after
+            // a Job's creation, a change of leader between the two writes would lose it.
             if let Some(due) = due
                 && self
                     .status
                     .last_schedule_time
                     .as_ref()
-                    .is_none_or(|last| last.0 < due || last.0 > future)
+                    .is_none_or(|last| last.0 < due || last.0 > latest_plausible)
             {
                 self.status.last_schedule_time = Some(time::time(due));
             }
             let listed = active.contains(uid(job));
             match conditions::finished(job) {
-                Some(ended) if listed => {
-                    ended_jobs.insert(uid(job));
-                    let message = format!("Saw completed job: {name}, status: {}", ended.type_);
+                Some(condition) if listed => {
+                    finished_uids.insert(uid(job));
+                    let message = format!("Saw completed job: {name}, status: {}", condition.type_);
                     self.emit(false, "SawCompletedJob", message);
                 }
                 None if listed || job.metadata.deletion_timestamp.is_some() => {}
@@ -218,11 +226,11 @@ impl Cron<'_> {
         }
         let existing: BTreeSet<&str> = jobs.iter().map(|job| uid(job)).collect();
         for listed in self.status.active.take().into_iter().flatten() {
-            let known = listed.uid.as_deref().unwrap_or_default();
-            if ended_jobs.contains(known) {
+            let listed_uid = listed.uid.as_deref().unwrap_or_default();
+            if finished_uids.contains(listed_uid) {
                 continue;
             }
-            if existing.contains(known) {
+            if existing.contains(listed_uid) {
                 self.status.active.get_or_insert_default().push(listed);
             } else {
                 let message = format!(
@@ -237,13 +245,13 @@ impl Cron<'_> {
     /// Deletes the oldest finished Jobs beyond the history limits.
     fn clean_up(&mut self) {
         let spec = &self.object.spec;
-        for (kind, limit) in [
+        for (condition_type, limit) in [
             (conditions::COMPLETE, spec.successful_jobs_history_limit),
             (conditions::FAILED, spec.failed_jobs_history_limit),
         ] {
             let Some(limit) = limit else { continue };
             let ended = |job: &&Outline<Job>| {
-                conditions::finished(job).is_some_and(|ended| ended.type_ == kind)
+                conditions::finished(job).is_some_and(|ended| ended.type_ == condition_type)
             };
             let jobs: Vec<Outline<Job>> = self.jobs.iter().filter(ended).cloned().collect();
             let surplus = jobs
@@ -299,7 +307,7 @@ impl Cron<'_> {
             }
         };
         // `@every` counts from the last scheduled time, not from this reconcile.
-        let last = self.since();
+        let last = self.due_after();
         let last = schedule
             .latest(last, self.now)
             .unwrap_or(last.min(self.now));
@@ -308,14 +316,14 @@ impl Cron<'_> {
             return self.emit(true, "InvalidSchedule", message);
         };
         self.plan.again(next);
-        if let Some(due) = self.due(&schedule) {
+        if let Some(due) = self.latest_due_run(&schedule) {
             self.start_due(cluster, due);
         }
     }
 
     /// The latest scheduled time for which no Job was started, unless its starting deadline has passed.
-    fn due(&mut self, schedule: &Timetable) -> Option<Timestamp> {
-        let since = self.since();
+    fn latest_due_run(&mut self, schedule: &Timetable) -> Option<Timestamp> {
+        let since = self.due_after();
         let due = schedule.latest(since, self.now)?;
         let deadline = self.object.spec.starting_deadline_seconds;
         if deadline.is_some_and(|seconds| time::after(due, seconds) < self.now) {
@@ -327,7 +335,7 @@ impl Cron<'_> {
         // Estimate the number of missed runs from the length of the first interval.
         let first = schedule.next(since)?;
         let interval = schedule.next(first)?.as_second() - first.as_second();
-        if (due.as_second() - first.as_second()) / interval.max(1) >= MISSED_MANY {
+        if (due.as_second() - first.as_second()) / interval.max(1) >= TOO_MANY_MISSED_RUNS {
             let message = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
             self.emit(true, "TooManyMissedTimes", message.to_owned());
         }
@@ -351,7 +359,7 @@ impl Cron<'_> {
                 return self.emit(false, "JobAlreadyActive", message.to_owned());
             }
             Some("Replace") => {
-                let listed = self.listed();
+                let listed = self.active_uids();
                 let running = |job: &&Outline<Job>| listed.contains(uid(job));
                 let running: Vec<Outline<Job>> =
                     self.jobs.iter().filter(running).cloned().collect();
@@ -374,22 +382,22 @@ impl Cron<'_> {
     fn job(&self, due: Timestamp) -> Job {
         let metadata = &self.object.metadata;
         let template = self.object.spec.job_template.clone();
-        let from = template.metadata.unwrap_or_default();
+        let template_metadata = template.metadata.unwrap_or_default();
         let zone = self.object.spec.time_zone.as_deref().and_then(cron::zone);
         let local = due.to_zoned(zone.unwrap_or(jiff::tz::TimeZone::UTC));
-        let written = if local.offset().is_zero() {
+        let scheduled_at = if local.offset().is_zero() {
             time::rfc3339(due)
         } else {
             local.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
         };
-        let mut annotations = from.annotations.unwrap_or_default();
-        annotations.insert(DUE.to_owned(), written);
+        let mut annotations = template_metadata.annotations.unwrap_or_default();
+        annotations.insert(DUE.to_owned(), scheduled_at);
         let name = metadata.name();
         Job {
             metadata: ObjectMeta {
                 name: Some(format!("{name}-{}", due.as_second() / 60)),
                 namespace: metadata.namespace.clone(),
-                labels: from.labels,
+                labels: template_metadata.labels,
                 annotations: Some(annotations),
                 owner_references: Some(vec![adoption::controller_reference(self.object)]),
                 ..ObjectMeta::default()
@@ -405,7 +413,8 @@ impl Cron<'_> {
         if self.object.status.as_ref() != Some(&self.status) {
             let mut object = self.object.clone();
             object.status = Some(self.status);
-            // The status comes first, because it describes only what has already happened.
+            // The status is written first. It describes only what has already happened, so it does
+            // not depend on the other writes.
             self.plan.actions.insert(0, Action::update_status(&object));
         }
         self.plan

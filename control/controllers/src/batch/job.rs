@@ -1,8 +1,12 @@
 //! The Job controller: runs pods until enough have succeeded or too many have failed.
 //!
 //! Follows `pkg/controller/job`. A crash at any point neither loses a completion nor counts it
-//! twice: a pod keeps a finalizer until the Job's status lists it (`uncountedTerminatedPods`, or
-//! its index), and is counted once the finalizer is removed.
+//! twice. Each pod keeps a tracking finalizer until the Job's status lists it in
+//! `uncountedTerminatedPods` or `completedIndexes`, and is counted once the finalizer is removed.
+//!
+//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
+//! write that fails stops the rest of the plan, unless it was added as *isolated*. `Work` is the
+//! Job with its pods, as one reconcile sees them.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +37,7 @@ pub mod tally;
 pub mod tracking;
 pub mod work;
 
-use completion::End;
+use completion::JobResult;
 use manage::PodChanges;
 use tally::Tally;
 use work::Work;
@@ -62,8 +66,9 @@ fn selects_its_template(job: &Job) -> bool {
         .matches(labels.unwrap_or(&Default::default()))
 }
 
-/// Whether this Job's reconcile, or its external manager, will remove the finalizer of its pod with these labels. If
-/// not, the controller in `untracked` removes it.
+/// Whether the finalizer of the Job's pod with these labels will be removed by this controller, or
+/// by the external controller in `spec.managedBy`. If not, the controller in the module `untracked`
+/// removes it.
 pub(super) fn tracks(job: &Job, labels: &BTreeMap<String, String>) -> bool {
     if work::is_managed_elsewhere(job) {
         return true;
@@ -71,7 +76,8 @@ pub(super) fn tracks(job: &Job, labels: &BTreeMap<String, String>) -> bool {
     if conditions::is_finished(job) {
         return false;
     }
-    // A terminating Job neither counts nor releases a pod that it no longer selects, and neither does an invalid one.
+    // A terminating Job releases no pods, and counts only those that it selects. It counts none if
+    // its selector is invalid. Any other pod would keep its finalizer for ever.
     job.metadata.deletion_timestamp.is_none()
         || (selects_its_template(job) && job.selector().matches(labels))
 }
@@ -89,14 +95,14 @@ fn reconcile(
     }
     let selector = job.selector();
     if !selects_its_template(&job) {
-        // An earlier release accepted such a Job. Each pod that it created would be released at once, and created
-        // again.
+        // Earlier versions of Caravel accepted a Job with an empty selector, which selects nothing.
+        // The Job would disown each pod as soon as it had created it, and then create another.
         let message = "the selector is empty: create the Job again with one".to_owned();
         let event = EventRecord::warning(reference(&*job), IDENTITY, "InvalidSelector", message);
         return Ok(Plan::of(vec![Action::Emit(event)]));
     }
     let candidates = adoption::candidates::<Pod, _>(cluster, &*job, &selector);
-    let claimed = adoption::claim_held(
+    let claimed = adoption::claim_with_finalizer(
         candidates,
         &*job,
         &selector,
@@ -116,27 +122,34 @@ fn reconcile(
 fn advance(work: &Work<'_>, context: &ReconcileContext<'_>) -> Plan {
     let mut plan = Plan::nothing();
     let tally = Tally::of(work);
-    let mut end = completion::reached(work, &tally, &mut plan);
-    let pod_changes = match &end {
-        Some(end) => PodChanges::stop(work, end.success),
+    let mut result = completion::decided_result(work, &tally, &mut plan);
+    let pod_changes = match &result {
+        Some(result) => PodChanges::stop(work, result.success),
         None if work.is_deleting => PodChanges::default(),
         None => manage::decide(work, &tally, &mut plan),
     };
-    if end.is_none() && completion::is_complete(work, &tally, pod_changes.active(work)) {
-        end = Some(End::completed());
+    if result.is_none() && completion::is_complete(work, &tally, pod_changes.active(work)) {
+        result = Some(JobResult::completed());
     }
-    let mut status = tracking::settled(work);
-    let release = tracking::track(&mut status, work, &tally, end.as_ref(), &pod_changes);
-    let refused = !context.last.refused.is_empty();
-    pod_changes.count(work, refused, &mut status);
+    let mut status = tracking::count_released_pods(work);
+    let to_release = tracking::track(&mut status, work, &tally, result.as_ref(), &pod_changes);
+    let last_plan_failed = !context.last.refused.is_empty();
+    pod_changes.set_pod_counts(work, last_plan_failed, &mut status);
     let mut events = Vec::new();
-    match &end {
-        Some(end) => {
+    match &result {
+        Some(result) => {
             let is_finished =
-                release.is_empty() && pod_changes.is_idle() && tracking::is_idle(&status);
-            events.extend(conditions::end(&mut status, end, is_finished, work));
+                to_release.is_empty() && pod_changes.is_empty() && tracking::is_idle(&status);
+            events.extend(conditions::record_result(
+                &mut status,
+                result,
+                is_finished,
+                work,
+            ));
         }
-        None if !work.is_deleting => events.extend(conditions::suspend(&mut status, work)),
+        None if !work.is_deleting => {
+            events.extend(conditions::record_suspension(&mut status, work))
+        }
         None => {}
     }
     let emits = events.into_iter().map(|(warning, reason, message)| {
@@ -146,25 +159,26 @@ fn advance(work: &Work<'_>, context: &ReconcileContext<'_>) -> Plan {
         })
     });
 
-    let (stops, starts) = pod_changes.actions(work);
-    let mut accounting = Vec::new();
+    let (deletions, creations) = pod_changes.actions(work);
+    let mut status_writes = Vec::new();
     if work.job.status.as_ref() != Some(&status) {
-        accounting.push(with_status(work.job, status));
+        status_writes.push(with_status(work.job, status));
     }
-    accounting.extend(emits);
+    status_writes.extend(emits);
     // Finalizers are removed after the status is written: a pod must keep its finalizer until the status lists it.
-    accounting.extend(release.iter().map(member::release));
-    if refused {
-        // After a refusal, the status counts only the creations and deletions that have happened, so it can be written
-        // first.
-        plan.isolate(accounting);
-        for stop in stops {
-            plan.isolate(stop);
+    status_writes.extend(to_release.iter().map(member::release));
+    if last_plan_failed {
+        // A write of the previous plan failed, and may fail again. The status is then written
+        // first, so that the failure does not block it. That is safe, because in this case it
+        // counts only the creations and deletions that have already happened.
+        plan.isolate(status_writes);
+        for group in deletions {
+            plan.isolate(group);
         }
-        plan.actions.extend(starts);
+        plan.actions.extend(creations);
     } else {
-        let changes = stops.into_iter().flatten().chain(starts);
-        plan.actions.extend(changes.chain(accounting));
+        let changes = deletions.into_iter().flatten().chain(creations);
+        plan.actions.extend(changes.chain(status_writes));
     }
     plan
 }
@@ -176,7 +190,7 @@ fn with_status(job: &Job, status: JobStatus) -> Action {
 }
 
 /// The Events for the creation and for the deletion of a pod.
-fn note(job: &Job) -> (Note, Note) {
+fn pod_events(job: &Job) -> (Note, Note) {
     let note = |done: (&'static str, &str), failed: (&'static str, &str)| Note {
         about: reference(job),
         done: (done.0, done.1.to_owned()),

@@ -33,12 +33,14 @@ fn reconcile(
         .spec
         .as_ref()
         .and_then(|spec| spec.ttl_seconds_after_finished);
-    let ended = conditions::finished(&job).and_then(|ended| ended.last_transition_time.as_ref());
-    let (Some(seconds), Some(ended), None) = (seconds, ended, &job.metadata.deletion_timestamp)
+    let finished_at =
+        conditions::finished(&job).and_then(|condition| condition.last_transition_time.as_ref());
+    let (Some(seconds), Some(finished_at), None) =
+        (seconds, finished_at, &job.metadata.deletion_timestamp)
     else {
         return Ok(plan);
     };
-    let expires = time::after(ended.0, i64::from(seconds));
+    let expires = time::after(finished_at.0, i64::from(seconds));
     if expires > context.now {
         plan.again(expires);
         return Ok(plan);
@@ -66,6 +68,8 @@ mod tests {
 
     #[tokio::test]
     async fn finished_jobs_are_deleted_when_their_ttl_expires() {
+        // Each case has the TTL field, the Job's condition, and the expected write or requeue. The
+        // condition was set 60 seconds ago.
         for (ttl, kind, expected) in [
             (
                 "ttlSecondsAfterFinished: 30, ",

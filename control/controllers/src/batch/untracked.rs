@@ -1,5 +1,5 @@
-//! Removes the tracking finalizer from pods that no Job will count, because the Job is gone, has released them or has
-//! finished.
+//! Removes the finalizer `batch.kubernetes.io/job-tracking` from pods that no Job will count,
+//! because the Job was deleted, no longer owns them, or has finished.
 //!
 //! Follows `syncOrphanPod` of `pkg/controller/job/job_controller.go`.
 
@@ -25,10 +25,11 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 fn has_finalizer(entry: &Entry) -> bool {
-    let mut held = entry.meta.finalizers.iter();
-    held.any(|held| held == member::FINALIZER)
+    let mut finalizers = entry.meta.finalizers.iter();
+    finalizers.any(|name| name == member::FINALIZER)
 }
 
+/// Enqueues a changed pod that has the finalizer, unless a Job will still count it.
 fn without_job(changed: &Changed<'_>) -> Vec<ObjectName> {
     if changed.deleted || !has_finalizer(changed.entry) {
         return Vec::new();
@@ -43,12 +44,13 @@ fn without_job(changed: &Changed<'_>) -> Vec<ObjectName> {
     if has_job { Vec::new() } else { itself(changed) }
 }
 
+/// When a Job finishes or is deleted, enqueues those of its pods that have the finalizer.
 fn pods_of_finished_job(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let ended = || {
+    let is_finished = || {
         let job = changed.entry.decode::<Job>();
         job.is_ok_and(|job| conditions::is_finished(&job))
     };
-    if !changed.deleted && !changed.meta().is_terminating() && !ended() {
+    if !changed.deleted && !changed.meta().is_terminating() && !is_finished() {
         return Vec::new();
     }
     let pods = OwnerId::of(changed.meta()).entries::<Pod>(changed.cluster);
@@ -105,29 +107,42 @@ mod tests {
                 "{{apiVersion: batch/v1, kind: Job, metadata: {{name: j, namespace: a, uid: j}}, spec: {{template: {{}}}}, status: {{conditions: [{conditions}]}}}}"
             )
         };
-        let held = "batch.kubernetes.io/job-tracking";
-        let owned = "{apiVersion: batch/v1, kind: Job, name: j, uid: j, controller: true}";
-        let other = owned.replace("uid: j", "uid: i");
-        let released = "update pod a/p\n";
+        let tracking = "batch.kubernetes.io/job-tracking";
+        let owner_reference =
+            "{apiVersion: batch/v1, kind: Job, name: j, uid: j, controller: true}";
+        let other_jobs_reference = owner_reference.replace("uid: j", "uid: i");
+        let finalizer_removed = "update pod a/p\n";
         for (objects, expected) in [
-            (vec![pod(held, owned), job("")], ""),
+            (vec![pod(tracking, owner_reference), job("")], ""),
             (
-                vec![pod(held, owned), job("{type: Complete, status: 'True'}")],
-                released,
+                vec![
+                    pod(tracking, owner_reference),
+                    job("{type: Complete, status: 'True'}"),
+                ],
+                finalizer_removed,
             ),
-            (vec![pod(held, owned)], released),
+            (vec![pod(tracking, owner_reference)], finalizer_removed),
             // The Job is being deleted in the foreground, and waits for a pod that it does not select.
             (
                 vec![
-                    pod(held, owned),
+                    pod(tracking, owner_reference),
                     job("").replace("uid: j", "uid: j, deletionTimestamp: 2026-01-01T00:00:00Z"),
                 ],
-                released,
+                finalizer_removed,
             ),
-            (vec![pod(held, &other), job("")], released),
-            (vec![pod(held, "")], released),
+            (
+                vec![pod(tracking, &other_jobs_reference), job("")],
+                finalizer_removed,
+            ),
+            (vec![pod(tracking, "")], finalizer_removed),
             (vec![pod("mine.example.com/x", "")], ""),
-            (vec![pod(held, &owned.replace("batch/v1", "e.com/v1"))], ""),
+            (
+                vec![pod(
+                    tracking,
+                    &owner_reference.replace("batch/v1", "e.com/v1"),
+                )],
+                "",
+            ),
         ] {
             assert_eq!(
                 plan(&super::CONTROLLER, "a/p", &objects).await,

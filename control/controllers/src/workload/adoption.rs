@@ -2,6 +2,9 @@
 //! releases those that it no longer matches.
 //!
 //! Follows `pkg/controller/controller_ref_manager.go`. It never changes an object that has another controller.
+//!
+//! As in upstream, to *claim* objects is to decide which of them to keep, adopt and release. An
+//! `Outline` is a copy of an object without its large fields.
 
 use std::sync::Arc;
 
@@ -20,8 +23,8 @@ use crate::query::selectors::{Selects, selecting};
 /// The objects that an owner controls and selects, and the adoptions and releases that are due.
 pub struct Claimed<K> {
     pub mine: Vec<Outline<K>>,
-    /// Adoptions and releases. If there are any, the plan consists of only these, and the next reconcile sees their
-    /// result.
+    /// The writes that adopt and release objects. If there are any, the caller makes only these
+    /// writes, and continues in the next reconcile, which sees their result.
     pub actions: Vec<Action>,
 }
 
@@ -46,8 +49,8 @@ pub fn controller_reference<O: Kind>(owner: &O) -> OwnerReference {
     }
 }
 
-/// A wake for owners of kind `O`. Returns the changed object's controller, or the owners that may adopt it if it has
-/// none.
+/// An event handler for owners of kind `O`. Enqueues the changed object's controller, or the owners
+/// that may adopt it if it has none.
 pub fn controller_or_adopters<O: Selects>(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut owners = its_controller::<O>(changed);
     if !changed.deleted && changed.meta().controller().is_none() {
@@ -96,11 +99,11 @@ pub fn claim<K: Outlined, O: Kind>(
     selector: &Selector,
     adoptable: fn(&K) -> bool,
 ) -> Claimed<K> {
-    claim_held(candidates, owner, selector, adoptable, None)
+    claim_with_finalizer(candidates, owner, selector, adoptable, None)
 }
 
 /// As [`claim`], but adoption also adds `finalizer` to an object, and release removes it.
-pub fn claim_held<K: Outlined, O: Kind>(
+pub fn claim_with_finalizer<K: Outlined, O: Kind>(
     candidates: impl IntoIterator<Item = Outline<K>>,
     owner: &O,
     selector: &Selector,
@@ -130,8 +133,8 @@ pub fn claim_held<K: Outlined, O: Kind>(
                     if let Some(owners) = &mut metadata.owner_references {
                         owners.retain(|owner| owner.uid != uid);
                     }
-                    if let Some(held) = &mut metadata.finalizers {
-                        held.retain(|held| Some(held.as_str()) != finalizer);
+                    if let Some(finalizers) = &mut metadata.finalizers {
+                        finalizers.retain(|name| Some(name.as_str()) != finalizer);
                     }
                 }));
             }
@@ -147,9 +150,9 @@ pub fn claim_held<K: Outlined, O: Kind>(
                     owners.retain(|owner| owner.uid != reference.uid);
                     owners.push(reference.clone());
                     if let Some(finalizer) = finalizer {
-                        let held = metadata.finalizers.get_or_insert_default();
-                        if !held.iter().any(|held| held == finalizer) {
-                            held.push(finalizer.to_owned());
+                        let finalizers = metadata.finalizers.get_or_insert_default();
+                        if !finalizers.iter().any(|name| name == finalizer) {
+                            finalizers.push(finalizer.to_owned());
                         }
                     }
                 }));

@@ -1,7 +1,10 @@
 //! Limits how often a workload replaces pods that keep failing, as on a node that evicts or rejects each new one.
 //!
-//! The first replacement is immediate. Further ones follow 1 s, 2 s, 4 s, ... after the previous one. A new leader starts over.
-//! Upstream does this only for DaemonSets (`failedPodsBackoff`).
+//! The first replacement is immediate. Further ones follow 1 s, 2 s, 4 s, ... after the previous
+//! one. Upstream does this only for DaemonSets (`failedPodsBackoff`).
+//!
+//! The attempts are counted in `Plan::tried`, which one reconcile passes to the next. It is kept
+//! only in memory, so a new leader starts over.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,10 +20,12 @@ pub struct Backoff {
     longest_seconds: i64,
 }
 
-/// The limit is the same as that of `CrashLoopBackOff`.
+/// The back-off of ReplicaSets and StatefulSets. Its limit is the same as that of
+/// `CrashLoopBackOff`.
 pub const REPLICAS: Backoff = Backoff {
     longest_seconds: 300,
 };
+/// The back-off of DaemonSets.
 pub const DAEMONS: Backoff = Backoff {
     longest_seconds: 900,
 };
@@ -31,8 +36,9 @@ impl Backoff {
         time::after(now, -2 * self.longest_seconds)
     }
 
-    /// The recent attempts, which the next plan carries over. An attempt in the future is dropped: the clock was set
-    /// back since.
+    /// Returns the previous reconcile's attempts that are still recent, for the new plan to carry
+    /// over. An attempt with a time in the future is dropped, because the clock has been set back
+    /// since.
     pub fn recall(self, context: &ReconcileContext<'_>) -> BTreeMap<String, Attempts> {
         let mut tried = context.last.tried.clone();
         tried
@@ -81,15 +87,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_the_replacement_of_a_failed_replacement_waits() {
-        // Of two replicas, one is missing and one has failed. `replaced` and `age` are the seconds since the fifth
-        // replacement and since that pod's creation.
-        for (story, replaced, age, metadata, created) in [
-            ("failed again", 10, 10, "", 1),
-            ("waited for long enough", 16, 16, "", 2),
-            ("an older pod", 10, 11, "", 2),
+    async fn the_back_off_applies_only_if_the_last_replacement_has_failed() {
+        // The ReplicaSet wants two pods and has only a failed one. There have been five
+        // replacements. Each case has a description, the seconds since the last replacement, the
+        // failed pod's age in seconds, more metadata for it, and the expected number of new pods.
+        for (case, replaced, age, metadata, created) in [
+            ("the last replacement has failed too", 10, 10, "", 1),
+            ("the back-off has expired", 16, 16, "", 2),
             (
-                "a deleted pod",
+                "the failed pod is older than the last replacement",
+                10,
+                11,
+                "",
+                2,
+            ),
+            (
+                "the failed pod is terminating",
                 10,
                 10,
                 "deletionTimestamp: '2026-01-01T00:00:59Z',",
@@ -122,8 +135,8 @@ mod tests {
                 &Settings::default(),
             );
             // One action writes the status.
-            assert_eq!(plan.actions.len(), created + 1, "{story}");
-            assert_eq!(plan.again_at.is_some(), created < 2, "{story}");
+            assert_eq!(plan.actions.len(), created + 1, "{case}");
+            assert_eq!(plan.again_at.is_some(), created < 2, "{case}");
         }
     }
 }

@@ -1,5 +1,10 @@
-//! Runs the tables in `case_tests/`: one workload controller reconciles a row's objects until nothing changes any more.
-//! `case_tests/common.txt` describes the format.
+//! Runs the tables in `case_tests/`. For each row, one workload controller reconciles the row's
+//! objects until nothing changes any more.
+//!
+//! A row has four columns: a description, the objects before, the expected creations (`+name`) and
+//! deletions (`-name`), and the objects afterwards. An object is written as its name and some
+//! *words*. A word is a macro for a set of fields, defined by a line such as `phase := {status:
+//! {phase: $1}}` and used as `phase=Failed`. `case_tests/common.txt` has the details.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +25,8 @@ const MAX_RECONCILES: usize = 12;
 struct Vocabulary<'a>(BTreeMap<&'a str, &'a str>);
 
 impl Vocabulary<'_> {
-    /// The fields that `text` gives to the object `name`: words, and then perhaps a YAML mapping.
+    /// Expands `text`, which is a list of words and an optional YAML mapping, to the fields of the
+    /// object `name`.
     fn fields(&self, name: &str, text: &str) -> Value {
         let (words, yaml) = text.split_at(text.find('{').unwrap_or(text.len()));
         let mut fields = json!({});
@@ -52,6 +58,7 @@ fn merge(into: &mut Value, more: Value) {
     }
 }
 
+/// Whether `actual` has all fields and list items of `expected`. A missing number counts as zero.
 fn contains(actual: &Value, expected: &Value) -> bool {
     match expected {
         Value::Object(fields) => fields
@@ -65,7 +72,7 @@ fn contains(actual: &Value, expected: &Value) -> bool {
     }
 }
 
-/// The names in a column, each with its words.
+/// Parses a column such as `a,b pod ready; c pod` into pairs of an object's name and its words.
 fn clauses(column: &str) -> impl Iterator<Item = (&str, &str)> {
     let clauses = column.split(';').map(str::trim);
     clauses.filter(|text| !text.is_empty()).flat_map(|text| {
@@ -97,7 +104,11 @@ fn renamed(action: Action, pods: &mut usize) -> Action {
     action
 }
 
-/// Returns the creations and deletions, and the resulting objects by name.
+/// Reconciles until nothing changes. Returns the creations and deletions, and the resulting objects
+/// by name.
+///
+/// Two objects are not real. The input `admission` names the writes to refuse, and the output
+/// `controller` holds the Events and the seconds until the requeue.
 async fn settle(
     controller: &Controller,
     mut objects: BTreeMap<&str, Value>,
@@ -173,7 +184,7 @@ async fn run(controller: &Controller, table: &str) {
             continue;
         }
         let columns = Vec::from_iter(line.split('|').map(str::trim));
-        let [story, given, expected_changes, expected] = columns[..] else {
+        let [case, given, expected_changes, expected] = columns[..] else {
             panic!("not four columns: {line}");
         };
         let mut objects = BTreeMap::new();
@@ -183,7 +194,7 @@ async fn run(controller: &Controller, table: &str) {
         }
         let (changes, stored) = settle(controller, objects).await;
         if changes != expected_changes {
-            failures.push(format!("{story}: {changes:?}, not {expected_changes:?}"));
+            failures.push(format!("{case}: {changes:?}, not {expected_changes:?}"));
             continue;
         }
         for (name, words) in clauses(expected) {
@@ -191,7 +202,7 @@ async fn run(controller: &Controller, table: &str) {
             for word in words.split_whitespace() {
                 let fields = vocabulary.fields(name, word.trim_start_matches('!'));
                 if contains(object, &fields) == word.starts_with('!') {
-                    failures.push(format!("{story}: {name} is not {word}: {object}"));
+                    failures.push(format!("{case}: {name} is not {word}: {object}"));
                 }
             }
         }

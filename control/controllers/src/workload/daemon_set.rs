@@ -2,6 +2,10 @@
 //!
 //! Follows `pkg/controller/daemon`. Each pod is pinned to its node by node affinity, and bound by the scheduler.
 //! Templates are rolled out node by node, and recorded as ControllerRevisions.
+//!
+//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
+//! write that fails stops the rest of the plan, unless it was added as *isolated*. A `Member` is
+//! one of the set's pods, which is decoded only when needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +25,7 @@ use crate::query::selectors::Selects;
 use crate::workload::adoption;
 use crate::workload::adoption::controller_or_adopters;
 use crate::workload::member::Member;
-use crate::workload::revision::{self, RevisionSpec, Revisions, SetChange};
+use crate::workload::revision::{self, RevisionSpec, Revisions, SyncResult};
 
 pub mod manage;
 pub mod nodes;
@@ -47,14 +51,16 @@ const IDENTITY: &str = "daemonset-controller";
 /// The maximum number of pods that one plan creates, and that it deletes.
 const BURST: usize = 250;
 
-/// Wakes every DaemonSet when a node is added or removed, or its labels or taints change.
+/// Enqueues every DaemonSet when a node is added or removed, or its labels or taints change.
 fn all_sets(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let place = |entry: &Arc<caravel_store::Entry>| {
+    let labels_and_taints = |entry: &Arc<caravel_store::Entry>| {
         let node = entry.decode::<Node>().ok()?;
         let taints = node.spec.as_ref().and_then(|spec| spec.taints.clone());
         Some((entry.meta.labels.clone(), taints))
     };
-    let same = |before: &Arc<caravel_store::Entry>| place(before) == place(changed.entry);
+    let same = |before: &Arc<caravel_store::Entry>| {
+        labels_and_taints(before) == labels_and_taints(changed.entry)
+    };
     if !changed.deleted && changed.previous.is_some_and(same) {
         return Vec::new();
     }
@@ -64,7 +70,7 @@ fn all_sets(changed: &Changed<'_>) -> Vec<ObjectName> {
 
 /// A node, whether it should run a pod of the DaemonSet, and the pods that it has.
 pub struct NodePods<'a> {
-    pub node: String,
+    pub name: String,
     pub fitness: Fitness,
     /// Bound pods come first, and among them the oldest.
     pub pods: Vec<Member<'a>>,
@@ -75,7 +81,7 @@ pub struct Daemon<'a> {
     pub set: &'a DaemonSet,
     /// The `controller-revision-hash` of pods that have the current template.
     pub hash: String,
-    pub places: Vec<NodePods<'a>>,
+    pub nodes: Vec<NodePods<'a>>,
     pub now: jiff::Timestamp,
 }
 
@@ -134,24 +140,24 @@ fn reconcile(
         max_name: crate::names::MAX_NAME,
     };
     let revisions = match revision::sync(cluster, &*set, &wanted) {
-        SetChange::First(actions) => return Ok(Plan::of(actions)),
-        SetChange::Collision => {
+        SyncResult::WritesNeeded(actions) => return Ok(Plan::of(actions)),
+        SyncResult::Collision => {
             let mut status = set.status.clone().unwrap_or_default();
             status.collision_count = Some(status.collision_count.unwrap_or(0) + 1);
             return Ok(Plan::of(vec![with_status(&set, status)]));
         }
-        SetChange::Ready(revisions) => revisions,
+        SyncResult::Ready(revisions) => revisions,
     };
     let mut plan = Plan::nothing();
     plan.tried = super::backoff::DAEMONS.recall(context);
-    let (places, strays) = places(cluster, &set, &mine);
+    let (nodes, strays) = group_by_node(cluster, &set, &mine);
     let labels = revisions.current.metadata.labels.as_ref();
     let daemon = Daemon {
         set: &set,
         hash: labels
             .and_then(|labels| labels.get(revision::HASH).cloned())
             .unwrap_or_default(),
-        places,
+        nodes,
         now: context.now,
     };
     let mut changes = manage::decide(&daemon, &mut plan);
@@ -161,7 +167,7 @@ fn reconcile(
         changes = rollout::decide(&daemon);
     }
     add_pod_actions(&daemon, changes, &mut plan);
-    plan.isolate(expired(&daemon, &revisions, &mine));
+    plan.isolate(delete_old_revisions(&daemon, &revisions, &mine));
     requeue_when_available(&daemon, &mut plan);
     let status = status(&daemon);
     if set.status.as_ref() != Some(&status) {
@@ -183,7 +189,7 @@ fn with_status(set: &DaemonSet, status: DaemonSetStatus) -> Action {
 
 /// Groups the set's pods by node. Also returns the unscheduled pods whose node no longer exists, which nothing else
 /// would delete.
-fn places<'a>(
+fn group_by_node<'a>(
     cluster: &Cluster,
     set: &DaemonSet,
     mine: &[Member<'a>],
@@ -191,14 +197,14 @@ fn places<'a>(
     let rules = nodes::Rules::of(set);
     let mut by_node: BTreeMap<String, Vec<Member<'a>>> = BTreeMap::new();
     // A terminated pod that is being deleted only waits for its finalizers, and is ignored.
-    let is_over = |pod: &Member<'_>| pod.summary.is_terminal && pod.is_terminating();
-    for pod in mine.iter().filter(|pod| !is_over(pod)) {
+    let is_ignored = |pod: &Member<'_>| pod.summary.is_terminal && pod.is_terminating();
+    for pod in mine.iter().filter(|pod| !is_ignored(pod)) {
         let pinned = || target(&*pod.decode()?).map(str::to_owned);
         if let Some(node) = pod.node().map(str::to_owned).or_else(pinned) {
             by_node.entry(node).or_default().push(*pod);
         }
     }
-    let mut places = Vec::new();
+    let mut groups = Vec::new();
     for (name, node) in &cluster.view::<Placements>().0 {
         let name = name.clone();
         let mut pods = by_node.remove(name.as_str()).unwrap_or_default();
@@ -208,15 +214,15 @@ fn places<'a>(
             let tie = (!pod.summary.is_ready, pod.entry.meta.name.clone());
             (pod.node().is_none(), created, tie)
         });
-        places.push(NodePods {
-            fitness: rules.judge(node),
-            node: name,
+        groups.push(NodePods {
+            fitness: rules.fitness(node),
+            name,
             pods,
         });
     }
     let strays = by_node.into_values().flatten();
     let strays = strays.filter(|pod| pod.node().is_none() && pod.is_active());
-    (places, strays.collect())
+    (groups, strays.collect())
 }
 
 fn add_pod_actions(daemon: &Daemon<'_>, changes: PodChanges<'_>, plan: &mut Plan) {
@@ -253,7 +259,11 @@ fn add_pod_actions(daemon: &Daemon<'_>, changes: PodChanges<'_>, plan: &mut Plan
 }
 
 /// Deletes the revisions beyond the history limit that no pod uses.
-fn expired(daemon: &Daemon<'_>, revisions: &Revisions, mine: &[Member<'_>]) -> Vec<Action> {
+fn delete_old_revisions(
+    daemon: &Daemon<'_>,
+    revisions: &Revisions,
+    mine: &[Member<'_>],
+) -> Vec<Action> {
     let hash =
         |labels: &Option<BTreeMap<String, String>>| labels.as_ref()?.get(revision::HASH).cloned();
     let live: BTreeSet<&String> = mine
@@ -270,10 +280,12 @@ fn expired(daemon: &Daemon<'_>, revisions: &Revisions, mine: &[Member<'_>]) -> V
     )
 }
 
-/// No event marks the end of `minReadySeconds`. A rollout also waits for surge pods and misscheduled ones, which the status omits.
+/// Requeues for the time at which the next pod has been ready for `minReadySeconds`, because no
+/// object changes at that moment. All pods are considered, not only those that the status counts: a
+/// rollout also waits for surge pods and misscheduled pods.
 fn requeue_when_available(daemon: &Daemon<'_>, plan: &mut Plan) {
     let seconds = daemon.set.spec.min_ready_seconds.unwrap_or(0);
-    for pod in daemon.places.iter().flat_map(|place| &place.pods) {
+    for pod in daemon.nodes.iter().flat_map(|node| &node.pods) {
         if let Some(at) = pod
             .summary
             .available_at(seconds)
@@ -293,9 +305,9 @@ fn status(daemon: &Daemon<'_>) -> DaemonSetStatus {
         ..DaemonSetStatus::default()
     };
     let (mut updated, mut available) = (0, 0);
-    for place in &daemon.places {
-        let pod = place.pods.first();
-        if !place.fitness.wanted {
+    for node in &daemon.nodes {
+        let pod = node.pods.first();
+        if !node.fitness.should_run {
             status.number_misscheduled += i32::from(pod.is_some());
             continue;
         }

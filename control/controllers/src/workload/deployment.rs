@@ -2,7 +2,8 @@
 //! and scales them. It never writes pods.
 //!
 //! The *new* ReplicaSet has the current template, and all others are *old*. A reconcile edits
-//! copies of them in a [`Rollout`], and turns the changed ones into a plan.
+//! copies of them in a [`Rollout`], and returns the changes as a *plan*: the API writes to make, in
+//! order. A write that fails stops the rest of the plan, unless it was added as *isolated*.
 //!
 //! Follows `pkg/controller/deployment`: RollingUpdate and Recreate, pause, proportional scaling,
 //! revisions, clean-up and conditions.
@@ -57,6 +58,7 @@ fn of_terminated_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     Vec::from_iter(deployment_of(changed.cluster, changed.meta()))
 }
 
+/// Enqueues the Deployments with a pod on a node that has become unreachable, or reachable again.
 fn of_unreachable_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     let pods = affected_pods(changed).into_iter();
     pods.filter_map(|pod| deployment_of(changed.cluster, &pod.meta))
@@ -78,8 +80,8 @@ fn deployment_of(cluster: &Cluster, pod: &Meta) -> Option<ObjectName> {
 
 /// One of the Deployment's ReplicaSets, with the changes that this reconcile has decided.
 pub struct Set {
-    /// For an old ReplicaSet this is only an outline, which lacks large fields and is never
-    /// written.
+    /// The working copy. For an old ReplicaSet it is only an *outline*, a copy without large fields
+    /// such as the template. It must not be written back as it is: see `Set::update`.
     pub object: ReplicaSet,
     stored: Outline<ReplicaSet>,
     changed: bool,
@@ -232,9 +234,9 @@ impl<'a> Rollout<'a> {
             set.object.spec.min_ready_seconds = self.deployment.spec.min_ready_seconds;
             set.changed = true;
         }
-        let mut first = Plan::nothing();
+        let mut plan = Plan::nothing();
         if std::mem::take(&mut set.changed) {
-            first.push(set.update());
+            plan.push(set.update());
         }
         let revision = history::revision(&set.object).to_string();
         if history::annotation(&self.deployment.metadata, history::REVISION) != Some(&revision) {
@@ -244,11 +246,11 @@ impl<'a> Rollout<'a> {
                 .annotations
                 .get_or_insert_default()
                 .insert(history::REVISION.to_owned(), revision);
-            // As upstream does, write it through the status, because an ordinary update of
-            // annotations would increment the generation.
-            first.push(Action::update_status(&deployment));
+            // As in upstream, the annotation is written through the status subresource, because an
+            // ordinary update of a Deployment's annotations would increment its generation.
+            plan.push(Action::update_status(&deployment));
         }
-        Some(first).filter(|first| !first.actions.is_empty())
+        Some(plan).filter(|plan| !plan.actions.is_empty())
     }
 
     /// Plans the creation of a ReplicaSet for the current template. Upstream: `getNewReplicaSet`.
@@ -281,8 +283,9 @@ impl<'a> Rollout<'a> {
             self.status.collision_count = Some(self.status.collision_count.unwrap_or(0) + 1);
             return progress::write(self);
         }
-        let (name, deadline) = (&name.name, progress::has_deadline(self.deployment));
-        let scaled = if replicas > 0 {
+        let (name, has_deadline) = (&name.name, progress::has_deadline(self.deployment));
+        // An empty reason emits no Event.
+        let event_reason = if replicas > 0 {
             "ScalingReplicaSet"
         } else {
             ""
@@ -290,7 +293,7 @@ impl<'a> Rollout<'a> {
         let create = Action::create(&set).noted(Note {
             about: reference(self.deployment),
             done: (
-                scaled,
+                event_reason,
                 format!("Scaled up replica set {name} from 0 to {replicas}"),
             ),
             failed: (
@@ -300,7 +303,7 @@ impl<'a> Rollout<'a> {
         });
         let mut plan = Plan::nothing();
         match context.last.refusal_of::<ReplicaSet>(Verb::Create) {
-            Some(error) if deadline => {
+            Some(error) if has_deadline => {
                 let message = format!("Failed to create new replica set {name:?}: {error}");
                 progress::set(
                     &mut self.status,
@@ -317,7 +320,7 @@ impl<'a> Rollout<'a> {
             }
             _ => {
                 plan.push(create);
-                if deadline {
+                if has_deadline {
                     let message = format!("Created new replica set {name:?}");
                     progress::set(
                         &mut self.status,
@@ -353,16 +356,16 @@ fn reconcile(
     }
     let mut rollout = Rollout::new(&deployment, &claimed.mine);
     if deployment.metadata.deletion_timestamp.is_some() {
-        return Ok(progress::plain(&mut rollout, context));
+        return Ok(progress::sync_status(&mut rollout, context));
     }
-    if progress::pause(&mut rollout, context) {
+    if progress::record_pause(&mut rollout, context) {
         return Ok(progress::write(&rollout));
     }
     let paused = deployment.spec.paused == Some(true);
-    if let Some(first) = rollout.sync_revision() {
-        return Ok(first);
+    if let Some(plan_before_rollout) = rollout.sync_revision() {
+        return Ok(plan_before_rollout);
     }
-    progress::note_found_set(&mut rollout, context);
+    progress::record_found_set(&mut rollout, context);
     if paused || is_scaling(&rollout) {
         scaling::scale(&mut rollout);
         let mut plan = Plan::nothing();
@@ -371,7 +374,7 @@ fn reconcile(
         }
         let mut rollout = rollout.into_plan(&mut plan);
         plan.actions
-            .extend(progress::plain(&mut rollout, context).actions);
+            .extend(progress::sync_status(&mut rollout, context).actions);
         return Ok(plan);
     }
     let is_busy = if scaling::is_rolling(&deployment) {
@@ -380,7 +383,7 @@ fn reconcile(
         }
         scaling::roll(&mut rollout)
     } else if let Some(pod) = unstoppable_pod(cluster, &rollout) {
-        progress::note_unreachable(&mut rollout, &pod.meta, context);
+        progress::record_unreachable_node(&mut rollout, &pod.meta, context);
         true
     } else if scaling::stop_old(&mut rollout) || old_pods_run(cluster, &rollout) {
         true
@@ -397,12 +400,12 @@ fn reconcile(
     let mut rollout = rollout.into_plan(&mut plan);
     let refusal = context.last.refusal_of::<ReplicaSet>(Verb::Update);
     if refusal.is_some_and(|error| !error.is_conflict()) {
-        // The failing updates are isolated so that the status is still written, and can report an
-        // exceeded progress deadline.
+        // The previous update of a ReplicaSet failed, and may fail again. The updates are isolated
+        // so that the status is still written, and can report an exceeded progress deadline.
         let scaling = std::mem::take(&mut plan.actions);
         plan.isolate(scaling);
     }
-    progress::conclude(&mut rollout, context, &mut plan);
+    progress::sync_rollout_status(&mut rollout, context, &mut plan);
     Ok(plan)
 }
 
@@ -418,9 +421,9 @@ fn is_scaling(rollout: &Rollout<'_>) -> bool {
         .any(|desired| desired != scaling::wanted(rollout.deployment))
 }
 
-/// Finds an old pod on an unreachable node, while other old pods still run. Recreate must wait for
-/// that pod, so stopping the others now, as upstream does, would leave the Deployment without any
-/// until the node returns.
+/// Finds an old pod on an unreachable node, while other old pods still run. Recreate starts no new
+/// pod until that pod has stopped. If the other old pods were stopped now, as upstream does, the
+/// Deployment would have no pods at all until the node returns.
 fn unstoppable_pod(cluster: &Cluster, rollout: &Rollout<'_>) -> Option<Arc<Entry>> {
     let old = Vec::from_iter(
         rollout
@@ -438,7 +441,7 @@ fn unstoppable_pod(cluster: &Cluster, rollout: &Rollout<'_>) -> Option<Arc<Entry
     let bound = pods.filter(|pod| {
         pod.meta.node.is_some() && PodSummary::of(pod).is_some_and(|pod| !pod.is_terminal)
     });
-    let (lost, reachable): (Vec<_>, Vec<_>) = bound.partition(|pod| {
+    let (unreachable_pods, reachable): (Vec<_>, Vec<_>) = bound.partition(|pod| {
         pod.meta
             .node
             .as_ref()
@@ -449,7 +452,8 @@ fn unstoppable_pod(cluster: &Cluster, rollout: &Rollout<'_>) -> Option<Arc<Entry
     if reachable.iter().all(|pod| pod.meta.is_terminating()) {
         return None;
     }
-    lost.into_iter()
+    unreachable_pods
+        .into_iter()
         .find(|pod| {
             pod.decode::<Pod>()
                 .is_ok_and(|pod| !tolerates_failure(&pod))
@@ -457,8 +461,9 @@ fn unstoppable_pod(cluster: &Cluster, rollout: &Rollout<'_>) -> Option<Arc<Entry
         .cloned()
 }
 
-/// Whether the pod tolerates a failed node. It then stays there, or its replacement may be
-/// scheduled there, until its ReplicaSet is scaled down.
+/// Whether the pod tolerates the taints of a failed node. Such a pod is never removed from the
+/// node, or its replacement may be scheduled there again. Waiting for it would not help, because
+/// only the scale-down of its ReplicaSet gets rid of it.
 fn tolerates_failure(pod: &Pod) -> bool {
     let tolerations = pod
         .spec
@@ -495,6 +500,7 @@ fn old_pods_run(cluster: &Cluster, rollout: &Rollout<'_>) -> bool {
     })
 }
 
+/// Deletes the old ReplicaSets beyond `revisionHistoryLimit`.
 fn clean_up(rollout: &Rollout<'_>, plan: &mut Plan) {
     let old = rollout
         .old_by_age()

@@ -1,8 +1,9 @@
 //! A Deployment's revision history: finds or builds its new ReplicaSet, maintains the revision
 //! annotations, and selects the old ReplicaSets to delete.
 //!
-//! ReplicaSets are matched by comparing templates. The hash is used only for names and labels.
-//! Follows `pkg/controller/deployment/util/deployment_util.go`.
+//! The *new* ReplicaSet is the one with the Deployment's current template. It is found by comparing
+//! templates, and the hash is used only for names and labels. Follows
+//! `pkg/controller/deployment/util/deployment_util.go`.
 
 use std::collections::BTreeMap;
 
@@ -36,6 +37,7 @@ pub fn annotation<'a>(metadata: &'a ObjectMeta, name: &str) -> Option<&'a str> {
     metadata.annotations.as_ref()?.get(name).map(String::as_str)
 }
 
+/// The value of the annotation `name`, if it is a number that is not negative.
 pub fn number(set: &ReplicaSet, name: &str) -> Option<i32> {
     let number = annotation(&set.metadata, name)?.parse().ok();
     number.filter(|number| *number >= 0)
@@ -71,7 +73,8 @@ fn comparable_metadata(template: &PodTemplateSpec) -> ObjectMeta {
         .annotations
         .filter(|annotations| !annotations.is_empty());
     metadata.creation_timestamp = None;
-    // Releases up to 0.5.0 stored this zero, which a new ReplicaSet does not get.
+    // Releases up to 0.5.0 stored `generation: 0` in a template, and later ones omit it. The two
+    // must compare as equal.
     metadata.generation.take_if(|generation| *generation == 0);
     metadata
 }
@@ -79,9 +82,10 @@ fn comparable_metadata(template: &PodTemplateSpec) -> ObjectMeta {
 /// Ranks a ReplicaSet as a candidate for the Deployment's new one. The lowest rank wins, and `None`
 /// means that its template differs.
 ///
-/// An identically written template ranks before one that is only equivalent, such as `1Gi` and
-/// `1024Mi`, and then the oldest wins. Releases up to 0.5.0 created a ReplicaSet for each spelling,
-/// and an upgrade must not return to an older one.
+/// A template that is written identically ranks before one that is only equivalent, such as `1Gi`
+/// and `1024Mi`. After that, the oldest ReplicaSet wins. The reason is that releases up to 0.5.0
+/// created a ReplicaSet for each spelling. If age alone decided, an upgrade would roll the
+/// Deployment back to an older one.
 pub fn rank(set: &ReplicaSet, deployment: &Deployment) -> Option<(bool, Timestamp)> {
     let (own, wanted) = (set.spec.template.as_ref()?, &deployment.spec.template);
     same_template(own, wanted).then(|| (own.spec != wanted.spec, created(set)))
@@ -218,7 +222,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn another_unit_is_the_same_template_and_the_same_spelling_is_preferred() {
+    fn equivalent_quantities_match_but_an_identical_template_is_preferred() {
         let object = |memory: &str, created: &str| {
             let container = json!({"name": "c", "resources": {"limits": {"memory": memory}}});
             json!({"metadata": {"creationTimestamp": created}, "spec": {"selector": {}, "template": {"spec": {"containers": [container]}}}})
@@ -243,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_is_no_part_of_a_template() {
+    fn the_hash_label_is_ignored_when_templates_are_compared() {
         let template = |labels: serde_json::Value| -> PodTemplateSpec {
             serde_json::from_value(json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "c", "image": "i"}]}})).unwrap()
         };

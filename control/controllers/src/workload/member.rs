@@ -1,4 +1,5 @@
-//! A workload's pod, represented by its metadata and its summary. It is decoded only when the workload acts on it.
+//! A workload's pod, represented by its stored entry and a cached summary of its status. The whole
+//! pod is decoded only when the workload acts on it.
 
 use std::sync::Arc;
 

@@ -1,6 +1,10 @@
 //! Computes a Deployment's status and its conditions Available, Progressing and ReplicaFailure.
 //!
 //! Follows `pkg/controller/deployment/progress.go` and `sync.go`, in reasons and messages.
+//!
+//! `Rollout` is the Deployment with its ReplicaSets and its new status, as one reconcile edits
+//! them. The *new* ReplicaSet has the Deployment's current template, and all others are *old*. A
+//! `Plan` is a list of API writes.
 
 use caravel_api::{Meta, ObjectMetaExt, time};
 use jiff::Timestamp;
@@ -12,7 +16,7 @@ use crate::workload::deployment::Rollout;
 use crate::workload::scaling;
 
 const TIMED_OUT: &str = "ProgressDeadlineExceeded";
-const AVAILABLE: &str = "NewReplicaSetAvailable";
+const NEW_SET_AVAILABLE: &str = "NewReplicaSetAvailable";
 
 pub fn has_deadline(deployment: &Deployment) -> bool {
     deployment
@@ -72,7 +76,7 @@ pub fn set(status: &mut DeploymentStatus, mut condition: DeploymentCondition) {
 }
 
 /// Records a pause or a resumption in the Progressing condition. Returns whether the condition changed.
-pub fn pause(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>) -> bool {
+pub fn record_pause(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>) -> bool {
     let reason =
         find(&rollout.status, "Progressing").and_then(|condition| condition.reason.as_deref());
     if !has_deadline(rollout.deployment) || reason == Some(TIMED_OUT) {
@@ -93,15 +97,19 @@ pub fn pause(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>) -> bool 
     true
 }
 
-fn counted(count: i32) -> Option<i32> {
+fn non_zero(count: i32) -> Option<i32> {
     Some(count).filter(|count| *count != 0)
 }
 
 /// Computes the status from those of the ReplicaSets. It keeps the conditions that were set so far, and updates
 /// Available.
 fn calculate(rollout: &Rollout<'_>, context: &ReconcileContext<'_>) -> DeploymentStatus {
-    let sum = |of: &dyn Fn(&k8s_openapi::api::apps::v1::ReplicaSet) -> i32| {
-        rollout.sets.iter().map(|set| of(&set.object)).sum::<i32>()
+    let sum = |field: &dyn Fn(&k8s_openapi::api::apps::v1::ReplicaSet) -> i32| {
+        rollout
+            .sets
+            .iter()
+            .map(|set| field(&set.object))
+            .sum::<i32>()
     };
     let available = sum(&scaling::available);
     let ready = sum(&|set| {
@@ -118,18 +126,18 @@ fn calculate(rollout: &Rollout<'_>, context: &ReconcileContext<'_>) -> Deploymen
     });
     let mut status = DeploymentStatus {
         observed_generation: rollout.deployment.metadata.generation,
-        replicas: counted(sum(&scaling::actual)),
-        updated_replicas: counted(rollout.new_set().map_or(0, scaling::actual)),
-        ready_replicas: counted(ready),
-        available_replicas: counted(available),
-        unavailable_replicas: counted((rollout.total() - available).max(0)),
+        replicas: non_zero(sum(&scaling::actual)),
+        updated_replicas: non_zero(rollout.new_set().map_or(0, scaling::actual)),
+        ready_replicas: non_zero(ready),
+        available_replicas: non_zero(available),
+        unavailable_replicas: non_zero((rollout.total() - available).max(0)),
         terminating_replicas: Some(terminating),
         collision_count: rollout.status.collision_count,
         conditions: rollout.status.conditions.clone(),
     };
     let minimum =
         scaling::wanted(rollout.deployment) - scaling::max_unavailable(rollout.deployment);
-    let enough = if available >= minimum {
+    let available_condition = if available >= minimum {
         condition(
             "Available",
             "True",
@@ -146,13 +154,13 @@ fn calculate(rollout: &Rollout<'_>, context: &ReconcileContext<'_>) -> Deploymen
             context.now,
         )
     };
-    set(&mut status, enough);
+    set(&mut status, available_condition);
     status
 }
 
 /// Whether the status shows that the rollout of the current generation is complete.
 pub fn is_complete(deployment: &Deployment, status: &DeploymentStatus) -> bool {
-    let wanted = counted(scaling::wanted(deployment));
+    let wanted = non_zero(scaling::wanted(deployment));
     (
         status.updated_replicas,
         status.replicas,
@@ -162,7 +170,7 @@ pub fn is_complete(deployment: &Deployment, status: &DeploymentStatus) -> bool {
 }
 
 /// Whether the rollout has made progress between two statuses.
-fn advanced(old: &DeploymentStatus, new: &DeploymentStatus) -> bool {
+fn has_progressed(old: &DeploymentStatus, new: &DeploymentStatus) -> bool {
     let number = |field: Option<i32>| field.unwrap_or(0);
     let outdated =
         |status: &DeploymentStatus| number(status.replicas) - number(status.updated_replicas);
@@ -179,13 +187,13 @@ fn deadline(deployment: &Deployment, status: &DeploymentStatus) -> Option<Timest
         .progress_deadline_seconds
         .filter(|_| has_deadline(deployment))?;
     let condition = find(status, "Progressing")
-        .filter(|condition| condition.reason.as_deref() != Some(AVAILABLE))?;
+        .filter(|condition| condition.reason.as_deref() != Some(NEW_SET_AVAILABLE))?;
     let since = condition.last_update_time.as_ref()?.0;
     Some(time::after(since, i64::from(seconds)))
 }
 
 /// Recomputes the status, and plans an update if it has changed (upstream's `syncDeploymentStatus`).
-pub fn plain(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>) -> Plan {
+pub fn sync_status(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>) -> Plan {
     rollout.status = calculate(rollout, context);
     write(rollout)
 }
@@ -201,7 +209,7 @@ pub fn write(rollout: &Rollout<'_>) -> Plan {
 }
 
 /// Adds the Progressing condition if the new set exists without one, as after an adoption.
-pub fn note_found_set(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>) {
+pub fn record_found_set(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>) {
     if let (Some(set_found), true, None) = (
         rollout.new_set(),
         has_deadline(rollout.deployment),
@@ -222,7 +230,11 @@ pub fn note_found_set(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>)
 }
 
 /// Reports that a Recreate rollout waits for a pod on an unreachable node. This also starts the progress deadline.
-pub fn note_unreachable(rollout: &mut Rollout<'_>, pod: &Meta, context: &ReconcileContext<'_>) {
+pub fn record_unreachable_node(
+    rollout: &mut Rollout<'_>,
+    pod: &Meta,
+    context: &ReconcileContext<'_>,
+) {
     let current = find(&rollout.status, "Progressing");
     if current.is_some_and(|current| current.reason.as_deref() == Some(TIMED_OUT)) {
         return;
@@ -245,7 +257,11 @@ pub fn note_unreachable(rollout: &mut Rollout<'_>, pod: &Meta, context: &Reconci
 }
 
 /// Updates the status and its conditions after a step of a rollout (upstream's `syncRolloutStatus`).
-pub fn conclude(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>, plan: &mut Plan) {
+pub fn sync_rollout_status(
+    rollout: &mut Rollout<'_>,
+    context: &ReconcileContext<'_>,
+    plan: &mut Plan,
+) {
     let deployment = rollout.deployment;
     let old = deployment.status.clone().unwrap_or_default();
     let subject = match rollout.new_set() {
@@ -257,20 +273,26 @@ pub fn conclude(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>, plan:
     if !has_deadline(deployment) {
         remove(&mut status, "Progressing");
     }
-    let settled = status.replicas == status.updated_replicas
+    let was_complete = status.replicas == status.updated_replicas
         && current
             .as_ref()
-            .is_some_and(|current| current.reason.as_deref() == Some(AVAILABLE));
-    if has_deadline(deployment) && !settled {
+            .is_some_and(|current| current.reason.as_deref() == Some(NEW_SET_AVAILABLE));
+    if has_deadline(deployment) && !was_complete {
         if is_complete(deployment, &status) {
             let message = format!("{subject} has successfully progressed.");
             set(
                 &mut status,
-                condition("Progressing", "True", AVAILABLE, &message, context.now),
+                condition(
+                    "Progressing",
+                    "True",
+                    NEW_SET_AVAILABLE,
+                    &message,
+                    context.now,
+                ),
             );
-        } else if advanced(&old, &status) {
+        } else if has_progressed(&old, &status) {
             let message = format!("{subject} is progressing.");
-            let mut moving = condition(
+            let mut progressing = condition(
                 "Progressing",
                 "True",
                 "ReplicaSetUpdated",
@@ -279,11 +301,11 @@ pub fn conclude(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>, plan:
             );
             if let Some(current) = current {
                 if current.status.as_deref() == Some("True") {
-                    moving.last_transition_time = current.last_transition_time;
+                    progressing.last_transition_time = current.last_transition_time;
                 }
                 remove(&mut status, "Progressing");
             }
-            set(&mut status, moving);
+            set(&mut status, progressing);
         } else if deadline(deployment, &status).is_some_and(|at| at < context.now) {
             let message = format!("{subject} has timed out progressing.");
             set(

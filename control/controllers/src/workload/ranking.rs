@@ -22,7 +22,8 @@ pub fn sort(pods: &mut [Outline<Pod>], related: &[Outline<Pod>], now: Timestamp)
     sort_idle_first(pods, related, &BusyPods::default(), now);
 }
 
-/// As [`sort`], for a workload that may have an autoscaler.
+/// As [`sort`], for a workload that may have an autoscaler. `busy` has the pods that the autoscaler
+/// knows to be handling work.
 pub fn sort_idle_first(
     pods: &mut [Outline<Pod>],
     related: &[Outline<Pod>],
@@ -50,6 +51,8 @@ fn node(pod: &Pod) -> &str {
         .unwrap_or_default()
 }
 
+/// The sort key of a pod. Its fields are the criteria in the order that [`key`] lists them, and the
+/// UID breaks ties.
 type Key = (
     bool,
     u8,
@@ -112,6 +115,8 @@ mod tests {
     use super::*;
     use serde_json::json;
 
+    /// A pod that was created at second 1000. `ready_at` is the second at which it became ready, or
+    /// 0 if it is not ready. `cost` is its deletion cost.
     fn pod(
         name: &str,
         node: &str,
@@ -138,6 +143,7 @@ mod tests {
 
     #[test]
     fn the_least_useful_pod_is_deleted_first() {
+        // The arguments are the name, node, phase, time of readiness, deletion cost and restarts.
         let pods = [
             pod("old", "n1", "Running", 1000, 0, 0),
             pod("recent", "n1", "Running", 99_000, 0, 0),

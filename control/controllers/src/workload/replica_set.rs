@@ -2,6 +2,9 @@
 //!
 //! Follows `pkg/controller/replicaset/replica_set.go`: adoption and release, at most 500 pods at a time, slow start,
 //! deletion by rank, the condition ReplicaFailure.
+//!
+//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
+//! `Member` is one of the set's pods, which is decoded only when needed.
 
 use caravel_api::{Kind, ObjectMetaExt, ObjectName, Selector, time};
 use caravel_store::Undecodable;
@@ -35,7 +38,8 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// The owners for which [`stranded`] may have changed.
+/// When a node becomes unreachable or reachable again, enqueues the owners of its terminating pods,
+/// because the result of [`stranded`] may have changed for them.
 pub fn of_unreachable_node<O: Kind>(changed: &Changed<'_>) -> Vec<ObjectName> {
     let terminating = affected_pods(changed)
         .into_iter()
@@ -58,7 +62,7 @@ fn reconcile(
     let Some(set) = cluster.get::<ReplicaSet>(key)? else {
         return Ok(Plan::nothing());
     };
-    keep(cluster, &*set, &set, context, |status| {
+    reconcile_pods(cluster, &*set, &set, context, |status| {
         (set.status.as_ref() != Some(&status)).then(|| {
             let mut set = (*set).clone();
             set.status = Some(status);
@@ -69,7 +73,7 @@ fn reconcile(
 
 /// Reconciles the pods of `owner`. `set` is the owner itself, or the ReplicaSet that is equivalent to a
 /// ReplicationController. `write` returns the action that stores a status, or `None` if the status is unchanged.
-pub fn keep<O: Kind>(
+pub fn reconcile_pods<O: Kind>(
     cluster: &Cluster,
     owner: &O,
     set: &ReplicaSet,
@@ -122,15 +126,15 @@ fn scale<O: Kind>(
         failed: ("FailedCreate", "Error creating: {error}".to_owned()),
     };
     // A terminating namespace refuses every new pod.
-    let room = if is_active(cluster, set.metadata.namespace()) {
+    let target = if is_active(cluster, set.metadata.namespace()) {
         wanted
             .saturating_sub(stranded(cluster, set, mine))
             .min(active.len() + BURST)
     } else {
         0
     };
-    if active.len() < room {
-        let count = (room - active.len()).saturating_sub(backing_off(mine, context, plan));
+    if active.len() < target {
+        let count = (target - active.len()).saturating_sub(backing_off(mine, context, plan));
         let pod = template::pod(owner, &set.spec.template.clone().unwrap_or_default());
         let create = Action::create_later(move || Action::create(&pod).noted(note.clone()));
         plan.actions.extend(std::iter::repeat_n(create, count));
@@ -161,8 +165,9 @@ fn named_node(set: &ReplicaSet) -> Option<&str> {
         .as_deref()
 }
 
-/// Counts the terminating pods on the template's `nodeName`, if that node is unreachable. They are not replaced,
-/// because the replacements would be evicted from it too, and pile up.
+/// If the template has a `nodeName` and that node is unreachable, counts the terminating pods on
+/// it. They are not replaced, because the replacements would be evicted from the same node, and
+/// pile up.
 fn stranded(cluster: &Cluster, set: &ReplicaSet, mine: &[Member<'_>]) -> usize {
     let node = named_node(set);
     if !node.is_some_and(|node| is_unreachable(cluster, node)) {
@@ -246,7 +251,7 @@ fn status(
                 .count() as i32,
         ),
         observed_generation: set.metadata.generation,
-        conditions: failure(&old, active.len() < wanted(set), context),
+        conditions: failure_conditions(&old, active.len() < wanted(set), context),
     };
     for at in active
         .iter()
@@ -258,9 +263,9 @@ fn status(
     new
 }
 
-/// Sets or removes the condition ReplicaFailure according to the last plan's refusals. It is left unchanged while its
-/// reason stays the same.
-fn failure(
+/// Returns the conditions, with ReplicaFailure set or removed according to the writes that failed
+/// in the previous reconcile. The condition is left unchanged while its reason stays the same.
+fn failure_conditions(
     old: &ReplicaSetStatus,
     creating: bool,
     context: &ReconcileContext<'_>,
@@ -311,6 +316,8 @@ spec:
   selector: {matchLabels: {app: web}}
   template: {metadata: {labels: {app: web}}, spec: {containers: [{name: c, image: i}]}}
 ";
+    /// A pod with the label `app: <label>`. `owner` is the UID of its controller, or empty for
+    /// none. The set under test has the UID `s1`.
     fn pod(name: &str, owner: &str, label: &str, phase: &str) -> String {
         let owners = if owner.is_empty() {
             String::new()
@@ -332,14 +339,14 @@ status: {{phase: {phase}}}
 
     #[tokio::test]
     async fn the_number_of_pods_is_kept() {
-        for (story, pods, expected) in [
+        for (case, pods, expected) in [
             (
-                "too few",
+                "a missing pod is created",
                 vec![pod("p1", "s1", "web", "Running")],
                 "create pod a/web-*\nstatus replicaset a/web\n",
             ),
             (
-                "ended ones do not count",
+                "a terminated pod does not count",
                 vec![
                     pod("p1", "s1", "web", "Running"),
                     pod("p2", "s1", "web", "Failed"),
@@ -347,7 +354,7 @@ status: {{phase: {phase}}}
                 "create pod a/web-*\nstatus replicaset a/web\n",
             ),
             (
-                "too many: pending ones go first",
+                "a pending pod is deleted first in a scale-down",
                 vec![
                     pod("p1", "s1", "web", "Running"),
                     pod("p2", "s1", "web", "Pending"),
@@ -364,7 +371,7 @@ status: {{phase: {phase}}}
                 "update pod a/p2\n",
             ),
             (
-                "what no longer matches is let go",
+                "a pod that no longer matches is released",
                 vec![
                     pod("p1", "s1", "web", "Running"),
                     pod("p2", "s1", "other", "Running"),
@@ -372,7 +379,7 @@ status: {{phase: {phase}}}
                 "update pod a/p2\n",
             ),
             (
-                "unless it has terminated",
+                "a terminated pod is not released",
                 vec![
                     pod("p1", "s1", "web", "Running"),
                     pod("p2", "s1", "other", "Failed"),
@@ -380,7 +387,7 @@ status: {{phase: {phase}}}
                 "create pod a/web-*\nstatus replicaset a/web\n",
             ),
             (
-                "another's pods are left alone",
+                "the pods of another ReplicaSet are left alone",
                 vec![
                     pod("p1", "s1", "web", "Running"),
                     pod("p2", "s2", "web", "Running"),
@@ -392,7 +399,7 @@ status: {{phase: {phase}}}
             assert_eq!(
                 plan(&super::CONTROLLER, "a/web", &objects).await,
                 expected,
-                "{story}"
+                "{case}"
             );
         }
     }

@@ -43,7 +43,7 @@ fn reconcile(
         return Ok(Plan::nothing());
     };
     let set = as_set(&controller);
-    replica_set::keep(cluster, &*controller, &set, context, |status| {
+    replica_set::reconcile_pods(cluster, &*controller, &set, context, |status| {
         let status = Some(from_set(status));
         (controller.status != status).then(|| {
             let mut controller = (*controller).clone();
@@ -58,14 +58,14 @@ fn as_set(controller: &ReplicationController) -> ReplicaSet {
     let spec = controller.spec.clone().unwrap_or_default();
     let status = controller.status.clone().unwrap_or_default();
     let conditions = status.conditions.map(|conditions| {
-        let same = conditions.into_iter().map(|condition| ReplicaSetCondition {
+        let converted = conditions.into_iter().map(|condition| ReplicaSetCondition {
             type_: Some(condition.type_),
             status: Some(condition.status),
             reason: condition.reason,
             message: condition.message,
             last_transition_time: condition.last_transition_time,
         });
-        same.collect()
+        converted.collect()
     });
     ReplicaSet {
         metadata: controller.metadata.clone(),
@@ -87,7 +87,7 @@ fn as_set(controller: &ReplicationController) -> ReplicaSet {
 
 fn from_set(status: ReplicaSetStatus) -> ReplicationControllerStatus {
     let conditions = status.conditions.map(|conditions| {
-        let same = conditions
+        let converted = conditions
             .into_iter()
             .map(|condition| ReplicationControllerCondition {
                 type_: condition.type_.unwrap_or_default(),
@@ -96,7 +96,7 @@ fn from_set(status: ReplicaSetStatus) -> ReplicationControllerStatus {
                 message: condition.message,
                 last_transition_time: condition.last_transition_time,
             });
-        same.collect()
+        converted.collect()
     });
     ReplicationControllerStatus {
         available_replicas: status.available_replicas,

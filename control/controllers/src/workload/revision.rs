@@ -2,6 +2,8 @@
 //!
 //! Follows `pkg/controller/history` and `pkg/controller/daemon/update.go`. A revision holds the patch that `kubectl
 //! rollout undo` sends to restore the template. Revisions are matched by comparing templates; the hash only names them.
+//!
+//! An `Outline` is a copy of an object without its large fields.
 
 use caravel_api::{Kind, ObjectMetaExt, Selector};
 use k8s_openapi::api::apps::v1::ControllerRevision;
@@ -23,14 +25,14 @@ pub const HASH: &str = "controller-revision-hash";
 pub struct Revisions {
     /// The revision of the workload's current template.
     pub current: Outline<ControllerRevision>,
-    /// All others, oldest first.
+    /// All other revisions, oldest first.
     pub old: Vec<Outline<ControllerRevision>>,
 }
 
 /// The result of [`sync`].
-pub enum SetChange {
+pub enum SyncResult {
     /// These writes must be applied first. The next reconcile continues.
-    First(Vec<Action>),
+    WritesNeeded(Vec<Action>),
     /// Another revision has the new one's name. The caller must increment `collisionCount` in the workload's status.
     Collision,
     /// The current template has a revision, and that has the highest number.
@@ -50,13 +52,13 @@ pub struct RevisionSpec<'a> {
 }
 
 /// Finds the revisions of `owner`, and creates, renumbers or adopts them as needed.
-pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &RevisionSpec<'_>) -> SetChange {
+pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &RevisionSpec<'_>) -> SyncResult {
     let metadata = owner.metadata();
     let namespace = metadata.namespace();
     let candidates = adoption::candidates::<ControllerRevision, O>(cluster, owner, wanted.selector);
     let claimed = adoption::claim(candidates, owner, wanted.selector, |_| true);
     if !claimed.actions.is_empty() {
-        return SetChange::First(claimed.actions);
+        return SyncResult::WritesNeeded(claimed.actions);
     }
     let mut all = claimed.mine;
     all.sort_by_key(|revision| (number(revision), revision.metadata.name.clone()));
@@ -81,15 +83,15 @@ pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &RevisionSpec<'_>) ->
         let name = new.metadata.name();
         let taken = cluster.entry(&ControllerRevision::resource_type().key(namespace, name));
         return match taken {
-            Some(_) => SetChange::Collision,
-            None => SetChange::First(vec![Action::create(&new)]),
+            Some(_) => SyncResult::Collision,
+            None => SyncResult::WritesNeeded(vec![Action::create(&new)]),
         };
     };
     if number(&current) < next {
         let renumber = current.update(move |current| current.revision = Some(next));
-        return SetChange::First(vec![renumber]);
+        return SyncResult::WritesNeeded(vec![renumber]);
     }
-    SetChange::Ready(Revisions { current, old: all })
+    SyncResult::Ready(Revisions { current, old: all })
 }
 
 pub fn number(revision: &ControllerRevision) -> i64 {
@@ -131,7 +133,8 @@ fn new<O: Kind>(owner: &O, wanted: &RevisionSpec<'_>, number: i64) -> Controller
     }
 }
 
-/// Upstream cuts names of more than 223 characters, so that the hash still fits.
+/// The name of a revision, of at most `max` bytes. As in upstream, the owner's name is cut to 223
+/// characters so that the hash still fits.
 fn name(owner: &str, hash: &str, max: usize) -> String {
     let base = names::prefix(owner, (max - 1 - hash.len()).min(223));
     format!("{base}-{hash}")
@@ -171,6 +174,7 @@ mod tests {
     #[test]
     fn a_revision_has_a_valid_name_under_any_owner() {
         let hash = "bcdfghjklm";
+        // Each case has the owner's name, the length limit, and the expected part before the hash.
         for (owner, max, expected) in [
             ("a".repeat(52), 63, "a".repeat(52)),
             ("a".repeat(63), 63, "a".repeat(52)),
@@ -188,7 +192,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_template_has_one_revision_and_the_present_one_is_the_newest() {
+    async fn each_template_has_one_revision_and_the_current_one_is_the_newest() {
         let revision = |image: &str, number: i64| {
             let set = set(image);
             let mut revision = new(&set, &wanted(&set, &Selector::nothing()), number);
@@ -197,21 +201,43 @@ mod tests {
         };
         let (one, two) = (revision("v1", 1), revision("v2", 2));
         let orphan = one.replace("\"controller\":true", "\"controller\":false");
-        let with_zero = one.replace("\"image\":", "\"workingDir\":\"\",\"image\":");
-        for (story, image, revisions, expected) in [
-            ("another spelling", "v1", vec![with_zero], "ready 1"),
-            ("none yet", "v1", vec![], "create 1"),
+        let with_empty_field = one.replace("\"image\":", "\"workingDir\":\"\",\"image\":");
+        // Each case has a description, the set's image, the existing revisions, and the expected
+        // outcome with its revision number.
+        for (case, image, revisions, expected) in [
+            (
+                "an equivalent template matches",
+                "v1",
+                vec![with_empty_field],
+                "ready 1",
+            ),
+            ("there is no revision yet", "v1", vec![], "create 1"),
             ("a new template", "v2", vec![one.clone()], "create 2"),
-            ("as it is", "v2", vec![one.clone(), two.clone()], "ready 2"),
-            ("back to the first", "v1", vec![one, two], "update 3"),
-            ("one that nobody controls", "v1", vec![orphan], "update 1"),
+            (
+                "the newest revision has the template",
+                "v2",
+                vec![one.clone(), two.clone()],
+                "ready 2",
+            ),
+            (
+                "a rollback renumbers the old revision",
+                "v1",
+                vec![one, two],
+                "update 3",
+            ),
+            (
+                "an orphaned revision is adopted",
+                "v1",
+                vec![orphan],
+                "update 1",
+            ),
         ] {
             let (store, _) = cluster(&revisions).await;
             let set = set(image);
             let selector = Selector::from_label_selector(Some(&set.spec.selector)).unwrap();
             let step = sync(&store.snapshot().into(), &set, &wanted(&set, &selector));
-            let told = match step {
-                SetChange::First(actions) => {
+            let outcome = match step {
+                SyncResult::WritesNeeded(actions) => {
                     match &actions.into_iter().map(Action::built).collect::<Vec<_>>()[..] {
                         [Action::Create { object, .. }] => {
                             format!("create {}", object.to_value()["revision"])
@@ -222,10 +248,10 @@ mod tests {
                         other => format!("{other:?}"),
                     }
                 }
-                SetChange::Collision => "collision".to_owned(),
-                SetChange::Ready(revisions) => format!("ready {}", number(&revisions.current)),
+                SyncResult::Collision => "collision".to_owned(),
+                SyncResult::Ready(revisions) => format!("ready {}", number(&revisions.current)),
             };
-            assert_eq!(told, expected, "{story}");
+            assert_eq!(outcome, expected, "{case}");
         }
     }
 }

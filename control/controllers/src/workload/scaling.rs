@@ -1,6 +1,9 @@
 //! Computes the replicas of each of a Deployment's ReplicaSets, during a rolling update and after scaling.
 //!
 //! Follows `pkg/controller/deployment/{rolling,recreate,sync}.go` and `util/deployment_util.go`.
+//!
+//! `Rollout` is the Deployment with its ReplicaSets (*sets*), as one reconcile edits them. The
+//! *new* ReplicaSet has the Deployment's current template, and all others are *old*.
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -29,8 +32,9 @@ pub fn is_observed(set: &ReplicaSet) -> bool {
     status.and_then(|status| status.observed_generation) >= set.metadata.generation
 }
 
-/// The available pods that the set will keep. Only these justify deleting others: after a scale-down, the status still counts
-/// the pods that are being deleted, even with a current `observedGeneration`.
+/// The number of available pods that the set will keep. Only these justify deleting other pods.
+/// After a scale-down, the set's status still counts the pods that are being deleted, even if its
+/// `observedGeneration` is current.
 fn staying_available(set: &ReplicaSet) -> i32 {
     if is_observed(set) {
         available(set).min(replicas(set))
@@ -111,7 +115,8 @@ pub fn max_unavailable(deployment: &Deployment) -> i32 {
     fenceposts(deployment).1.min(wanted(deployment))
 }
 
-/// How many replicas the new set may have now.
+/// How many replicas the new set may have now. It has `current`, and all sets together have
+/// `total`.
 pub fn new_set_replicas(deployment: &Deployment, total: i32, current: i32) -> i32 {
     let wanted = wanted(deployment);
     if !is_rolling(deployment) {
@@ -158,22 +163,22 @@ fn scale_old_down(rollout: &mut Rollout<'_>) -> bool {
     let min_available = wanted(rollout.deployment) - max_unavailable(rollout.deployment);
     let new_set = &rollout.sets[new].object;
     let new_unavailable = replicas(new_set) - staying_available(new_set);
-    let most = rollout.total() - min_available - new_unavailable;
-    if most <= 0 {
+    let max_scale_down = rollout.total() - min_available - new_unavailable;
+    if max_scale_down <= 0 {
         return false;
     }
     // First remove unavailable replicas, which does not reduce availability.
-    let mut down = 0;
+    let mut scaled_down = 0;
     for at in &old {
         let set = &rollout.sets[*at].object;
-        let (has, healthy) = (replicas(set), available(set));
-        if down >= most {
+        let (current, healthy) = (replicas(set), available(set));
+        if scaled_down >= max_scale_down {
             break;
         }
-        if has > healthy && is_observed(set) {
-            let by = (most - down).min(has - healthy);
-            rollout.scale(*at, has - by);
-            down += by;
+        if current > healthy && is_observed(set) {
+            let reduction = (max_scale_down - scaled_down).min(current - healthy);
+            rollout.scale(*at, current - reduction);
+            scaled_down += reduction;
         }
     }
     // Then remove available replicas, as far as `maxUnavailable` allows.
@@ -183,16 +188,16 @@ fn scale_old_down(rollout: &mut Rollout<'_>) -> bool {
         .map(|set| staying_available(&set.object))
         .fold(0, i32::saturating_add)
         - min_available;
-    let mut scaled = down > 0;
+    let mut scaled = scaled_down > 0;
     for at in &old {
-        let has = replicas(&rollout.sets[*at].object);
+        let current = replicas(&rollout.sets[*at].object);
         if spare <= 0 {
             break;
         }
-        if has > 0 {
-            let by = has.min(spare);
-            rollout.scale(*at, has - by);
-            spare -= by;
+        if current > 0 {
+            let reduction = current.min(spare);
+            rollout.scale(*at, current - reduction);
+            spare -= reduction;
             scaled = true;
         }
     }
@@ -333,6 +338,8 @@ mod tests {
 
     #[test]
     fn fenceposts_round_as_upstream() {
+        // Each case has `maxSurge`, `maxUnavailable`, the replicas, and both limits as numbers of
+        // pods.
         for (surge, unavailable, wanted, expected) in [
             (json!("25%"), json!("25%"), 3, (1, 0)),
             (json!("25%"), json!("25%"), 10, (3, 2)),

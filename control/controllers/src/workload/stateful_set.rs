@@ -3,6 +3,10 @@
 //!
 //! Follows `pkg/controller/statefulset`. A pod's name prevents duplicates: the API refuses to
 //! create it twice.
+//!
+//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
+//! write that fails stops the rest of the plan, unless it was added as *isolated*. An `Outline` is
+//! a copy of an object without its large fields.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,7 +28,7 @@ use crate::query::namespaces::{self, is_active};
 use crate::query::outline::Outline;
 use crate::query::selectors::Selects;
 use crate::workload::adoption::controller_or_adopters;
-use crate::workload::revision::{self, RevisionSpec, Revisions, SetChange};
+use crate::workload::revision::{self, RevisionSpec, Revisions, SyncResult};
 use crate::workload::{adoption, backoff, pods};
 
 mod claims;
@@ -64,7 +68,8 @@ static BY_CLAIM_PREFIX: Index<StatefulSet> = Index::new(|set| {
         .collect()
 });
 
-/// Wakes the sets that a claim may belong to. A claim need not have an owner, so they are found by its name.
+/// Enqueues the sets that a claim may belong to. A claim need not have an owner reference, so they
+/// are found by its name.
 fn its_set(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
     let prefix = meta.name.rsplit_once('-').map_or("", |(prefix, _)| prefix);
@@ -78,7 +83,7 @@ fn its_set(changed: &Changed<'_>) -> Vec<ObjectName> {
 struct Stateful<'a> {
     cluster: &'a Cluster,
     set: &'a StatefulSet,
-    /// The same set, for deferred actions.
+    /// The same set, for the closures that build pods and claims only when their writes are sent.
     shared: Arc<StatefulSet>,
     spec: &'a StatefulSetSpec,
     /// The revision in `status.currentRevision`, from which pods below the partition are created.
@@ -173,14 +178,15 @@ fn reconcile(
         current: update,
         old,
     } = match revision::sync(cluster, &*set, &wanted) {
-        SetChange::Ready(revisions) => revisions,
-        // The revisions may be deleted before the pods. The status needs only their names.
+        SyncResult::Ready(revisions) => revisions,
+        // While the set or its namespace is being deleted, the revisions may be deleted before the
+        // pods, and must not be created again. The status needs only their names.
         _ if is_deleting => Revisions {
             current: placeholder(before.update_revision.clone()),
             old: vec![placeholder(before.current_revision.clone())],
         },
-        SetChange::First(actions) => return Ok(Plan::of(actions)),
-        SetChange::Collision => {
+        SyncResult::WritesNeeded(actions) => return Ok(Plan::of(actions)),
+        SyncResult::Collision => {
             let collision_count = Some(before.collision_count.unwrap_or(0) + 1);
             let status = StatefulSetStatus {
                 collision_count,
@@ -215,6 +221,7 @@ fn reconcile(
     let mut plan = Plan::nothing();
     plan.tried = backoff::REPLICAS.recall(context);
     if !is_deleting {
+        // Release the owned pods whose names are not `<set>-<ordinal>`.
         plan.isolate(adoption::claim(misnamed, &*set, &Selector::nothing(), |_| false).actions);
         plan.isolate(history(&stateful, &old));
     }
@@ -231,6 +238,7 @@ fn reconcile(
     Ok(plan)
 }
 
+/// A revision that has only a name.
 fn placeholder(name: Option<String>) -> Outline<ControllerRevision> {
     let mut revision = ControllerRevision::default();
     revision.metadata.name = name;
@@ -246,9 +254,9 @@ fn history(stateful: &Stateful<'_>, old: &[Outline<ControllerRevision>]) -> Vec<
                 .values()
                 .any(|pod| has_revision(pod, revision))
     };
-    let dead: Vec<_> = old.iter().filter(|old| !is_live(old)).cloned().collect();
+    let unused: Vec<_> = old.iter().filter(|old| !is_live(old)).cloned().collect();
     match stateful.spec.revision_history_limit {
         Some(..0) => Vec::new(),
-        limit => revision::expire(&dead, limit, |_| false),
+        limit => revision::expire(&unused, limit, |_| false),
     }
 }

@@ -1,23 +1,26 @@
 //! Evaluates a schedule across daylight saving changes, by the rules of cron(8).
 //!
-//! A job with a fixed time of day (no `*` in minute or hour) runs once when the clocks go back, and right after the change when
-//! they skip its time. Other schedules follow the clock. Upstream follows the clock for all, so such a job runs twice or never.
+//! A schedule with a fixed time of day (no `*` in minute or hour) runs only once if the clocks go
+//! back and repeat its time. If the clocks go forward and skip its time, it runs right after the
+//! change. Other schedules run whenever the local time matches. Upstream does that for all
+//! schedules, so a Job with a fixed time runs twice or not at all on those days.
 
 use caravel_api::cron::Schedule;
 use caravel_api::time;
 use jiff::Timestamp;
 use jiff::tz::{AmbiguousOffset, TimeZone};
 
+/// A cron schedule in a time zone.
 pub struct Timetable {
     schedule: Schedule,
     zone: TimeZone,
-    is_fixed: bool,
+    has_fixed_time: bool,
 }
 
 impl Timetable {
     /// `text` is what `schedule` was parsed from.
     pub fn new(text: &str, schedule: Schedule, zone: TimeZone) -> Self {
-        let is_fixed = if text.starts_with('@') {
+        let has_fixed_time = if text.starts_with('@') {
             text != "@hourly" && !text.starts_with("@every")
         } else {
             let mut time_of_day = text.split_whitespace().take(2);
@@ -26,20 +29,21 @@ impl Timetable {
         Timetable {
             schedule: schedule.in_zone(zone.clone()),
             zone,
-            is_fixed,
+            has_fixed_time,
         }
     }
 
     /// The first run after `after`.
     pub fn next(&self, after: Timestamp) -> Option<Timestamp> {
         let mut next = self.schedule.next(after);
-        if !self.is_fixed {
+        if !self.has_fixed_time {
             return next;
         }
         while let Some(repeat) = next.filter(|at| self.is_repeat(*at)) {
             next = self.schedule.next(repeat);
         }
-        // A schedule whose only time is skipped every year has no next time of its own.
+        // If the schedule's only time is skipped every year, `next` is `None`. The search for a
+        // clock change is then limited to five years.
         let until = next.unwrap_or_else(|| time::after(after, 5 * 366 * 86_400));
         let changes = self.zone.following(after).map(|change| change.timestamp());
         let mut before = changes.take_while(|change| *change < until);
@@ -48,13 +52,14 @@ impl Timetable {
 
     /// The last run after `after` and not after `until`.
     pub fn latest(&self, after: Timestamp, until: Timestamp) -> Option<Timestamp> {
-        if !self.is_fixed {
+        if !self.has_fixed_time {
             return self.schedule.latest(after, until);
         }
         caravel_api::cron::latest_by(|at| self.next(at), after, until)
     }
 
-    /// Whether the clocks show this time for the second time.
+    /// Whether the local time of `at` occurs for the second time, because the clocks have gone
+    /// back.
     fn is_repeat(&self, at: Timestamp) -> bool {
         let local = self.zone.to_ambiguous_timestamp(self.zone.to_datetime(at));
         matches!(local.offset(), AmbiguousOffset::Fold { after, .. } if after == self.zone.to_offset(at))
@@ -65,9 +70,9 @@ impl Timetable {
         let just_before = time::after(change, -1);
         let old = self.zone.to_offset(just_before);
         let gap = i64::from(self.zone.to_offset(change).seconds() - old.seconds());
-        let unchanged = self.schedule.clone().in_zone(TimeZone::fixed(old));
+        let in_old_offset = self.schedule.clone().in_zone(TimeZone::fixed(old));
         gap > 0
-            && unchanged
+            && in_old_offset
                 .next(just_before)
                 .is_some_and(|at| at < time::after(change, gap))
     }
@@ -81,6 +86,7 @@ mod tests {
     fn a_fixed_time_runs_once_a_day_whatever_the_clocks_do() {
         let at = |text: &str| format!("2026-{text}:00Z").parse::<Timestamp>().unwrap();
         // Vienna goes from 02:00 to 03:00 on 29 March, and from 03:00 to 02:00 on 25 October; both at 01:00 UTC.
+        // Each case has a schedule in local time, a time in UTC, and the next run after it in UTC.
         for (text, after, expected) in [
             ("20 2 * * *", "10-24T12:00", "10-25T00:20"),
             ("20 2 * * *", "10-25T00:20", "10-26T01:20"),

@@ -1,22 +1,26 @@
 //! Tests which Jobs a CronJob starts, replaces and deletes.
+//!
+//! Expected results are *plans* as text: one line for each write of the reconcile, and `again at`
+//! for a requeue.
 
 use crate::testing::plan;
 
 const NAMESPACE: &str = "{apiVersion: v1, kind: Namespace, metadata: {name: a, uid: a}}";
 
-/// The current time in these tests is one minute past midnight.
+/// A CronJob that runs every minute, unless `spec` has another schedule. The current time in these
+/// tests is one minute past midnight.
 fn cron(spec: &str, status: &str) -> String {
-    let or = |member: &str, default: &str| {
-        let given = spec.contains(member);
+    let default_field = |field: &str, default: &str| {
+        let given = spec.contains(field);
         if given {
             String::new()
         } else {
-            format!("{member}: {default}")
+            format!("{field}: {default}")
         }
     };
     let (schedule, policy) = (
-        or("schedule", "'*/1 * * * *'"),
-        or("concurrencyPolicy", "Allow"),
+        default_field("schedule", "'*/1 * * * *'"),
+        default_field("concurrencyPolicy", "Allow"),
     );
     format!(
         "
@@ -35,6 +39,8 @@ status: {{{status}}}
     )
 }
 
+/// A Job of that CronJob. `due` is its scheduled time, or empty for a Job that a user created. The
+/// length of its name sets its start time, so a longer name means a newer Job.
 fn job(name: &str, due: &str, conditions: &str) -> String {
     let due = if due.is_empty() {
         String::new()
@@ -49,80 +55,80 @@ fn job(name: &str, due: &str, conditions: &str) -> String {
 }
 
 #[tokio::test]
-async fn jobs_start_by_the_clock() {
+async fn jobs_are_started_on_schedule_and_cleaned_up() {
     let done = "{type: Complete, status: 'True'}";
     let last = "lastScheduleTime: 2026-01-01T00:00:00Z";
     let running = format!("{last}, active: [{{name: old, namespace: a, uid: old}}]");
     let next = "again at 2026-01-01T00:02:00Z\n";
-    // The Job of 00:01, in minutes since 1970.
+    // The name of the Job for 00:01 ends with that time in minutes since 1970.
     let due = "create job a/c-29453761\n";
     let old = || job("old", "2026-01-01T00:00:00Z", "");
     let undecodable = || old().replace("template: {}", "template: undecodable");
-    for (story, objects, expected) in [
-        ("one is due", vec![cron("", last)], format!("{due}{next}")),
-        ("it was started", vec![cron("", last), job("c-29453761", "2026-01-01T00:01:00Z", "")], format!("status cronjob a/c\n{next}")),
-        ("the last of many that were missed", vec![cron("schedule: '0 * * * *'", "")], "create job a/c-29453760\nagain at 2026-01-01T01:00:00Z\n".to_owned()),
+    for (case, objects, expected) in [
+        ("a due run is started", vec![cron("", last)], format!("{due}{next}")),
+        ("a run that already has its Job is only recorded", vec![cron("", last), job("c-29453761", "2026-01-01T00:01:00Z", "")], format!("status cronjob a/c\n{next}")),
+        ("only the latest missed run is started", vec![cron("schedule: '0 * * * *'", "")], "create job a/c-29453760\nagain at 2026-01-01T01:00:00Z\n".to_owned()),
         (
-            "too late",
+            "a run is skipped after its starting deadline",
             vec![cron("startingDeadlineSeconds: 30\n  schedule: '0 * * * *'", "")],
             "event Warning MissSchedule: Missed scheduled time to start a job: Thu, 01 Jan 2026 00:00:00 +0000\nagain at 2026-01-01T01:00:00Z\n".to_owned(),
         ),
-        ("last run by a clock that was years ahead", vec![cron("", "lastScheduleTime: 2031-01-01T00:00:00Z")], format!("{due}{next}")),
+        ("a lastScheduleTime years in the future is ignored", vec![cron("", "lastScheduleTime: 2031-01-01T00:00:00Z")], format!("{due}{next}")),
         (
-            "a clock that is behind does not forget the last run",
+            "a future lastScheduleTime is not overwritten while no run is due",
             vec![cron("schedule: '0 0 1 * *'", "lastScheduleTime: 2026-06-01T00:00:00Z")],
             "again at 2026-02-01T00:00:00Z\n".to_owned(),
         ),
-        ("its Job of then is kept", vec![cron("", last), job("old", "2031-01-01T00:00:00Z", done)], format!("{due}{next}")),
+        ("a Job that was scheduled years in the future blocks no run", vec![cron("", last), job("old", "2031-01-01T00:00:00Z", done)], format!("{due}{next}")),
         ("suspended", vec![cron("suspend: true", last)], String::new()),
         (
-            "in its own time zone",
+            "the schedule uses the CronJob's time zone",
             vec![cron("schedule: '30 9 * * *'\n  timeZone: Asia/Tokyo", last)],
             "again at 2026-01-01T00:30:00Z\n".to_owned(),
         ),
         (
-            "never",
+            "a schedule that never fires is reported",
             vec![cron("schedule: '0 0 30 2 *'", last)],
             "event Warning InvalidSchedule: invalid schedule: 0 0 30 2 * : it never fires\n".to_owned(),
         ),
         (
-            "forbidden while one runs",
+            "Forbid starts no Job while another is active",
             vec![cron("concurrencyPolicy: Forbid", &running), old()],
             format!("event Normal JobAlreadyActive: Not starting job because prior execution is running and concurrency policy is Forbid\n{next}"),
         ),
-        ("beside one that cannot be decoded", vec![cron("", last), undecodable()], format!("{due}{next}")),
+        ("an undecodable Job blocks no run", vec![cron("", last), undecodable()], format!("{due}{next}")),
         (
-            "forbidden while an active one cannot be decoded",
+            "Forbid starts no Job while an active one cannot be decoded",
             vec![cron("concurrencyPolicy: Forbid", &running), undecodable()],
             format!("event Normal JobAlreadyActive: Not starting job because prior execution is running and concurrency policy is Forbid\n{next}"),
         ),
         (
-            "in place of one that is terminating",
+            "Replace replaces a terminating Job",
             vec![cron("concurrencyPolicy: Replace", &running), old().replace("uid: old,", "uid: old, deletionTimestamp: 2026-01-01T00:00:30Z,")],
             format!("status cronjob a/c\ndelete job a/old background\n{due}{next}"),
         ),
         (
-            "in place of one that runs",
+            "Replace replaces a running Job",
             vec![cron("concurrencyPolicy: Replace", &running), old()],
             format!("status cronjob a/c\ndelete job a/old background\n{due}{next}"),
         ),
         (
-            "ended ones are cleared away",
+            "finished Jobs beyond the history limit are deleted",
             vec![cron("suspend: true", &format!("{last}, active: [{{name: bb, namespace: a, uid: bb}}]")), job("a", "", done), job("bb", "", done)],
             "status cronjob a/c\nevent Normal SawCompletedJob: Saw completed job: bb, status: Complete\ndelete job a/a background\n".to_owned(),
         ),
         (
-            "one that somebody made",
+            "a Job that a user created is reported",
             vec![cron("suspend: true", last), job("mine", "", "")],
             "event Warning UnexpectedJob: Saw a job that the controller did not create or forgot: mine\n".to_owned(),
         ),
         (
-            "one that is gone",
+            "an active Job that no longer exists is reported",
             vec![cron("suspend: true", &running)],
             "status cronjob a/c\nevent Normal MissingJob: Active job went missing: old\n".to_owned(),
         ),
     ] {
         let objects: Vec<String> = std::iter::once(NAMESPACE.to_owned()).chain(objects).collect();
-        assert_eq!(plan(&super::CONTROLLER, "a/c", &objects).await, expected, "{story}");
+        assert_eq!(plan(&super::CONTROLLER, "a/c", &objects).await, expected, "{case}");
     }
 }

@@ -1,7 +1,9 @@
 //! Computes how long a Job waits before it replaces failed pods: 10 s, 20 s, 40 s, ... up to 10 minutes.
 //!
-//! Follows `pkg/controller/job/backoff_utils.go`, but reads past failures from the remaining pods and not from memory,
-//! so a new leader waits equally long.
+//! Follows `pkg/controller/job/backoff_utils.go`. Upstream remembers past failures in memory. Here
+//! they are read from the pods that still exist, so a new leader computes the same delay.
+//!
+//! `Work` is the Job with its pods, as one reconcile sees them.
 
 use std::time::Duration;
 
@@ -17,24 +19,25 @@ use crate::workload::pods;
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
 
 /// When the next pod may start after `failures` in a row, the last of them at `last`.
-fn until(failures: i32, last: Timestamp) -> Timestamp {
+fn retry_time(failures: i32, last: Timestamp) -> Timestamp {
     let delay = BACKOFF.delay(u32::try_from(failures).unwrap_or(0));
     time::after(last, delay.as_secs().cast_signed())
 }
 
-/// When the Job may create pods again, given the failures since its last success.
+/// When the Job may create pods again, given the failures since its last success. Pods that the Job
+/// itself deleted because it did not need them ("dismissed" pods) are not failures.
 pub fn of_job(work: &Work<'_>) -> Option<Timestamp> {
-    let ends = |ended: &dyn Fn(&Pod) -> bool| -> Vec<Timestamp> {
-        let pods = work.pods.iter().filter(|pod| ended(pod));
+    let termination_times = |matches: &dyn Fn(&Pod) -> bool| -> Vec<Timestamp> {
+        let pods = work.pods.iter().filter(|pod| matches(pod));
         pods.filter_map(|pod| member::ended_at(pod)).collect()
     };
-    let success = ends(&|pod| pods::phase(pod) == "Succeeded")
+    let last_success = termination_times(&|pod| pods::phase(pod) == "Succeeded")
         .into_iter()
         .max();
-    let mut failures = ends(&|pod| work.has_failed(pod) && !member::is_dismissed(pod));
-    failures.retain(|at| success.is_none_or(|success| *at > success));
+    let mut failures = termination_times(&|pod| work.has_failed(pod) && !member::is_dismissed(pod));
+    failures.retain(|at| last_success.is_none_or(|last_success| *at > last_success));
     let last = failures.iter().max()?;
-    Some(until(
+    Some(retry_time(
         i32::try_from(failures.len()).unwrap_or(i32::MAX),
         *last,
     ))
@@ -42,8 +45,8 @@ pub fn of_job(work: &Work<'_>) -> Option<Timestamp> {
 
 /// When this failed pod's index may get a new pod.
 pub fn of_index(failed: &Pod) -> Option<Timestamp> {
-    let (_, before) = member::failures(failed);
-    member::ended_at(failed).map(|at| until(before.saturating_add(1), at))
+    let (_, earlier_failures) = member::failures(failed);
+    member::ended_at(failed).map(|at| retry_time(earlier_failures.saturating_add(1), at))
 }
 
 #[cfg(test)]
@@ -54,7 +57,7 @@ mod tests {
     fn delays_double_up_to_ten_minutes() {
         let zero = Timestamp::UNIX_EPOCH;
         let delays =
-            [1, 2, 3, 6, 7, 100, i32::MAX].map(|failures| until(failures, zero).as_second());
+            [1, 2, 3, 6, 7, 100, i32::MAX].map(|failures| retry_time(failures, zero).as_second());
         assert_eq!(delays, [10, 20, 40, 320, 600, 600, 600]);
     }
 }

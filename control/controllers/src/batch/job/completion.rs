@@ -1,7 +1,10 @@
 //! Decides whether a Job is finished, and why: its backoff limit, its deadline, or success.
 //!
-//! Follows `syncJob` of `pkg/controller/job/job_controller.go`, in order, reasons and messages. A decision that is already in the
-//! status is final.
+//! Follows `syncJob` of `pkg/controller/job/job_controller.go`, with the same order of checks,
+//! reasons and messages. A result that is already in the Job's conditions is final.
+//!
+//! `Work` is the Job with its pods, as one reconcile sees them. `Tally` holds its numbers of
+//! successes and failures.
 
 use caravel_api::time;
 use k8s_openapi::api::core::v1::Pod;
@@ -17,15 +20,15 @@ use crate::workload::pods;
 
 /// A Job's final result, with the reason and message for its conditions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct End {
+pub struct JobResult {
     pub success: bool,
     pub reason: String,
     pub message: String,
 }
 
-impl End {
+impl JobResult {
     fn failure(reason: &str, message: impl Into<String>) -> Self {
-        End {
+        JobResult {
             success: false,
             reason: reason.to_owned(),
             message: message.into(),
@@ -33,7 +36,7 @@ impl End {
     }
 
     fn success(reason: &str, message: impl Into<String>) -> Self {
-        End {
+        JobResult {
             success: true,
             ..Self::failure(reason, message)
         }
@@ -49,7 +52,7 @@ impl End {
 }
 
 /// The Job's result, if it is decided regardless of the pods that still run. Requeues at the Job's deadline.
-pub fn reached(work: &Work<'_>, tally: &Tally, plan: &mut Plan) -> Option<End> {
+pub fn decided_result(work: &Work<'_>, tally: &Tally, plan: &mut Plan) -> Option<JobResult> {
     by_existing_condition(work)
         .or_else(|| by_failure_policy(work))
         .or_else(|| by_backoff_limit(work, tally))
@@ -58,13 +61,13 @@ pub fn reached(work: &Work<'_>, tally: &Tally, plan: &mut Plan) -> Option<End> {
         .or_else(|| by_success_policy(work, tally))
 }
 
-fn by_existing_condition(work: &Work<'_>) -> Option<End> {
+fn by_existing_condition(work: &Work<'_>) -> Option<JobResult> {
     for (kind, success) in [
         (conditions::SUCCESS_CRITERIA_MET, true),
         (conditions::FAILURE_TARGET, false),
     ] {
         if let Some(condition) = conditions::find(work.status, kind) {
-            return Some(End {
+            return Some(JobResult {
                 success,
                 reason: condition.reason.clone().unwrap_or_default(),
                 message: condition.message.clone().unwrap_or_default(),
@@ -74,20 +77,21 @@ fn by_existing_condition(work: &Work<'_>) -> Option<End> {
     None
 }
 
-fn by_failure_policy(work: &Work<'_>) -> Option<End> {
+fn by_failure_policy(work: &Work<'_>) -> Option<JobResult> {
     let policy = work.spec.pod_failure_policy.as_ref()?;
-    // The exit code of a pod that the Job itself deleted says nothing about its work.
+    // A "dismissed" pod was deleted by the Job itself, so its exit code says nothing about its
+    // work.
     let mut failed = work
         .pods
         .iter()
         .filter(|pod| work.has_failed(pod) && !is_dismissed(pod));
-    failed.find_map(|pod| match failure_policy::judge(Some(policy), pod) {
-        Verdict::FailsJob(message) => Some(End::failure("PodFailurePolicy", message)),
+    failed.find_map(|pod| match failure_policy::evaluate(Some(policy), pod) {
+        Verdict::FailsJob(message) => Some(JobResult::failure("PodFailurePolicy", message)),
         _ => None,
     })
 }
 
-fn by_backoff_limit(work: &Work<'_>, tally: &Tally) -> Option<End> {
+fn by_backoff_limit(work: &Work<'_>, tally: &Tally) -> Option<JobResult> {
     let limit = work.spec.backoff_limit.unwrap_or(6);
     // With `restartPolicy: OnFailure`, each restart of a container counts as a failure.
     let restarts: i32 = if restarts_in_place(work) {
@@ -100,7 +104,7 @@ fn by_backoff_limit(work: &Work<'_>, tally: &Tally) -> Option<End> {
     };
     let exceeded = tally.failed > limit || restarts > 0 && restarts >= limit;
     exceeded.then(|| {
-        End::failure(
+        JobResult::failure(
             "BackoffLimitExceeded",
             "Job has reached the specified backoff limit",
         )
@@ -123,7 +127,7 @@ fn restarts(pod: &Pod) -> i32 {
         .fold(0, i32::saturating_add)
 }
 
-fn by_deadline(work: &Work<'_>, plan: &mut Plan) -> Option<End> {
+fn by_deadline(work: &Work<'_>, plan: &mut Plan) -> Option<JobResult> {
     let seconds = work.spec.active_deadline_seconds?;
     if work.is_suspended() {
         return None;
@@ -134,29 +138,31 @@ fn by_deadline(work: &Work<'_>, plan: &mut Plan) -> Option<End> {
         plan.again(deadline);
         return None;
     }
-    Some(End::failure(
+    Some(JobResult::failure(
         "DeadlineExceeded",
         "Job was active longer than specified deadline",
     ))
 }
 
-fn by_failed_indexes(work: &Work<'_>, tally: &Tally) -> Option<End> {
-    let lost = tally.lost.as_ref()?.count();
-    if work.spec.max_failed_indexes.is_some_and(|max| lost > max) {
-        return Some(End::failure(
+fn by_failed_indexes(work: &Work<'_>, tally: &Tally) -> Option<JobResult> {
+    let failed = tally.failed_indexes.as_ref()?.count();
+    if work.spec.max_failed_indexes.is_some_and(|max| failed > max) {
+        return Some(JobResult::failure(
             "MaxFailedIndexesExceeded",
             "Job has exceeded the specified maximal number of failed indexes",
         ));
     }
-    let all = lost + tally.done.count() >= work.spec.completions.unwrap_or(0);
-    (lost > 0 && all).then(|| End::failure("FailedIndexes", "Job has failed indexes"))
+    let all_finished =
+        failed + tally.completed_indexes.count() >= work.spec.completions.unwrap_or(0);
+    (failed > 0 && all_finished)
+        .then(|| JobResult::failure("FailedIndexes", "Job has failed indexes"))
 }
 
-fn by_success_policy(work: &Work<'_>, tally: &Tally) -> Option<End> {
+fn by_success_policy(work: &Work<'_>, tally: &Tally) -> Option<JobResult> {
     let policy = work.spec.success_policy.as_ref()?;
     let completions = work.spec.completions.unwrap_or(0);
-    success_policy::met(policy, completions, &tally.done)
-        .map(|message| End::success("SuccessPolicy", message))
+    success_policy::met(policy, completions, &tally.completed_indexes)
+        .map(|message| JobResult::success("SuccessPolicy", message))
 }
 
 /// Whether enough pods have succeeded and none is active. Without `spec.completions`, one success is enough.

@@ -1,10 +1,12 @@
 //! Sets a Job's conditions, and returns the Events that report them.
+//!
+//! `Work` is the Job with its pods, as one reconcile sees them.
 
 use caravel_api::time;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobStatus};
 
-use super::completion::End;
+use super::completion::JobResult;
 use super::work::Work;
 
 pub const COMPLETE: &str = "Complete";
@@ -19,9 +21,9 @@ const SUSPENDED: &str = "Suspended";
 pub type JobEvent = (bool, String, String);
 
 /// The condition of this type, if its status is `True`.
-pub fn find<'a>(status: &'a JobStatus, kind: &str) -> Option<&'a JobCondition> {
+pub fn find<'a>(status: &'a JobStatus, condition_type: &str) -> Option<&'a JobCondition> {
     let mut conditions = status.conditions.iter().flatten();
-    conditions.find(|condition| condition.type_ == kind && condition.status == "True")
+    conditions.find(|condition| condition.type_ == condition_type && condition.status == "True")
 }
 
 /// The Complete or Failed condition of a finished Job.
@@ -37,32 +39,34 @@ pub fn is_finished(job: &Job) -> bool {
 /// Sets a condition, and returns whether it changed. A false condition is not added if the Job never had it.
 fn set(
     status: &mut JobStatus,
-    kind: &str,
-    holds: bool,
+    condition_type: &str,
+    is_true: bool,
     (reason, message): (&str, &str),
     now: Timestamp,
 ) -> bool {
     let conditions = status.conditions.get_or_insert_default();
-    let known = conditions.iter().position(|known| known.type_ == kind);
-    let some = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
+    let existing = conditions
+        .iter()
+        .position(|existing| existing.type_ == condition_type);
+    let non_empty = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
     let new = JobCondition {
-        type_: kind.to_owned(),
-        status: if holds { "True" } else { "False" }.to_owned(),
-        reason: some(reason),
-        message: some(message),
+        type_: condition_type.to_owned(),
+        status: if is_true { "True" } else { "False" }.to_owned(),
+        reason: non_empty(reason),
+        message: non_empty(message),
         last_probe_time: Some(time::time(now)),
         last_transition_time: Some(time::time(now)),
     };
-    let changed = match known.map(|at| &mut conditions[at]) {
-        Some(known) => {
-            let same = (&known.status, &known.reason, &known.message)
+    let changed = match existing.map(|at| &mut conditions[at]) {
+        Some(existing) => {
+            let same = (&existing.status, &existing.reason, &existing.message)
                 == (&new.status, &new.reason, &new.message);
             if !same {
-                *known = new;
+                *existing = new;
             }
             !same
         }
-        None if holds => {
+        None if is_true => {
             conditions.push(new);
             true
         }
@@ -76,9 +80,14 @@ fn set(
 
 /// Records the Job's result in the interim condition. If `all_counted`, no pod is left to wait for, and the final
 /// condition is set too.
-pub fn end(status: &mut JobStatus, end: &End, all_counted: bool, work: &Work<'_>) -> Vec<JobEvent> {
-    let why = (end.reason.as_str(), end.message.as_str());
-    let (interim, final_) = if end.success {
+pub fn record_result(
+    status: &mut JobStatus,
+    result: &JobResult,
+    all_counted: bool,
+    work: &Work<'_>,
+) -> Vec<JobEvent> {
+    let why = (result.reason.as_str(), result.message.as_str());
+    let (interim, final_) = if result.success {
         (SUCCESS_CRITERIA_MET, COMPLETE)
     } else {
         (FAILURE_TARGET, FAILED)
@@ -92,8 +101,8 @@ pub fn end(status: &mut JobStatus, end: &End, all_counted: bool, work: &Work<'_>
         // Suspension clears the start time, but the API requires one of a finished Job that had work to do.
         status.start_time.get_or_insert(time::time(work.now));
     }
-    if !end.success {
-        return vec![(true, end.reason.clone(), end.message.clone())];
+    if !result.success {
+        return vec![(true, result.reason.clone(), result.message.clone())];
     }
     status.completion_time = Some(time::time(work.now));
     let mut events = vec![(false, "Completed".to_owned(), "Job completed".to_owned())];
@@ -109,16 +118,16 @@ pub fn end(status: &mut JobStatus, end: &End, all_counted: bool, work: &Work<'_>
 }
 
 /// Records a suspension or a resumption. Suspension clears the start time, and resumption sets it to now.
-pub fn suspend(status: &mut JobStatus, work: &Work<'_>) -> Option<JobEvent> {
+pub fn record_suspension(status: &mut JobStatus, work: &Work<'_>) -> Option<JobEvent> {
     let (reason, event, message) = if work.is_suspended() {
         ("JobSuspended", "Suspended", "Job suspended")
     } else {
         ("JobResumed", "Resumed", "Job resumed")
     };
-    let holds = work.is_suspended();
-    if !set(status, SUSPENDED, holds, (reason, message), work.now) {
+    let is_true = work.is_suspended();
+    if !set(status, SUSPENDED, is_true, (reason, message), work.now) {
         return None;
     }
-    status.start_time = (!holds).then(|| time::time(work.now));
+    status.start_time = (!is_true).then(|| time::time(work.now));
     Some((false, event.to_owned(), message.to_owned()))
 }

@@ -8,6 +8,7 @@ use k8s_openapi::api::batch::v1::{
 };
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
+/// What a pod's failure means for its Job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The failure counts towards the backoff limits.
@@ -19,7 +20,7 @@ pub enum Verdict {
     FailsJob(String),
 }
 
-pub fn judge(policy: Option<&PodFailurePolicy>, pod: &Pod) -> Verdict {
+pub fn evaluate(policy: Option<&PodFailurePolicy>, pod: &Pod) -> Verdict {
     let rules = policy.iter().flat_map(|policy| policy.rules.iter());
     for (at, rule) in rules.enumerate() {
         let Some(why) = matches(rule, pod) else {
@@ -42,10 +43,10 @@ fn matches(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
     let name = pod.metadata.name();
     if let Some(codes) = &rule.on_exit_codes {
         let main = status.container_statuses.iter().flatten();
-        let mut all = main.chain(status.init_container_statuses.iter().flatten());
-        let (container, code) = all.find_map(|container| {
+        let mut containers = main.chain(status.init_container_statuses.iter().flatten());
+        let (container, code) = containers.find_map(|container| {
             let code = exit_code(container)?;
-            exits(codes, &container.name, code).then_some((&container.name, code))
+            matches_exit_code(codes, &container.name, code).then_some((&container.name, code))
         })?;
         return Some(format!(
             "Container {container} for pod {namespace}/{name} failed with exit code {code}"
@@ -67,11 +68,15 @@ fn matches(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
 
 /// The exit code of a container that has terminated with an error.
 fn exit_code(container: &ContainerStatus) -> Option<i32> {
-    let ended = container.state.as_ref()?.terminated.as_ref()?;
-    Some(ended.exit_code).filter(|code| *code != 0)
+    let terminated = container.state.as_ref()?.terminated.as_ref()?;
+    Some(terminated.exit_code).filter(|code| *code != 0)
 }
 
-fn exits(codes: &PodFailurePolicyOnExitCodesRequirement, container: &str, code: i32) -> bool {
+fn matches_exit_code(
+    codes: &PodFailurePolicyOnExitCodesRequirement,
+    container: &str,
+    code: i32,
+) -> bool {
     let named = codes.container_name.as_deref();
     named.is_none_or(|name| name == container)
         && match codes.operator.as_str() {
@@ -104,7 +109,7 @@ mod tests {
             let pod: Pod = serde_json::from_value(json!({"metadata": {"name": "p", "namespace": "a"}, "status": {"conditions": conditions,
                 "containerStatuses": [{"name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 0, "state": {"terminated": {"exitCode": code}}}]}}))
             .unwrap();
-            assert_eq!(judge(Some(&policy), &pod), expected);
+            assert_eq!(evaluate(Some(&policy), &pod), expected);
         }
     }
 }

@@ -17,10 +17,11 @@ impl Indexes {
             let last = last.min(completions - 1);
             (0 <= first && first <= last).then_some((first, last))
         };
-        Self::joined(text.split(',').filter_map(interval).collect())
+        Self::from_intervals(text.split(',').filter_map(interval).collect())
     }
 
-    fn joined(mut intervals: Vec<(i32, i32)>) -> Self {
+    /// Sorts the intervals, and merges those that overlap or are adjacent.
+    fn from_intervals(mut intervals: Vec<(i32, i32)>) -> Self {
         intervals.sort_unstable();
         let mut joined: Vec<(i32, i32)> = Vec::with_capacity(intervals.len());
         for (first, last) in intervals {
@@ -36,8 +37,8 @@ impl Indexes {
 
     /// The union of both sets.
     #[must_use]
-    pub fn and(&self, other: &Self) -> Self {
-        Self::joined(self.0.iter().chain(&other.0).copied().collect())
+    pub fn union(&self, other: &Self) -> Self {
+        Self::from_intervals(self.0.iter().chain(&other.0).copied().collect())
     }
 
     pub fn count(&self) -> i32 {
@@ -54,8 +55,8 @@ impl Indexes {
     }
 
     /// The number of indexes that are in both sets.
-    pub fn common(&self, other: &Self) -> i32 {
-        self.count() - (self.and(other).count() - other.count())
+    pub fn count_common(&self, other: &Self) -> i32 {
+        self.count() - (self.union(other).count() - other.count())
     }
 
     /// The indexes below `completions` that are not in the set, lowest first.
@@ -72,7 +73,7 @@ impl Indexes {
 impl FromIterator<i32> for Indexes {
     fn from_iter<I: IntoIterator<Item = i32>>(indexes: I) -> Self {
         let indexes: BTreeSet<i32> = indexes.into_iter().collect();
-        Self::joined(indexes.into_iter().map(|index| (index, index)).collect())
+        Self::from_intervals(indexes.into_iter().map(|index| (index, index)).collect())
     }
 }
 
@@ -110,7 +111,10 @@ mod tests {
         assert_eq!(Indexes::default().missing(2).collect::<Vec<_>>(), [0, 1]);
         let other = Indexes::parse("3,5-9", 10);
         assert_eq!(
-            (set.and(&other).to_string().as_str(), set.common(&other)),
+            (
+                set.union(&other).to_string().as_str(),
+                set.count_common(&other)
+            ),
             ("1-9", 3)
         );
     }

@@ -1,6 +1,12 @@
 //! Decides which pods a Job creates or deletes now: at most 500 at a time, and never both.
 //!
 //! Follows `manageJob` of `pkg/controller/job/job_controller.go`.
+//!
+//! To *dismiss* a pod is to remove its tracking finalizer and annotate it before it is deleted, so
+//! that it does not count as a failure. A Job dismisses the pods that it no longer needs.
+//!
+//! `Work` is the Job with its pods, as one reconcile sees them. `Tally` holds its numbers of
+//! successes and failures. An `Outline` is a copy of an object without its large fields.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +18,7 @@ use k8s_openapi::api::core::v1::Pod;
 use super::member::Indexed;
 use super::tally::Tally;
 use super::work::Work;
-use super::{active, backoff, member, note};
+use super::{active, backoff, member, pod_events};
 use crate::engine::action::{Action, Plan};
 use crate::engine::deferred::BURST;
 use crate::query::outline::Outline;
@@ -24,9 +30,9 @@ pub struct PodChanges {
     stopped: Vec<Outline<Pod>>,
     /// The names of `stopped`.
     names: BTreeSet<Option<String>>,
-    /// Whether the stopped pods do not count as failures. Their finalizers are then removed before they are deleted.
-    uncounted: bool,
-    /// One entry per new pod.
+    /// Whether the pods in `stopped` are dismissed.
+    dismisses: bool,
+    /// One entry for each pod to create: its completion index, or `None` if the Job is not indexed.
     started: Vec<Option<Indexed>>,
 }
 
@@ -36,19 +42,19 @@ impl PodChanges {
         Self::stopping(active(&work.pods), has_succeeded)
     }
 
-    fn stopping(stopped: Vec<Outline<Pod>>, uncounted: bool) -> Self {
+    fn stopping(stopped: Vec<Outline<Pod>>, dismisses: bool) -> Self {
         PodChanges {
             names: stopped
                 .iter()
                 .map(|pod| pod.metadata.name.clone())
                 .collect(),
             stopped,
-            uncounted,
+            dismisses,
             started: Vec::new(),
         }
     }
 
-    pub fn is_idle(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.stopped.is_empty() && self.started.is_empty()
     }
 
@@ -61,11 +67,12 @@ impl PodChanges {
         active(&work.pods).len() - self.stopped.len() + self.started.len()
     }
 
-    /// Sets `active`, `ready` and `terminating` to their values after these changes. After a refusal, a creation or
-    /// deletion counts only once it has happened.
-    pub fn count(&self, work: &Work<'_>, refused: bool, status: &mut JobStatus) {
-        if refused {
-            return Self::default().count(work, false, status);
+    /// Sets `active`, `ready` and `terminating` to their values after these changes. If a write of
+    /// the previous reconcile failed, these changes may fail too, so the counts describe the pods
+    /// as they are now.
+    pub fn set_pod_counts(&self, work: &Work<'_>, last_write_failed: bool, status: &mut JobStatus) {
+        if last_write_failed {
+            return Self::default().set_pod_counts(work, false, status);
         }
         let number = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
         let ready = work
@@ -77,16 +84,18 @@ impl PodChanges {
         status.terminating = Some(number(work.terminating().count() + self.stopped.len()));
     }
 
-    /// Two independent sequences that stop pods, and the actions that start them.
+    /// Returns the writes that delete pods, and those that create pods. The deletions are in two
+    /// groups that may fail independently: plain deletions, and dismissals followed by their
+    /// deletions.
     pub fn actions(self, work: &Work<'_>) -> ([Vec<Action>; 2], Vec<Action>) {
-        let (created, deleted) = note(work.job);
-        let (held, free): (Vec<_>, Vec<_>) = (self.stopped.into_iter())
-            .partition(|pod| self.uncounted && member::has_finalizer(pod));
+        let (created, deleted) = pod_events(work.job);
+        let (to_dismiss, to_delete): (Vec<_>, Vec<_>) = (self.stopped.into_iter())
+            .partition(|pod| self.dismisses && member::has_finalizer(pod));
         let delete = |pod: &Outline<Pod>| Action::delete(&**pod).noted(deleted.clone());
-        let dismissals = held.iter().map(member::dismiss);
+        let dismissals = to_dismiss.iter().map(member::dismiss);
         let stops = [
-            free.iter().map(delete).collect(),
-            dismissals.chain(held.iter().map(delete)).collect(),
+            to_delete.iter().map(delete).collect(),
+            dismissals.chain(to_dismiss.iter().map(delete)).collect(),
         ];
         if self.started.is_empty() {
             return (stops, Vec::new());
@@ -121,12 +130,12 @@ pub fn decide(work: &Work<'_>, tally: &Tally, plan: &mut Plan) -> PodChanges {
     if !stopped.is_empty() {
         return PodChanges::stopping(stopped, true);
     }
-    let leaving = if work.waits_for_end() {
+    let terminating = if work.waits_for_termination() {
         work.terminating().count()
     } else {
         0
     };
-    let missing = wanted.saturating_sub(active.len() + leaving).min(BURST);
+    let missing = wanted.saturating_sub(active.len() + terminating).min(BURST);
     let started = if missing == 0 {
         Vec::new()
     } else if work.limit_per_index().is_some() {
@@ -148,6 +157,7 @@ pub fn decide(work: &Work<'_>, tally: &Tally, plan: &mut Plan) -> PodChanges {
     }
 }
 
+/// The number of pods that should be active.
 fn wanted(work: &Work<'_>, tally: &Tally, active: usize) -> usize {
     let parallelism = work.spec.parallelism.unwrap_or(1);
     let wanted = match work.spec.completions {
@@ -160,20 +170,20 @@ fn wanted(work: &Work<'_>, tally: &Tally, active: usize) -> usize {
     usize::try_from(wanted).unwrap_or(0)
 }
 
-/// Chooses `at_least` pods to stop, the least useful first. It always includes the pods that cannot count any more,
-/// because the Job has dismissed them or another pod has their index.
+/// Chooses `at_least` pods to delete, the least useful first. The result always includes the pods
+/// whose work cannot count any more, because they were dismissed or another pod has their index.
 fn surplus(work: &Work<'_>, active: &[Outline<Pod>], at_least: usize) -> Vec<Outline<Pod>> {
     let mut ranked = active.to_vec();
     // No related pods are passed: unlike a ReplicaSet, a Job does not discard progress to spread its pods over nodes.
     ranking::sort(&mut ranked, &[], work.now);
     let mut taken = BTreeSet::new();
-    let mut counts = |pod: &Outline<Pod>| {
+    let mut is_useful = |pod: &Outline<Pod>| {
         let index = work.index(pod);
         !member::is_dismissed(pod)
             && (!work.is_indexed() || index.is_some_and(|index| taken.insert(index)))
     };
     let (mut useful, mut stopped): (Vec<_>, Vec<_>) =
-        ranked.into_iter().rev().partition(|pod| counts(pod));
+        ranked.into_iter().rev().partition(|pod| is_useful(pod));
     while stopped.len() < at_least
         && let Some(pod) = useful.pop()
     {
@@ -184,17 +194,17 @@ fn surplus(work: &Work<'_>, active: &[Outline<Pod>], at_least: usize) -> Vec<Out
 
 /// The unfinished indexes that have no pod, lowest first.
 fn pending(work: &Work<'_>, tally: &Tally) -> impl Iterator<Item = i32> {
-    let waits = work.waits_for_end();
+    let waits = work.waits_for_termination();
     let taken = work
         .pods
         .iter()
         .filter(|pod| pods::is_active(pod) || (waits && !pods::is_terminal(pod)));
     let taken = taken.filter_map(|pod| work.index(pod)).collect();
-    let mut settled = tally.done.and(&taken);
-    if let Some(lost) = &tally.lost {
-        settled = settled.and(lost);
+    let mut excluded = tally.completed_indexes.union(&taken);
+    if let Some(failed) = &tally.failed_indexes {
+        excluded = excluded.union(failed);
     }
-    let missing: Vec<i32> = settled
+    let missing: Vec<i32> = excluded
         .missing(work.spec.completions.unwrap_or(0))
         .take(BURST)
         .collect();

@@ -1,4 +1,7 @@
 //! Builds a Job's pods, and reads and updates their finalizer and annotations.
+//!
+//! `Work` is the Job with its pods, as one reconcile sees them. An `Outline` is a copy of an object
+//! without its large fields.
 
 use caravel_api::time;
 use jiff::Timestamp;
@@ -14,12 +17,13 @@ use crate::workload::{pods, template};
 /// Prevents a pod's removal until the Job has counted its result.
 pub const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
-/// The maximum length of `generateName`, which leaves five characters for the random suffix.
-const BASE_MAX: usize = 58;
+/// The maximum length of `generateName`, which leaves five of a label's 63 characters for the
+/// random suffix.
+const MAX_GENERATE_NAME: usize = 58;
 
 pub fn has_finalizer(pod: &Pod) -> bool {
-    let mut held = pod.metadata.finalizers.iter().flatten();
-    held.any(|held| held == FINALIZER)
+    let mut finalizers = pod.metadata.finalizers.iter().flatten();
+    finalizers.any(|name| name == FINALIZER)
 }
 
 /// Removes the Job's finalizer from a pod.
@@ -38,45 +42,48 @@ pub fn dismiss(pod: &Outline<Pod>) -> Action {
 }
 
 fn remove_finalizer(pod: &mut Pod) {
-    if let Some(held) = &mut pod.metadata.finalizers {
-        held.retain(|held| held != FINALIZER);
+    if let Some(finalizers) = &mut pod.metadata.finalizers {
+        finalizers.retain(|name| name != FINALIZER);
     }
 }
 
+/// Whether [`dismiss`] was applied to the pod.
 pub fn is_dismissed(pod: &Pod) -> bool {
     let annotations = pod.metadata.annotations.as_ref();
     !has_finalizer(pod) && annotations.is_some_and(|all| all.contains_key(DISMISSED))
 }
 
-fn number(pod: &Pod, annotation: &str) -> Option<i32> {
+fn annotation_number(pod: &Pod, annotation: &str) -> Option<i32> {
     let annotations = pod.metadata.annotations.as_ref()?;
     let number = annotations.get(annotation)?.parse().ok();
     number.filter(|number| *number >= 0)
 }
 
 pub fn index(pod: &Pod) -> Option<i32> {
-    number(pod, INDEX)
+    annotation_number(pod, INDEX)
 }
 
-/// The failures of earlier pods with this pod's index: the counted ones, and all including the
-/// ignored ones.
+/// Returns two numbers of earlier failures of this pod's index: those that count towards
+/// `backoffLimitPerIndex`, and all failures, including those that the `podFailurePolicy` ignores.
 pub fn failures(pod: &Pod) -> (i32, i32) {
-    let counted = number(pod, FAILURES).unwrap_or(0);
-    let ignored = number(pod, IGNORED_FAILURES).unwrap_or(0);
+    let counted = annotation_number(pod, FAILURES).unwrap_or(0);
+    let ignored = annotation_number(pod, IGNORED_FAILURES).unwrap_or(0);
     (counted, counted.saturating_add(ignored))
 }
 
 /// The best available estimate of when the pod terminated.
 pub fn ended_at(pod: &Pod) -> Option<Timestamp> {
-    // Sidecars exit last. Other init containers have exited before any container starts.
+    // Init containers are included because sidecars are among them, and sidecars exit last.
+    // Ordinary init containers exit before the main containers start, so they do not affect the
+    // maximum.
     let statuses = pod.status.iter().flat_map(|status| {
         let init = status.init_container_statuses.iter().flatten();
         init.chain(status.container_statuses.iter().flatten())
     });
-    let ends: Option<Vec<Timestamp>> = statuses
+    let finish_times: Option<Vec<Timestamp>> = statuses
         .map(|status| {
-            let ended = status.state.as_ref()?.terminated.as_ref()?;
-            ended.finished_at.as_ref().map(|time| time.0)
+            let terminated = status.state.as_ref()?.terminated.as_ref()?;
+            terminated.finished_at.as_ref().map(|time| time.0)
         })
         .collect();
     let unready = || {
@@ -89,7 +96,8 @@ pub fn ended_at(pod: &Pod) -> Option<Timestamp> {
         Some(time::after(at, -grace))
     };
     let created = || pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
-    ends.and_then(|ends| ends.into_iter().max())
+    finish_times
+        .and_then(|finish_times| finish_times.into_iter().max())
         .or_else(unready)
         .or_else(deleted)
         .or_else(created)
@@ -98,9 +106,9 @@ pub fn ended_at(pod: &Pod) -> Option<Timestamp> {
 /// Builds a pod of the Job, with the tracking finalizer.
 pub fn new(work: &Work<'_>) -> Pod {
     let mut pod = template::pod(work.job, &work.spec.template);
-    let held = pod.metadata.finalizers.get_or_insert_default();
-    if !held.iter().any(|held| held == FINALIZER) {
-        held.push(FINALIZER.to_owned());
+    let finalizers = pod.metadata.finalizers.get_or_insert_default();
+    if !finalizers.iter().any(|name| name == FINALIZER) {
+        finalizers.push(FINALIZER.to_owned());
     }
     pod
 }
@@ -116,7 +124,9 @@ pub struct Indexed {
 impl Indexed {
     /// `replaced` is the failed pod whose failure counts the new pod inherits.
     pub fn new(work: &Work<'_>, index: i32, replaced: Option<&Outline<Pod>>) -> Self {
-        let failures = work.limit_per_index().map(|_| inherited(work, replaced));
+        let failures = work
+            .limit_per_index()
+            .map(|_| inherited_failures(work, replaced));
         Indexed { index, failures }
     }
 }
@@ -124,7 +134,7 @@ impl Indexed {
 /// Turns a new pod of the Job named `job` into the one for an index.
 pub fn with_index(mut pod: Pod, job: &str, Indexed { index, failures }: Indexed) -> Pod {
     let suffix = format!("-{index}-");
-    let end = job.floor_char_boundary(BASE_MAX.saturating_sub(suffix.len()));
+    let end = job.floor_char_boundary(MAX_GENERATE_NAME.saturating_sub(suffix.len()));
     pod.metadata.generate_name = Some(format!("{}{suffix}", &job[..end.min(job.len())]));
     let annotations = pod.metadata.annotations.get_or_insert_default();
     annotations.insert(INDEX.to_owned(), index.to_string());
@@ -145,13 +155,13 @@ pub fn with_index(mut pod: Pod, job: &str, Indexed { index, failures }: Indexed)
 }
 
 /// The index's counted and ignored failures, including that of `replaced`.
-fn inherited(work: &Work<'_>, replaced: Option<&Outline<Pod>>) -> (i32, i32) {
+fn inherited_failures(work: &Work<'_>, replaced: Option<&Outline<Pod>>) -> (i32, i32) {
     let Some(replaced) = replaced else {
         return (0, 0);
     };
     let (counted, all) = failures(replaced);
     let ignored = all - counted;
-    match failure_policy::judge(work.spec.pod_failure_policy.as_ref(), replaced) {
+    match failure_policy::evaluate(work.spec.pod_failure_policy.as_ref(), replaced) {
         Verdict::Ignored => (counted, ignored.saturating_add(1)),
         _ => (counted.saturating_add(1), ignored),
     }

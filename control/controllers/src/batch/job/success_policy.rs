@@ -17,7 +17,7 @@ pub fn met(policy: &SuccessPolicy, completions: i32, succeeded: &Indexes) -> Opt
             (Some(text), count) => {
                 let wanted = Indexes::parse(text, completions);
                 let enough = count.unwrap_or(i32::MAX).min(wanted.count());
-                !wanted.is_empty() && wanted.common(succeeded) >= enough
+                !wanted.is_empty() && wanted.count_common(succeeded) >= enough
             }
             (None, Some(count)) => succeeded.count() >= count,
             (None, None) => false,
@@ -33,6 +33,7 @@ mod tests {
 
     #[test]
     fn rules_are_met_by_indexes_or_their_number() {
+        // Each case has a rule, the indexes that have succeeded, and whether the rule is met.
         for (rule, succeeded, expected) in [
             (json!({"succeededIndexes": "0,2-3"}), "0-2", false),
             (json!({"succeededIndexes": "0,2-3"}), "0-3", true),

@@ -1,4 +1,7 @@
 //! A Job's total successes and failures: those in its status, plus those of pods that the status does not list yet.
+//!
+//! `Work` is the Job with its pods, as one reconcile sees them. A pod is *unrecorded* while the
+//! Job's status does not include its result.
 
 use std::collections::BTreeMap;
 
@@ -16,9 +19,9 @@ pub struct Tally {
     pub succeeded: i32,
     pub failed: i32,
     /// The indexes that have succeeded. It is empty unless the Job is indexed.
-    pub done: Indexes,
+    pub completed_indexes: Indexes,
     /// The indexes that have failed permanently. It is `None` unless the Job has `backoffLimitPerIndex`.
-    pub lost: Option<Indexes>,
+    pub failed_indexes: Option<Indexes>,
     /// The last failed pod of each index that waits for a replacement. It keeps its finalizer until then, because the
     /// new pod inherits its failure counts.
     pub replaceable: BTreeMap<i32, Outline<Pod>>,
@@ -26,12 +29,13 @@ pub struct Tally {
 
 impl Tally {
     pub fn of(work: &Work<'_>) -> Self {
-        let fresh = || work.pods.iter().filter(|pod| work.is_fresh(pod));
-        let succeeded = || fresh().filter(|pod| pods::phase(pod) == "Succeeded");
-        let failed = || fresh().filter(|pod| work.has_failed(pod));
+        let unrecorded = || work.pods.iter().filter(|pod| work.is_unrecorded(pod));
+        let succeeded = || unrecorded().filter(|pod| pods::phase(pod) == "Succeeded");
+        let failed = || unrecorded().filter(|pod| work.has_failed(pod));
         let policy = work.spec.pod_failure_policy.as_ref();
-        let counts = |pod: &&Outline<Pod>| failure_policy::judge(policy, pod) != Verdict::Ignored;
-        let waiting = uncounted(work.status);
+        let is_counted =
+            |pod: &&Outline<Pod>| failure_policy::evaluate(policy, pod) != Verdict::Ignored;
+        let uncounted_pods = uncounted(work.status);
         let length = |uids: &Option<Vec<String>>| uids.as_ref().map_or(0, Vec::len);
         let sum = |counted: Option<i32>, more: usize| {
             counted
@@ -41,37 +45,41 @@ impl Tally {
         let mut tally = Tally {
             succeeded: sum(
                 work.status.succeeded,
-                length(&waiting.succeeded) + succeeded().count(),
+                length(&uncounted_pods.succeeded) + succeeded().count(),
             ),
             failed: sum(
                 work.status.failed,
-                length(&waiting.failed) + failed().filter(counts).count(),
+                length(&uncounted_pods.failed) + failed().filter(is_counted).count(),
             ),
             ..Tally::default()
         };
         if work.is_indexed() {
             let completions = work.spec.completions.unwrap_or(0);
-            let before = work.status.completed_indexes.as_deref().unwrap_or_default();
+            let completed_before = work.status.completed_indexes.as_deref().unwrap_or_default();
             let failed_before = work.status.failed_indexes.as_deref().unwrap_or_default();
             let failed_before = Indexes::parse(failed_before, completions);
-            // The first result of an index stands: the API refuses a status that lists it as both completed and failed.
-            let now = succeeded()
+            // An index that has already failed stays failed, even if one of its pods succeeds
+            // later. The API refuses a status that lists an index as both completed and failed.
+            let new_indexes = succeeded()
                 .filter_map(|pod| work.index(pod))
                 .filter(|index| !failed_before.contains(*index))
                 .collect();
-            tally.done = Indexes::parse(before, completions).and(&now);
-            tally.succeeded = tally.done.count();
+            tally.completed_indexes =
+                Indexes::parse(completed_before, completions).union(&new_indexes);
+            tally.succeeded = tally.completed_indexes.count();
             if let Some(limit) = work.limit_per_index() {
-                let lost = failed().filter(|pod| match failure_policy::judge(policy, pod) {
-                    Verdict::FailsIndex => true,
-                    Verdict::Ignored => false,
-                    _ => member::failures(pod).0 >= limit,
-                });
-                let now = lost
+                let failed_for_good =
+                    failed().filter(|pod| match failure_policy::evaluate(policy, pod) {
+                        Verdict::FailsIndex => true,
+                        Verdict::Ignored => false,
+                        // `failures` returns the index's earlier failures: the counted ones, and all.
+                        _ => member::failures(pod).0 >= limit,
+                    });
+                let new_indexes = failed_for_good
                     .filter_map(|pod| work.index(pod))
-                    .filter(|index| !tally.done.contains(*index))
+                    .filter(|index| !tally.completed_indexes.contains(*index))
                     .collect();
-                tally.lost = Some(failed_before.and(&now));
+                tally.failed_indexes = Some(failed_before.union(&new_indexes));
                 tally.replaceable = replaceable(work, &tally);
             }
         }
@@ -79,27 +87,32 @@ impl Tally {
     }
 
     /// Whether the index has succeeded or has failed permanently.
-    pub fn is_settled(&self, index: i32) -> bool {
-        self.done.contains(index) || self.lost.as_ref().is_some_and(|lost| lost.contains(index))
+    pub fn is_index_finished(&self, index: i32) -> bool {
+        self.completed_indexes.contains(index)
+            || self
+                .failed_indexes
+                .as_ref()
+                .is_some_and(|failed| failed.contains(index))
     }
 }
 
+/// Computes [`Tally::replaceable`].
 fn replaceable(work: &Work<'_>, tally: &Tally) -> BTreeMap<i32, Outline<Pod>> {
     let active = work.pods.iter().filter(|pod| pods::is_active(pod));
     let replaced: Indexes = active.filter_map(|pod| work.index(pod)).collect();
     let mut last: BTreeMap<i32, Outline<Pod>> = BTreeMap::new();
-    let held = work.pods.iter().filter(|pod| member::has_finalizer(pod));
-    for pod in held.filter(|pod| work.has_failed(pod)) {
+    let with_finalizer = work.pods.iter().filter(|pod| member::has_finalizer(pod));
+    for pod in with_finalizer.filter(|pod| work.has_failed(pod)) {
         let Some(index) = work
             .index(pod)
-            .filter(|index| !tally.is_settled(*index) && !replaced.contains(*index))
+            .filter(|index| !tally.is_index_finished(*index) && !replaced.contains(*index))
         else {
             continue;
         };
         let order = |pod: &Pod| (member::failures(pod).1, member::ended_at(pod));
-        let known = last.entry(index).or_insert_with(|| pod.clone());
-        if order(pod) > order(known) {
-            *known = pod.clone();
+        let latest = last.entry(index).or_insert_with(|| pod.clone());
+        if order(pod) > order(latest) {
+            *latest = pod.clone();
         }
     }
     last

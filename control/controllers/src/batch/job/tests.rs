@@ -1,4 +1,8 @@
-//! Tests a Job's plans, and that each terminated pod is counted once wherever the controller is interrupted.
+//! Tests the writes of the Job controller, and that it counts each terminated pod exactly once,
+//! wherever it is interrupted.
+//!
+//! Expected results are *plans* as text: one line for each write of the reconcile, and `again at`
+//! for a requeue. In them, `update pod` usually removes the pod's tracking finalizer.
 
 use std::collections::BTreeMap;
 
@@ -32,9 +36,10 @@ status: {{startTime: 2026-01-01T00:00:00Z, {status}}}
     )
 }
 
-/// `more` holds additional metadata fields.
+/// A pod of the Job. `more` holds additional metadata fields. Unless they include `finalizers`, the
+/// pod has the tracking finalizer.
 fn pod(name: &str, phase: &str, more: &str) -> String {
-    let held = if more.contains("finalizers") {
+    let finalizers = if more.contains("finalizers") {
         ""
     } else {
         "finalizers: [batch.kubernetes.io/job-tracking], "
@@ -43,7 +48,7 @@ fn pod(name: &str, phase: &str, more: &str) -> String {
         "
 apiVersion: v1
 kind: Pod
-metadata: {{name: {name}, namespace: a, uid: {name}, labels: {{job: j}}, {held}{more}
+metadata: {{name: {name}, namespace: a, uid: {name}, labels: {{job: j}}, {finalizers}{more}
   ownerReferences: [{{apiVersion: batch/v1, kind: Job, name: j, uid: j, controller: true}}]}}
 spec: {{nodeName: n, containers: [{{name: c, image: i}}]}}
 status: {{phase: {phase}, conditions: [{{type: Ready, status: 'False', lastTransitionTime: 2026-01-01T00:00:55Z}}]}}
@@ -63,6 +68,8 @@ async fn a_job_goes_step_by_step() {
     let indexed = "completions: 3\n  parallelism: 3\n  completionMode: Indexed";
     let per_index =
         "completions: 2\n  parallelism: 2\n  completionMode: Indexed\n  backoffLimitPerIndex: 1";
+    // Each case has a description, the Job and its pods, and the expected plan. The time is
+    // 00:01:00, and the pods became unready at 00:00:55.
     for (story, objects, expected) in [
         (
             "pods are started",
@@ -243,13 +250,13 @@ async fn a_job_goes_step_by_step() {
 }
 
 /// A simulation of a Job whose pods terminate at random, while its controller may crash between any two writes.
-struct Story {
+struct Simulation {
     random: StdRng,
     now: Timestamp,
     /// The final phase of each pod, by UID.
-    ended: BTreeMap<String, &'static str>,
+    final_phases: BTreeMap<String, &'static str>,
     /// Whether a user deletes pods.
-    meddled: bool,
+    user_deletes_pods: bool,
 }
 
 fn the_job(cluster: &Snapshot) -> std::sync::Arc<Job> {
@@ -266,9 +273,9 @@ fn all_pods(cluster: &Snapshot) -> Vec<std::sync::Arc<Pod>> {
         .collect()
 }
 
-impl Story {
-    /// Reconciles the Job, and applies all or only the start of the plan.
-    async fn control(
+impl Simulation {
+    /// Reconciles the Job and applies the plan. It may stop before any write, as a crash would.
+    async fn reconcile_job(
         &mut self,
         cluster: &Snapshot,
         executor: &FakeExecutor,
@@ -304,7 +311,7 @@ impl Story {
     }
 
     /// Changes one pod at random.
-    async fn disturb(
+    async fn change_a_pod(
         &mut self,
         cluster: &Snapshot,
         executor: &FakeExecutor,
@@ -316,7 +323,7 @@ impl Story {
             return;
         }
         let mut pod = (*pods[self.random.random_range(0..pods.len())]).clone();
-        if self.meddled && self.random.random_range(0..6) == 0 {
+        if self.user_deletes_pods && self.random.random_range(0..6) == 0 {
             let _ = executor
                 .apply(epoch, "somebody", Action::delete(&pod))
                 .await;
@@ -338,7 +345,7 @@ impl Story {
             .is_ok()
             && phase != "Running"
         {
-            self.ended.insert(uid, phase);
+            self.final_phases.insert(uid, phase);
         }
     }
 }
@@ -346,17 +353,17 @@ impl Story {
 #[tokio::test]
 async fn every_terminated_pod_counts_once_whatever_happens() {
     for seed in 0..60 {
-        let mut story = Story {
+        let mut simulation = Simulation {
             random: StdRng::seed_from_u64(seed),
             now: time::now(),
-            ended: BTreeMap::new(),
-            meddled: seed % 3 == 0,
+            final_phases: BTreeMap::new(),
+            user_deletes_pods: seed % 3 == 0,
         };
-        let completions = story.random.random_range(1..6);
-        let parallelism = story.random.random_range(1..5);
-        let mode = ["NonIndexed", "Indexed"][story.random.random_range(0..2)];
-        let limit = [2, 1000][story.random.random_range(0..2)];
-        let replace = ["Failed", "TerminatingOrFailed"][story.random.random_range(0..2)];
+        let completions = simulation.random.random_range(1..6);
+        let parallelism = simulation.random.random_range(1..5);
+        let mode = ["NonIndexed", "Indexed"][simulation.random.random_range(0..2)];
+        let limit = [2, 1000][simulation.random.random_range(0..2)];
+        let replace = ["Failed", "TerminatingOrFailed"][simulation.random.random_range(0..2)];
         let spec = format!(
             "completions: {completions}\n  parallelism: {parallelism}\n  completionMode: {mode}\n  podReplacementPolicy: {replace}"
         );
@@ -369,7 +376,7 @@ async fn every_terminated_pod_counts_once_whatever_happens() {
             let new = the_job(&snapshot).status.clone().unwrap_or_default();
             assert!(
                 new.succeeded >= status.succeeded && new.failed >= status.failed,
-                "seed {seed}: a count fell"
+                "seed {seed}: a count decreased"
             );
             status = new;
             let active = all_pods(&snapshot)
@@ -377,26 +384,29 @@ async fn every_terminated_pod_counts_once_whatever_happens() {
                 .filter(|pod| crate::workload::pods::is_active(pod));
             assert!(
                 active.count() <= parallelism,
-                "seed {seed}: too many at once"
+                "seed {seed}: more active pods than the parallelism allows"
             );
             if super::conditions::is_finished(&the_job(&snapshot)) {
                 break;
             }
-            assert!(step < 4999, "seed {seed}: no end: {status:?}");
-            if story.random.random_range(0..2) == 0 {
-                story.control(&snapshot, &executor, epoch).await;
+            assert!(
+                step < 4999,
+                "seed {seed}: the Job never finished: {status:?}"
+            );
+            if simulation.random.random_range(0..2) == 0 {
+                simulation.reconcile_job(&snapshot, &executor, epoch).await;
             } else {
-                story.disturb(&snapshot, &executor, epoch).await;
+                simulation.change_a_pod(&snapshot, &executor, epoch).await;
             }
-            story.now = time::after(story.now, story.random.random_range(0..200));
+            simulation.now = time::after(simulation.now, simulation.random.random_range(0..200));
         }
         let complete = super::conditions::find(&status, "Complete").is_some();
         let count = |phase: &str| {
             i32::try_from(
-                story
-                    .ended
+                simulation
+                    .final_phases
                     .values()
-                    .filter(|ended| **ended == phase)
+                    .filter(|final_phase| **final_phase == phase)
                     .count(),
             )
             .unwrap()
@@ -407,16 +417,20 @@ async fn every_terminated_pod_counts_once_whatever_happens() {
             !complete || succeeded == completions,
             "seed {seed}: {succeeded} of {completions}"
         );
-        if complete && !story.meddled {
+        if complete && !simulation.user_deletes_pods {
             assert_eq!(
                 (succeeded, failed),
                 (count("Succeeded"), count("Failed")),
                 "seed {seed}"
             );
         }
-        let held = all_pods(&store.snapshot())
+        let with_finalizer = all_pods(&store.snapshot())
             .into_iter()
             .filter(|pod| super::member::has_finalizer(pod));
-        assert_eq!(held.count(), 0, "seed {seed}: pods are held");
+        assert_eq!(
+            with_finalizer.count(),
+            0,
+            "seed {seed}: pods still have the finalizer"
+        );
     }
 }

@@ -9,6 +9,9 @@
 //! A succeeded pod of an indexed Job is recorded in `completedIndexes` instead.
 //!
 //! Follows `trackJobStatusAndRemoveFinalizers` of `pkg/controller/job/job_controller.go`.
+//!
+//! `Work` is the Job with its pods, as one reconcile sees them. `Tally` holds its numbers of
+//! successes and failures. To *release* a pod is step 2.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +19,7 @@ use caravel_api::ObjectMetaExt;
 use k8s_openapi::api::batch::v1::{JobStatus, UncountedTerminatedPods};
 use k8s_openapi::api::core::v1::Pod;
 
-use super::completion::End;
+use super::completion::JobResult;
 use super::failure_policy::{self, Verdict};
 use super::indexes::Indexes;
 use super::manage::PodChanges;
@@ -26,34 +29,34 @@ use super::work::{Work, uncounted};
 use crate::query::outline::Outline;
 use crate::workload::pods;
 
-/// The maximum number of pods that a status lists, which take about 20 KB.
+/// The maximum number of pods that a status lists. That many UIDs take about 20 KB.
 const MAX_LISTED: usize = 500;
 
 /// Returns the Job's status after step 3: listed pods that have lost their finalizer are moved to the counters.
-pub fn settled(work: &Work<'_>) -> JobStatus {
-    let held: BTreeSet<&str> = work
+pub fn count_released_pods(work: &Work<'_>) -> JobStatus {
+    let with_finalizer: BTreeSet<&str> = work
         .pods
         .iter()
         .filter(|pod| member::has_finalizer(pod))
         .filter_map(|pod| pod.metadata.uid.as_deref())
         .collect();
-    let settle = |listed: &Option<Vec<String>>, counter: &mut Option<i32>| {
-        let (left, gone): (Vec<String>, Vec<String>) = listed
+    let move_to_counter = |listed: &Option<Vec<String>>, counter: &mut Option<i32>| {
+        let (still_listed, released): (Vec<String>, Vec<String>) = listed
             .iter()
             .flatten()
             .cloned()
-            .partition(|uid| held.contains(uid.as_str()));
-        let count = counter.unwrap_or(0) + i32::try_from(gone.len()).unwrap_or(i32::MAX);
+            .partition(|uid| with_finalizer.contains(uid.as_str()));
+        let count = counter.unwrap_or(0) + i32::try_from(released.len()).unwrap_or(i32::MAX);
         *counter = Some(count).filter(|count| *count > 0);
-        Some(left).filter(|left| !left.is_empty())
+        Some(still_listed).filter(|still_listed| !still_listed.is_empty())
     };
     let mut status = work.status.clone();
     let listed = uncounted(work.status);
-    let left = UncountedTerminatedPods {
-        succeeded: settle(&listed.succeeded, &mut status.succeeded),
-        failed: settle(&listed.failed, &mut status.failed),
+    let still_listed = UncountedTerminatedPods {
+        succeeded: move_to_counter(&listed.succeeded, &mut status.succeeded),
+        failed: move_to_counter(&listed.failed, &mut status.failed),
     };
-    status.uncounted_terminated_pods = Some(left);
+    status.uncounted_terminated_pods = Some(still_listed);
     if status.start_time.is_none() && !work.is_suspended() {
         status.start_time = Some(caravel_api::time::time(work.now));
     }
@@ -75,32 +78,36 @@ pub fn track(
     status: &mut JobStatus,
     work: &Work<'_>,
     tally: &Tally,
-    end: Option<&End>,
+    result: Option<&JobResult>,
     pod_changes: &PodChanges,
 ) -> Vec<Outline<Pod>> {
     let mut listed = status.uncounted_terminated_pods.take().unwrap_or_default();
-    let mut done: Vec<i32> = Vec::new();
+    let mut completed: Vec<i32> = Vec::new();
     let mut released = Vec::new();
     for pod in work.pods.iter().filter(|pod| member::has_finalizer(pod)) {
         if !work.is_listed(pod) {
             let length = |list: &Option<Vec<String>>| list.as_ref().map_or(0, Vec::len);
             let full =
-                done.len() + length(&listed.succeeded) + length(&listed.failed) >= MAX_LISTED;
-            if full || !may_release(work, tally, end, pod) {
+                completed.len() + length(&listed.succeeded) + length(&listed.failed) >= MAX_LISTED;
+            if full || !may_release(work, tally, result, pod) {
                 continue;
             }
             let uid = pod.metadata.uid().to_owned();
             if pods::phase(pod) == "Succeeded" {
-                match work.index(pod).filter(|index| tally.done.contains(*index)) {
-                    Some(index) => done.push(index),
+                match work
+                    .index(pod)
+                    .filter(|index| tally.completed_indexes.contains(*index))
+                {
+                    Some(index) => completed.push(index),
                     None if work.is_indexed() => {}
                     None => listed.succeeded.get_or_insert_default().push(uid),
                 }
-            } else if is_failure(work, end, pod) && work.is_fresh(pod) {
+            } else if is_failure(work, result, pod) && work.is_unrecorded(pod) {
                 listed.failed.get_or_insert_default().push(uid);
             }
         }
-        // This plan also deletes the pod, so an update would conflict. The next reconcile removes the finalizer.
+        // If this reconcile also deletes the pod, an update of it would conflict. The next
+        // reconcile removes its finalizer instead.
         if !pod_changes.stops(pod) {
             released.push(pod.clone());
         }
@@ -109,18 +116,19 @@ pub fn track(
     if work.is_indexed() {
         let completions = work.spec.completions.unwrap_or(0);
         let before = work.status.completed_indexes.as_deref().unwrap_or_default();
-        let done = Indexes::parse(before, completions).and(&done.into_iter().collect());
-        status.succeeded = Some(done.count()).filter(|count| *count > 0);
-        status.completed_indexes = Some(done.to_string()).filter(|text| !text.is_empty());
-        status.failed_indexes = tally.lost.as_ref().map(Indexes::to_string);
+        let completed = Indexes::parse(before, completions).union(&completed.into_iter().collect());
+        status.succeeded = Some(completed.count()).filter(|count| *count > 0);
+        status.completed_indexes = Some(completed.to_string()).filter(|text| !text.is_empty());
+        status.failed_indexes = tally.failed_indexes.as_ref().map(Indexes::to_string);
     }
     released
 }
 
-/// Whether the pod's finalizer may be removed once it is listed. It is kept while the pod runs, and while a replacement
-/// has yet to inherit its failure counts.
-fn may_release(work: &Work<'_>, tally: &Tally, end: Option<&End>, pod: &Pod) -> bool {
-    if work.is_deleting || end.is_some() || pods::phase(pod) == "Succeeded" {
+/// Whether the pod's finalizer may be removed once the pod is listed. The finalizer stays while the
+/// pod runs. With `backoffLimitPerIndex`, it also stays on a failed pod until the replacement
+/// exists, because the replacement copies the failure counts from that pod's annotations.
+fn may_release(work: &Work<'_>, tally: &Tally, result: Option<&JobResult>, pod: &Pod) -> bool {
+    if work.is_deleting || result.is_some() || pods::phase(pod) == "Succeeded" {
         return true;
     }
     let kept = member::index(pod).and_then(|index| tally.replaceable.get(&index));
@@ -128,8 +136,8 @@ fn may_release(work: &Work<'_>, tally: &Tally, end: Option<&End>, pod: &Pod) -> 
 }
 
 /// Whether the pod counts as a failure. When a Job fails, so do all of its running pods.
-fn is_failure(work: &Work<'_>, end: Option<&End>, pod: &Pod) -> bool {
-    let failed = work.has_failed(pod) || end.is_some_and(|end| !end.success);
+fn is_failure(work: &Work<'_>, result: Option<&JobResult>, pod: &Pod) -> bool {
+    let failed = work.has_failed(pod) || result.is_some_and(|result| !result.success);
     let policy = work.spec.pod_failure_policy.as_ref();
-    failed && failure_policy::judge(policy, pod) != Verdict::Ignored
+    failed && failure_policy::evaluate(policy, pod) != Verdict::Ignored
 }

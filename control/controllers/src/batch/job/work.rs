@@ -1,4 +1,7 @@
 //! A Job and its pods, as one reconcile sees them.
+//!
+//! Each pod has a tracking finalizer until the Job's status records its result. An `Outline` is a
+//! copy of an object without its large fields.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -31,7 +34,7 @@ pub struct Work<'a> {
 
 static NO_SPEC: LazyLock<JobSpec> = LazyLock::new(JobSpec::default);
 static NO_STATUS: LazyLock<JobStatus> = LazyLock::new(JobStatus::default);
-static NONE: UncountedTerminatedPods = UncountedTerminatedPods {
+static NO_UNCOUNTED_PODS: UncountedTerminatedPods = UncountedTerminatedPods {
     failed: None,
     succeeded: None,
 };
@@ -80,13 +83,14 @@ impl<'a> Work<'a> {
     }
 
     /// Whether a pod is replaced only once it has terminated, and not as soon as it is terminating.
-    pub fn waits_for_end(&self) -> bool {
+    pub fn waits_for_termination(&self) -> bool {
         self.spec.pod_replacement_policy.as_deref() == Some("Failed")
             || self.spec.pod_failure_policy.is_some()
     }
 
-    /// Whether the pod counts as failed. Unless the Job waits for termination, a terminating pod does, since it may
-    /// never report a final phase. A pod that is deleted along with its Job does not.
+    /// Whether the pod counts as failed. A terminating pod counts as failed, since it may never
+    /// report a final phase, unless the Job waits for termination. A pod that is deleted along with
+    /// its Job never counts as failed.
     pub fn has_failed(&self, pod: &Pod) -> bool {
         let is_deleted = pod.metadata.deletion_timestamp.is_some();
         if is_deleted && self.is_deleting {
@@ -95,7 +99,7 @@ impl<'a> Work<'a> {
         match pods::phase(pod) {
             "Failed" => true,
             "Succeeded" => false,
-            _ => !self.waits_for_end() && is_deleted,
+            _ => !self.waits_for_termination() && is_deleted,
         }
     }
 
@@ -106,12 +110,13 @@ impl<'a> Work<'a> {
     }
 
     /// Whether the pod's result is still to be recorded. A pod without the finalizer has already been handled.
-    pub fn is_fresh(&self, pod: &Pod) -> bool {
+    pub fn is_unrecorded(&self, pod: &Pod) -> bool {
         member::has_finalizer(pod)
             && !self.is_listed(pod)
             && (!self.is_indexed() || self.index(pod).is_some())
     }
 
+    /// Whether the pod is in `status.uncountedTerminatedPods`.
     pub fn is_listed(&self, pod: &Pod) -> bool {
         let uid = pod.metadata.uid();
         self.listed.contains(uid)
@@ -126,5 +131,8 @@ impl<'a> Work<'a> {
 
 /// The terminated pods that the status lists and has not added to its counters yet.
 pub fn uncounted(status: &JobStatus) -> &UncountedTerminatedPods {
-    status.uncounted_terminated_pods.as_ref().unwrap_or(&NONE)
+    status
+        .uncounted_terminated_pods
+        .as_ref()
+        .unwrap_or(&NO_UNCOUNTED_PODS)
 }

@@ -2,6 +2,9 @@
 //! terminated.
 //!
 //! Follows `podsShouldBeOnNode` of `pkg/controller/daemon/daemon_controller.go`.
+//!
+//! `Daemon` is the DaemonSet with its nodes and pods, as one reconcile sees them. A pod is *new* if
+//! it has the current template, and otherwise *old*.
 
 use super::rollout::surges;
 use super::{Daemon, NodePods, PodChanges, event};
@@ -11,30 +14,37 @@ use crate::workload::{backoff, pods};
 
 pub fn decide<'a>(daemon: &Daemon<'a>, plan: &mut Plan) -> PodChanges<'a> {
     let mut changes = PodChanges::default();
-    for place in &daemon.places {
-        if place.pods.is_empty() {
-            if place.fitness.wanted {
-                changes.create.push(place.node.clone());
+    for node in &daemon.nodes {
+        if node.pods.is_empty() {
+            if node.fitness.should_run {
+                changes.create.push(node.name.clone());
             }
-        } else if place.fitness.tolerated {
+        } else if node.fitness.should_continue_running {
             let Remaining {
                 running,
                 is_backing_off,
-            } = delete_terminated(daemon, place, &mut changes, plan);
-            // Upstream creates a pod during the back-off too, so its failed pods pile up and take hours to delete.
-            if surges(daemon.set) && running.is_empty() && place.fitness.wanted && !is_backing_off {
-                changes.create.push(place.node.clone());
+            } = delete_terminated(daemon, node, &mut changes, plan);
+            // With `maxSurge`, a terminated pod is replaced without waiting for its deletion, but
+            // not during the back-off. Upstream creates a pod then too, so its failed pods pile up
+            // and take hours to delete.
+            if surges(daemon.set)
+                && running.is_empty()
+                && node.fitness.should_run
+                && !is_backing_off
+            {
+                changes.create.push(node.name.clone());
             }
             delete_duplicates(daemon, running, &mut changes);
         } else {
-            let doomed = place.pods.iter();
-            let doomed = doomed.filter(|pod| !pod.is_terminating());
-            changes.delete.extend(doomed.copied());
+            let to_delete = node.pods.iter();
+            let to_delete = to_delete.filter(|pod| !pod.is_terminating());
+            changes.delete.extend(to_delete.copied());
         }
     }
     changes
 }
 
+/// The state of a node after its terminated pods were handled.
 struct Remaining<'a> {
     running: Vec<Member<'a>>,
     /// Whether a failed pod waits for its replacement.
@@ -44,12 +54,12 @@ struct Remaining<'a> {
 /// Deletes a node's terminated pods, the failed ones after a back-off. Returns the pods that remain.
 fn delete_terminated<'a>(
     daemon: &Daemon<'_>,
-    place: &NodePods<'a>,
+    node: &NodePods<'a>,
     changes: &mut PodChanges<'a>,
     plan: &mut Plan,
 ) -> Remaining<'a> {
     let (mut running, mut is_backing_off) = (Vec::new(), false);
-    for pod in &place.pods {
+    for pod in &node.pods {
         if pod.is_terminating() {
             continue;
         }
@@ -57,26 +67,25 @@ fn delete_terminated<'a>(
             running.push(*pod);
             continue;
         };
-        let which = format!(
+        let description = format!(
             "daemon pod {} on node {}",
             pod.entry.key.object(),
-            place.node
+            node.name
         );
         match pods::phase(&finished) {
             "Failed" => {
                 // A pod with an old template is replaced without back-off, since the new template may fix the failure.
-                if daemon.is_new(pod)
-                    && !backoff::DAEMONS.try_replace(plan, &place.node, daemon.now)
+                if daemon.is_new(pod) && !backoff::DAEMONS.try_replace(plan, &node.name, daemon.now)
                 {
                     is_backing_off = true;
                     continue;
                 }
-                let message = format!("Found failed {which}, will try to kill it");
+                let message = format!("Found failed {description}, will try to kill it");
                 plan.push(event(daemon, true, "FailedDaemonPod", message));
                 changes.delete.push(*pod);
             }
             _ => {
-                let message = format!("Found succeeded {which}, will try to delete it");
+                let message = format!("Found succeeded {description}, will try to delete it");
                 plan.push(event(daemon, false, "SucceededDaemonPod", message));
                 changes.delete.push(*pod);
             }
@@ -99,8 +108,8 @@ fn delete_duplicates<'a>(
         changes.delete.extend(running.into_iter().skip(1));
         return;
     }
-    // Upstream sorts by age alone, which deletes the ready pod if the leader's clock was set back between the two
-    // creations.
+    // Ready pods are preferred. Upstream sorts by age alone, and so deletes the ready pod if the
+    // leader's clock was set back between the two creations.
     running.sort_by_key(|pod| !pod.summary.is_ready);
     let (new, old): (Vec<_>, Vec<_>) = running.into_iter().partition(|pod| daemon.is_new(pod));
     if let (Some(new), Some(old)) = (new.first(), old.first())

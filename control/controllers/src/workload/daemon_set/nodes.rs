@@ -30,7 +30,9 @@ const TOLERATED: &[(&str, &str)] = &[
 /// A pod with `hostNetwork` also tolerates this taint, since it does not need the pod network.
 const TOLERATED_ON_HOST: (&str, &str) = ("node.kubernetes.io/network-unavailable", "NoSchedule");
 
-/// Every node, reduced to its labels and taints: each DaemonSet reads them all, and whole Nodes would overflow the decode cache.
+/// Every node, reduced to its name, labels and taints. The store keeps this `View` up to date. Each
+/// reconcile of a DaemonSet reads all nodes, and complete Nodes would not fit in the cache of
+/// decoded objects.
 #[derive(Clone, Default)]
 pub struct Placements(pub imbl::OrdMap<String, Arc<Node>>);
 
@@ -65,15 +67,15 @@ pub struct Rules {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fitness {
     /// The node should run a pod (upstream's `shouldRun`).
-    pub wanted: bool,
+    pub should_run: bool,
     /// A pod that is already on the node may stay (upstream's `shouldContinueRunning`).
-    pub tolerated: bool,
+    pub should_continue_running: bool,
 }
 
 impl Rules {
     pub fn of(set: &DaemonSet) -> Self {
         let mut spec = set.spec.template.spec.clone().unwrap_or_default();
-        tolerate(&mut spec);
+        add_tolerations(&mut spec);
         Rules {
             node: spec.node_name.clone().filter(|node| !node.is_empty()),
             rules: NodeRules::read(&spec),
@@ -81,40 +83,40 @@ impl Rules {
         }
     }
 
-    pub fn judge(&self, node: &Node) -> Fitness {
+    pub fn fitness(&self, node: &Node) -> Fitness {
         static NONE: BTreeMap<String, String> = BTreeMap::new();
         let name = node.metadata.name();
         let labels = node.metadata.labels.as_ref().unwrap_or(&NONE);
         if self.node.as_deref().is_some_and(|only| only != name) || !self.rules.allow(name, labels)
         {
             return Fitness {
-                wanted: false,
-                tolerated: false,
+                should_run: false,
+                should_continue_running: false,
             };
         }
         let taints = node
             .spec
             .iter()
             .flat_map(|spec| spec.taints.iter().flatten());
-        let repels = |taint: &&Taint| !is_tolerated(taint, &self.tolerations);
-        let repelling: Vec<&str> = taints
-            .filter(repels)
+        let is_untolerated = |taint: &&Taint| !is_tolerated(taint, &self.tolerations);
+        let untolerated_effects: Vec<&str> = taints
+            .filter(is_untolerated)
             .map(|taint| taint.effect.as_str())
             .collect();
-        let tolerated = !repelling.contains(&"NoExecute");
+        let should_continue_running = !untolerated_effects.contains(&"NoExecute");
         Fitness {
-            wanted: tolerated && !repelling.contains(&"NoSchedule"),
-            tolerated,
+            should_run: should_continue_running && !untolerated_effects.contains(&"NoSchedule"),
+            should_continue_running,
         }
     }
 }
 
 /// Adds the tolerations that every DaemonSet pod gets.
-fn tolerate(spec: &mut PodSpec) {
+fn add_tolerations(spec: &mut PodSpec) {
     let on_host = (spec.host_network == Some(true)).then_some(TOLERATED_ON_HOST);
     let tolerations = spec.tolerations.get_or_insert_default();
     for (key, effect) in TOLERATED.iter().copied().chain(on_host) {
-        let all = Toleration {
+        let unlimited = Toleration {
             key: Some(key.to_owned()),
             operator: Some("Exists".to_owned()),
             effect: Some(effect.to_owned()),
@@ -122,11 +124,12 @@ fn tolerate(spec: &mut PodSpec) {
         };
         // This replaces a toleration of the same taint, which may be limited by `tolerationSeconds`.
         let same = |other: &&mut Toleration| {
-            (&other.key, &other.operator, &other.effect) == (&all.key, &all.operator, &all.effect)
+            (&other.key, &other.operator, &other.effect)
+                == (&unlimited.key, &unlimited.operator, &unlimited.effect)
         };
         match tolerations.iter_mut().find(same) {
-            Some(known) => *known = all,
-            None => tolerations.push(all),
+            Some(existing) => *existing = unlimited,
+            None => tolerations.push(unlimited),
         }
     }
 }
@@ -157,7 +160,7 @@ pub fn pod(set: &DaemonSet, hash: &str, node: &str) -> Pod {
         labels.insert("pod-template-generation".to_owned(), generation.clone());
     }
     let spec = pod.spec.get_or_insert_default();
-    tolerate(spec);
+    add_tolerations(spec);
     let affinity = spec.affinity.get_or_insert_default();
     let affinity = affinity.node_affinity.get_or_insert_default();
     // The template's own required affinity can be replaced, because it was evaluated when the node was chosen.

@@ -1,6 +1,9 @@
 //! Replaces pods of old templates, within `maxUnavailable` or `maxSurge`.
 //!
 //! Follows `rollingUpdate` of `pkg/controller/daemon/update.go`.
+//!
+//! `Daemon` is the DaemonSet with its nodes and pods, as one reconcile sees them. A pod is *new* if
+//! it has the current template, and otherwise *old*.
 
 use k8s_openapi::api::apps::v1::{DaemonSet, RollingUpdateDaemonSet};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -15,17 +18,17 @@ fn rolling(set: &DaemonSet) -> Option<&RollingUpdateDaemonSet> {
 
 fn surge(set: &DaemonSet, nodes: usize) -> usize {
     let surge = rolling(set).and_then(|rolling| rolling.max_surge.as_ref());
-    share(surge.unwrap_or(&IntOrString::Int(0)), nodes)
+    resolve_limit(surge.unwrap_or(&IntOrString::Int(0)), nodes)
 }
 
 fn unavailable(set: &DaemonSet, nodes: usize) -> usize {
     let unavailable = rolling(set).and_then(|rolling| rolling.max_unavailable.as_ref());
-    share(unavailable.unwrap_or(&IntOrString::Int(1)), nodes)
+    resolve_limit(unavailable.unwrap_or(&IntOrString::Int(1)), nodes)
 }
 
 /// Resolves a number or a percentage of `nodes`. Both limits are rounded up, so that a rollout can
 /// always start.
-fn share(value: &IntOrString, nodes: usize) -> usize {
+fn resolve_limit(value: &IntOrString, nodes: usize) -> usize {
     let nodes = i32::try_from(nodes).unwrap_or(i32::MAX);
     usize::try_from(resolve(Some(value), nodes, true)).unwrap_or(0)
 }
@@ -36,20 +39,21 @@ pub fn surges(set: &DaemonSet) -> bool {
 }
 
 pub fn decide<'a>(daemon: &Daemon<'a>) -> PodChanges<'a> {
-    let wanted = daemon.places.iter().filter(|place| place.fitness.wanted);
+    let wanted = daemon.nodes.iter().filter(|node| node.fitness.should_run);
     let wanted = wanted.count();
     match surge(daemon.set, wanted) {
+        // At least one pod may be unavailable, or the rollout could never start.
         0 => replace(daemon, unavailable(daemon.set, wanted).max(wanted.min(1))),
         surge => replace_with_surge(daemon, surge, wanted),
     }
 }
 
 /// A node's new pod and its old pod, ignoring terminating ones.
-fn pair<'a, 'p>(
+fn new_and_old_pod<'a, 'p>(
     daemon: &Daemon<'_>,
-    place: &'p NodePods<'a>,
+    node: &'p NodePods<'a>,
 ) -> (Option<&'p Member<'a>>, Option<&'p Member<'a>>) {
-    let mut staying = place.pods.iter().filter(|pod| !pod.is_terminating());
+    let mut staying = node.pods.iter().filter(|pod| !pod.is_terminating());
     let new = staying.clone().find(|pod| daemon.is_new(pod));
     (new, staying.find(|pod| !daemon.is_new(pod)))
 }
@@ -57,9 +61,9 @@ fn pair<'a, 'p>(
 /// Rolls out without a surge: deletes old pods, which a later reconcile replaces.
 fn replace<'a>(daemon: &Daemon<'a>, max_unavailable: usize) -> PodChanges<'a> {
     let (mut unavailable_nodes, mut broken, mut candidates) = (0, Vec::new(), Vec::new());
-    let concerned = |place: &&NodePods<'_>| place.fitness.wanted || !place.pods.is_empty();
-    for place in daemon.places.iter().filter(concerned) {
-        match pair(daemon, place) {
+    let is_relevant = |node: &&NodePods<'_>| node.fitness.should_run || !node.pods.is_empty();
+    for node in daemon.nodes.iter().filter(is_relevant) {
+        match new_and_old_pod(daemon, node) {
             (None, Some(old)) if daemon.is_available(old) => candidates.push(*old),
             // The old pod is unavailable anyway, so it is replaced regardless of the limit.
             (None, Some(old)) => {
@@ -84,17 +88,17 @@ fn replace_with_surge<'a>(daemon: &Daemon<'a>, max_surge: usize, wanted: usize) 
     let mut changes = PodChanges::default();
     let (mut surging, mut available) = (0, 0);
     let (mut candidates, mut misplaced) = (Vec::new(), Vec::new());
-    for place in &daemon.places {
-        let (new, old) = pair(daemon, place);
-        let serves = old.or(new).is_some_and(|pod| daemon.is_available(pod));
-        available += usize::from(serves);
+    for node in &daemon.nodes {
+        let (new, old) = new_and_old_pod(daemon, node);
+        let has_available_pod = old.or(new).is_some_and(|pod| daemon.is_available(pod));
+        available += usize::from(has_available_pod);
         match (new, old) {
             (_, None) => {}
             (Some(new), Some(old)) if daemon.is_available(new) => changes.delete.push(*old),
             (Some(_), Some(_)) => surging += 1,
-            (None, Some(old)) => match (place.fitness.wanted, serves) {
-                (true, true) => candidates.push(place.node.clone()),
-                (true, false) => changes.create.push(place.node.clone()),
+            (None, Some(old)) => match (node.fitness.should_run, has_available_pod) {
+                (true, true) => candidates.push(node.name.clone()),
+                (true, false) => changes.create.push(node.name.clone()),
                 (false, true) => misplaced.push(*old),
                 (false, false) => changes.delete.push(*old),
             },

@@ -1,4 +1,7 @@
 //! Tests which pods are created and deleted on each node, and that a rollout keeps its limits.
+//!
+//! Expected results are *plans* as text: one line for each write of the reconcile, and `again at`
+//! for a requeue.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +32,7 @@ spec:
     )
 }
 
-/// The ControllerRevision of a [`set`] with no additional fields. Its hash is `now`.
+/// The ControllerRevision of a [`set`] with no additional fields. Its hash is the string `now`.
 fn revision(image: &str) -> String {
     format!(
         "
@@ -48,6 +51,7 @@ fn node(name: &str, taints: &str) -> String {
     )
 }
 
+/// A pod on `node`. It is up to date if `hash` is `now`, and any other hash means an old template.
 fn pod(node: &str, hash: &str, phase: &str, ready: bool) -> String {
     let ready = if ready { "True" } else { "False" };
     format!(
@@ -66,28 +70,28 @@ async fn each_node_has_its_pod() {
     let rolling = "type: RollingUpdate, rollingUpdate: {maxUnavailable: 1, maxSurge: 0}";
     let surging = "type: RollingUpdate, rollingUpdate: {maxUnavailable: 0, maxSurge: 1}";
     let status = "status daemonset a/d\n";
-    let two = || vec![node("m", ""), node("n", ""), revision("v1")];
-    let with = |strategy: &str, objects: Vec<String>| {
-        let mut all = two();
+    let base_objects = || vec![node("m", ""), node("n", ""), revision("v1")];
+    let on_two_nodes = |strategy: &str, objects: Vec<String>| {
+        let mut all = base_objects();
         all.push(set("v1", strategy, ""));
         all.extend(objects);
         all
     };
-    for (story, objects, expected) in [
-        ("the template is remembered first", vec![set("v1", rolling, ""), node("n", "")], "create controllerrevision a/d-*\n".to_owned()),
-        ("one each", with(rolling, vec![]), format!("create pod a/d-*\ncreate pod a/d-*\n{status}")),
-        ("not where a taint repels", vec![set("v1", rolling, ""), revision("v1"), node("m", "{key: k, effect: NoSchedule}"), node("n", "{key: node.kubernetes.io/not-ready, effect: NoExecute}")], format!("create pod a/d-*\n{status}")),
-        ("one may stay where none would go", vec![set("v1", rolling, ""), revision("v1"), node("m", "{key: k, effect: NoSchedule}"), pod("m", "now", "Running", true)], status.to_owned()),
-        ("but not if it is driven away", vec![set("v1", rolling, ""), revision("v1"), node("m", "{key: k, effect: NoExecute}"), pod("m", "now", "Running", true)], format!("delete pod a/m-now\n{status}")),
-        ("a failed one is replaced", with(rolling, vec![pod("m", "now", "Running", true), pod("n", "now", "Failed", false)]), format!("event Warning FailedDaemonPod: Found failed daemon pod a/n-now on node n, will try to kill it\ndelete pod a/n-now\n{status}")),
-        ("old ones go one by one", with(rolling, vec![pod("m", "old", "Running", true), pod("n", "old", "Running", true)]), format!("delete pod a/m-old\n{status}")),
-        ("while all others serve", with(rolling, vec![pod("m", "now", "Running", false), pod("n", "old", "Running", true)]), status.to_owned()),
-        ("one that serves nobody goes at once", with(rolling, vec![pod("m", "now", "Running", false), pod("n", "old", "Running", false)]), format!("delete pod a/n-old\n{status}")),
-        ("new ones come first with a surge", with(surging, vec![pod("m", "old", "Running", true), pod("n", "old", "Running", true)]), format!("create pod a/d-*\n{status}")),
-        ("the old one goes when the new one serves", with(surging, vec![pod("m", "old", "Running", true), pod("m", "now", "Running", true), pod("n", "old", "Running", true)]), format!("delete pod a/m-old\n{status}")),
-        ("of two old ones the ready one stays", with(surging, vec![pod("m", "broken", "Pending", false), pod("m", "old", "Running", true).replace("namespace: a,", "namespace: a, creationTimestamp: 2026-01-01T00:00:30Z,"), pod("n", "now", "Running", true)]), format!("delete pod a/m-broken\n{status}")),
-        ("nothing is replaced but by hand", with("type: OnDelete", vec![pod("m", "old", "Running", true), pod("n", "old", "Running", true)]), status.to_owned()),
-        ("one that waits for a node that is gone", with(rolling, vec![pod("m", "now", "Running", true), pod("n", "now", "Running", true), pod("x", "now", "Pending", false).replace("nodeName: x", "affinity: {nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{matchFields: [{key: metadata.name, operator: In, values: [x]}]}]}}}")]), format!("delete pod a/x-now\n{status}")),
+    for (case, objects, expected) in [
+        ("the ControllerRevision is created before any pod", vec![set("v1", rolling, ""), node("n", "")], "create controllerrevision a/d-*\n".to_owned()),
+        ("each node gets a pod", on_two_nodes(rolling, vec![]), format!("create pod a/d-*\ncreate pod a/d-*\n{status}")),
+        ("a node with an untolerated taint gets no pod", vec![set("v1", rolling, ""), revision("v1"), node("m", "{key: k, effect: NoSchedule}"), node("n", "{key: node.kubernetes.io/not-ready, effect: NoExecute}")], format!("create pod a/d-*\n{status}")),
+        ("an existing pod stays despite a NoSchedule taint", vec![set("v1", rolling, ""), revision("v1"), node("m", "{key: k, effect: NoSchedule}"), pod("m", "now", "Running", true)], status.to_owned()),
+        ("an existing pod is deleted for a NoExecute taint", vec![set("v1", rolling, ""), revision("v1"), node("m", "{key: k, effect: NoExecute}"), pod("m", "now", "Running", true)], format!("delete pod a/m-now\n{status}")),
+        ("a failed pod is deleted", on_two_nodes(rolling, vec![pod("m", "now", "Running", true), pod("n", "now", "Failed", false)]), format!("event Warning FailedDaemonPod: Found failed daemon pod a/n-now on node n, will try to kill it\ndelete pod a/n-now\n{status}")),
+        ("old pods are deleted one at a time", on_two_nodes(rolling, vec![pod("m", "old", "Running", true), pod("n", "old", "Running", true)]), format!("delete pod a/m-old\n{status}")),
+        ("no old pod is deleted while a new one is unavailable", on_two_nodes(rolling, vec![pod("m", "now", "Running", false), pod("n", "old", "Running", true)]), status.to_owned()),
+        ("an unavailable old pod is deleted regardless of maxUnavailable", on_two_nodes(rolling, vec![pod("m", "now", "Running", false), pod("n", "old", "Running", false)]), format!("delete pod a/n-old\n{status}")),
+        ("with maxSurge, a new pod is created before the old one is deleted", on_two_nodes(surging, vec![pod("m", "old", "Running", true), pod("n", "old", "Running", true)]), format!("create pod a/d-*\n{status}")),
+        ("with maxSurge, the old pod is deleted once the new one is available", on_two_nodes(surging, vec![pod("m", "old", "Running", true), pod("m", "now", "Running", true), pod("n", "old", "Running", true)]), format!("delete pod a/m-old\n{status}")),
+        ("of two old pods on a node, the ready one is kept", on_two_nodes(surging, vec![pod("m", "broken", "Pending", false), pod("m", "old", "Running", true).replace("namespace: a,", "namespace: a, creationTimestamp: 2026-01-01T00:00:30Z,"), pod("n", "now", "Running", true)]), format!("delete pod a/m-broken\n{status}")),
+        ("with OnDelete, old pods are not replaced", on_two_nodes("type: OnDelete", vec![pod("m", "old", "Running", true), pod("n", "old", "Running", true)]), status.to_owned()),
+        ("a pending pod whose node was deleted is deleted", on_two_nodes(rolling, vec![pod("m", "now", "Running", true), pod("n", "now", "Running", true), pod("x", "now", "Pending", false).replace("nodeName: x", "affinity: {nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{matchFields: [{key: metadata.name, operator: In, values: [x]}]}]}}}")]), format!("delete pod a/x-now\n{status}")),
     ] {
         let objects: Vec<String> = std::iter::once(NAMESPACE.to_owned()).chain(objects).collect();
         let text = plan(&super::CONTROLLER, "a/d", &objects).await;
@@ -95,7 +99,7 @@ async fn each_node_has_its_pod() {
             .lines()
             .map(|line| if line.starts_with("create controllerrevision a/d-") { "create controllerrevision a/d-*\n".to_owned() } else { format!("{line}\n") })
             .collect();
-        assert_eq!(text, expected, "{story}");
+        assert_eq!(text, expected, "{case}");
     }
 }
 
@@ -176,6 +180,7 @@ async fn a_rollout_keeps_its_limits() {
             if done(&snapshot) {
                 break;
             }
+            // For each node, the number of its pods, and how many of them are ready.
             let mut by_node: BTreeMap<String, (i32, i32)> = BTreeMap::new();
             for pod in all_pods(&snapshot) {
                 let here = by_node

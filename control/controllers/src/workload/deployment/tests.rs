@@ -1,4 +1,8 @@
-//! The steps of a rollout, also while the status of a ReplicaSet lags behind its spec.
+//! Tests the steps of a Deployment's rollout, including those in which the status of a ReplicaSet
+//! lags behind its spec.
+//!
+//! Expected results are *plans* as text: one line for each write of the reconcile, and `again at`
+//! for a requeue.
 
 use crate::testing::plan;
 
@@ -16,6 +20,8 @@ spec:
   template: {metadata: {labels: {app: web}}, spec: {containers: [{name: c, image: IMAGE}]}}
 status: {observedGeneration: 1, replicas: 4, updatedReplicas: 4, readyReplicas: 4, availableReplicas: 4}
 ";
+/// A ReplicaSet of the Deployment. Its numbers are `spec.replicas`, the available replicas in its
+/// status, and its revision.
 fn set(name: &str, image: &str, replicas: i32, available: i32, revision: i32) -> String {
     format!("
 apiVersion: apps/v1
@@ -37,6 +43,8 @@ status: {{replicas: {replicas}, availableReplicas: {available}, readyReplicas: {
 ")
 }
 
+/// The Deployment with this image, and with each text replacement in `edit` applied. Replacing
+/// `'1'` by `'2'` sets its revision annotation to 2.
 fn web(image: &str, edit: &[(&str, &str)]) -> String {
     edit.iter()
         .fold(WEB.replace("IMAGE", image), |text, (from, to)| {
@@ -163,7 +171,9 @@ async fn a_stale_status_never_justifies_a_scale_down() {
     let older = |replicas, available| set("zero", "v0", replicas, available, 0);
     let new = |replicas, available| set("two", "v2", replicas, available, 2);
     let unobserved = |set: String| set.replace("observedGeneration: 1", "observedGeneration: 0");
-    // Three pods must stay available.
+    // The Deployment has four replicas and a `maxUnavailable` of 1, so three pods must stay
+    // available. A set with more available pods than replicas still counts pods that it has
+    // deleted.
     for (story, sets, expected) in [
         (
             "the old set counts deleted pods",

@@ -3,6 +3,9 @@
 //!
 //! Follows `pkg/controller/statefulset/stateful_pod_control.go`. A claim that is to be deleted with the set or with a
 //! pod gets an owner reference to it, and the garbage collector deletes the claim.
+//!
+//! `Stateful` is the StatefulSet with its pods, as one reconcile sees them. A `Plan` is the list of
+//! API writes that the reconcile returns.
 
 use std::collections::BTreeSet;
 
@@ -31,16 +34,17 @@ pub fn names(set: &StatefulSet, ordinal: i64) -> Vec<(&str, String)> {
 pub enum Claims {
     Ready,
     /// Some are missing, and the plan creates them.
-    Coming,
+    Creating,
     /// One is being deleted, or will be deleted with a previous pod. The next pod must wait for a new claim.
-    Going,
+    Terminating,
 }
 
-/// Creates at most `room` of a pod's missing claims, and subtracts their number from `room`.
+/// Creates a pod's missing claims. `budget` is the number of objects that this reconcile may still
+/// create, and is reduced accordingly.
 pub fn prepare(
     stateful: &Stateful<'_>,
     ordinal: i64,
-    room: &mut usize,
+    budget: &mut usize,
     plan: &mut Plan,
 ) -> Result<Claims, Undecodable> {
     let mut missing = Vec::new();
@@ -50,10 +54,10 @@ pub fn prepare(
             continue;
         };
         let pod = stateful.pods.get(&ordinal);
-        let is_stale =
-            deletes(stateful).scaled && refers(&found, &ClaimOwner::pod(stateful, ordinal));
+        let is_stale = retention_policy(stateful).deletes_on_scale_down
+            && has_owner(&found, &ClaimOwner::pod(stateful, ordinal));
         if pod.is_none() && is_stale {
-            return Ok(Claims::Going);
+            return Ok(Claims::Terminating);
         }
         if found.metadata.deletion_timestamp.is_some() {
             if pod.is_none() {
@@ -64,14 +68,14 @@ pub fn prepare(
                 );
                 plan.push(warning(stateful, "FailedCreate", message));
             }
-            return Ok(Claims::Going);
+            return Ok(Claims::Terminating);
         }
     }
     if missing.is_empty() {
         return Ok(Claims::Ready);
     }
-    missing.truncate(*room);
-    *room -= missing.len();
+    missing.truncate(*budget);
+    *budget -= missing.len();
     for (template, name) in missing {
         let set = stateful.shared.clone();
         let owner = owner(stateful, ordinal).map(|owner| owner.reference);
@@ -95,7 +99,7 @@ pub fn prepare(
             Action::create(&new(&set, template, name.clone(), owner.clone())).noted(note)
         }));
     }
-    Ok(Claims::Coming)
+    Ok(Claims::Creating)
 }
 
 fn warning(stateful: &Stateful<'_>, reason: &str, message: String) -> Action {
@@ -148,20 +152,20 @@ fn new(
 }
 
 /// The set's `persistentVolumeClaimRetentionPolicy`.
-struct Deletes {
+struct RetentionPolicy {
     /// `whenDeleted` is `Delete`: claims are deleted with the set.
-    deleted: bool,
+    deletes_with_set: bool,
     /// `whenScaled` is `Delete`: claims are deleted with a pod that a scale-down removes.
-    scaled: bool,
+    deletes_on_scale_down: bool,
 }
 
-fn deletes(stateful: &Stateful<'_>) -> Deletes {
+fn retention_policy(stateful: &Stateful<'_>) -> RetentionPolicy {
     let policy = &stateful.spec.persistent_volume_claim_retention_policy;
     let policy = policy.clone().unwrap_or_default();
     let deletes = |policy: Option<String>| policy.as_deref() == Some("Delete");
-    Deletes {
-        deleted: deletes(policy.when_deleted),
-        scaled: deletes(policy.when_scaled),
+    RetentionPolicy {
+        deletes_with_set: deletes(policy.when_deleted),
+        deletes_on_scale_down: deletes(policy.when_scaled),
     }
 }
 
@@ -191,42 +195,47 @@ impl ClaimOwner {
         ClaimOwner { reference }
     }
 
+    /// Whether the reference names this owner, regardless of its UID.
     fn is(&self, owner: &OwnerReference) -> bool {
-        let of = |owner: &OwnerReference| {
+        let identity = |owner: &OwnerReference| {
             (
                 owner.api_version.clone(),
                 owner.kind.clone(),
                 owner.name.clone(),
             )
         };
-        of(owner) == of(&self.reference)
+        identity(owner) == identity(&self.reference)
     }
 }
 
-fn refers(claim: &PersistentVolumeClaim, who: &ClaimOwner) -> bool {
+fn has_owner(claim: &PersistentVolumeClaim, claim_owner: &ClaimOwner) -> bool {
     let mut owners = claim.metadata.owner_references.iter().flatten();
-    owners.any(|owner| who.is(owner))
+    owners.any(|owner| claim_owner.is(owner))
 }
 
 /// The owner that the retention policy requires for this pod's claims, if any.
 fn owner(stateful: &Stateful<'_>, ordinal: i64) -> Option<ClaimOwner> {
-    let deletes = deletes(stateful);
-    if deletes.scaled && !stateful.range().contains(&ordinal) {
+    let policy = retention_policy(stateful);
+    if policy.deletes_on_scale_down && !stateful.range().contains(&ordinal) {
         Some(ClaimOwner::pod(stateful, ordinal))
     } else {
-        deletes.deleted.then(|| ClaimOwner::set(stateful))
+        policy.deletes_with_set.then(|| ClaimOwner::set(stateful))
     }
 }
 
 /// Updates the owner references of a pod's claims to match the retention policy.
-pub fn retain(stateful: &Stateful<'_>, ordinal: i64, plan: &mut Plan) -> Result<(), Undecodable> {
-    let wanted = owner(stateful, ordinal).map(|who| who.reference);
+pub fn apply_retention_policy(
+    stateful: &Stateful<'_>,
+    ordinal: i64,
+    plan: &mut Plan,
+) -> Result<(), Undecodable> {
+    let wanted = owner(stateful, ordinal).map(|claim_owner| claim_owner.reference);
     let ours = [
         ClaimOwner::set(stateful),
         ClaimOwner::pod(stateful, ordinal),
     ];
-    let policy = deletes(stateful);
-    let keeps = !policy.deleted && !policy.scaled;
+    let policy = retention_policy(stateful);
+    let keeps = !policy.deletes_with_set && !policy.deletes_on_scale_down;
     for (_, name) in names(stateful.set, ordinal) {
         let Some(found) = get(stateful, &name)? else {
             continue;
@@ -234,24 +243,30 @@ pub fn retain(stateful: &Stateful<'_>, ordinal: i64, plan: &mut Plan) -> Result<
         let owners = found.metadata.owner_references.clone().unwrap_or_default();
         // The policy does not apply to a claim that has another controller, or whose owner is an earlier set or pod of
         // the same name.
-        let is_foreign = |owner: &OwnerReference| match ours.iter().find(|who| who.is(owner)) {
-            Some(who) => who.reference.uid != owner.uid,
-            None => owner.controller == Some(true),
-        };
+        let is_foreign =
+            |owner: &OwnerReference| match ours.iter().find(|claim_owner| claim_owner.is(owner)) {
+                Some(claim_owner) => claim_owner.reference.uid != owner.uid,
+                None => owner.controller == Some(true),
+            };
         let conflicts = !keeps && owners.iter().any(is_foreign);
         if conflicts {
             let message = format!(
                 "PersistentVolumeClaim {name} has a conflicting OwnerReference that acts as a manging controller, the retention policy is ignored for this claim"
             );
             plan.push(warning(stateful, "ConflictingController", message));
-            // Without our reference, a claim whose other owner is gone would be collected.
-            let is_stale = |owner| is_foreign(owner) && ours.iter().any(|who| who.is(owner));
+            // If the claim refers to an earlier set or pod of the same name, it is left unchanged.
+            // That owner no longer exists, so removing the reference to the current one would make
+            // the garbage collector delete the claim.
+            let is_stale =
+                |owner| is_foreign(owner) && ours.iter().any(|claim_owner| claim_owner.is(owner));
             if owners.iter().any(is_stale) {
                 continue;
             }
         }
-        let is_ours =
-            |owner: &OwnerReference| ours.iter().any(|who| who.reference.uid == owner.uid);
+        let is_ours = |owner: &OwnerReference| {
+            ours.iter()
+                .any(|claim_owner| claim_owner.reference.uid == owner.uid)
+        };
         let mut new: Vec<OwnerReference> = owners
             .iter()
             .filter(|owner| !is_ours(owner))
@@ -275,7 +290,7 @@ pub fn retain(stateful: &Stateful<'_>, ordinal: i64, plan: &mut Plan) -> Result<
 /// Removes the set's owner reference from its claims if `whenDeleted` is `Retain`, even from those whose pod is missing
 /// or unhealthy. Returns whether it planned any update.
 pub fn release(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
-    if deletes(stateful).deleted {
+    if retention_policy(stateful).deletes_with_set {
         return Ok(false);
     }
     let templates = stateful.spec.volume_claim_templates.iter().flatten();

@@ -1,6 +1,12 @@
 //! Creates a StatefulSet's missing pods and deletes its surplus ones, in order or in parallel.
 //!
 //! Follows `processReplica` and `processCondemned` of `pkg/controller/statefulset/stateful_set_control.go`.
+//!
+//! `Stateful` is the StatefulSet with its pods, as one reconcile sees them. A reconcile writes
+//! nothing itself. It returns a *plan*: the API writes to make, in order. A write that fails stops
+//! the rest of the plan, unless it was added as *isolated*. As in upstream, a pod is *condemned* if
+//! its ordinal is outside the set's range. A pod is *healthy* if it is available and not
+//! terminating.
 
 use caravel_api::{Kind, ObjectMetaExt};
 use caravel_store::Undecodable;
@@ -27,21 +33,23 @@ pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecoda
 fn replicas(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
     let ordered = stateful.is_ordered();
     // The number of pods and claims that this plan may still create or wait for.
-    let mut room = BURST;
+    let mut budget = BURST;
     for ordinal in stateful.range() {
-        if room == 0 {
+        if budget == 0 {
             return Ok(false);
         }
         let Some(pod) = stateful.pods.get(&ordinal) else {
-            if claims::prepare(stateful, ordinal, &mut room, plan)? == Claims::Ready {
+            if claims::prepare(stateful, ordinal, &mut budget, plan)? == Claims::Ready {
                 if is_name_taken(stateful, ordinal) {
-                    // The refusal is reported and retried, and stops no other pod.
+                    // A pod that the set does not own has this name, so the creation will fail. It
+                    // is attempted anyway, so that the error is reported and retried. It is
+                    // isolated so that the other pods are still created.
                     plan.isolate([create(stateful, ordinal)]);
                 } else {
                     plan.push(create(stateful, ordinal));
                 }
             }
-            room = room.saturating_sub(1);
+            budget = budget.saturating_sub(1);
             if ordered {
                 return Ok(false);
             }
@@ -62,9 +70,9 @@ fn replicas(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodabl
             continue;
         }
         if pods::phase(pod) == "Pending" && !is_terminating(pod) {
-            claims::prepare(stateful, ordinal, &mut room, plan)?;
+            claims::prepare(stateful, ordinal, &mut budget, plan)?;
         }
-        claims::retain(stateful, ordinal, plan)?;
+        claims::apply_retention_policy(stateful, ordinal, plan)?;
         if ordered && !stateful.is_healthy(pod) {
             if recovery::is_stuck(stateful, ordinal, pod) {
                 plan.push(delete(stateful, pod));
@@ -82,10 +90,12 @@ fn condemned(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodab
     let condemned = stateful.pods.iter().rev();
     let condemned = condemned.filter(|(ordinal, _)| !range.contains(ordinal));
     for (ordinal, _) in condemned.clone() {
-        claims::retain(stateful, *ordinal, plan)?;
+        claims::apply_retention_policy(stateful, *ordinal, plan)?;
     }
-    // With `OrderedReady`, all pods in range are healthy by now. The lowest unhealthy condemned pod may be deleted, so
-    // that it blocks nothing. A terminated pod never becomes ready, so it neither waits nor is waited for.
+    // With `OrderedReady`, all pods in range are healthy by now. An unavailable condemned pod is
+    // normally not deleted until it recovers. The exception is the lowest unhealthy one, since the
+    // scale-down could otherwise wait for ever. A terminated pod never recovers, so it is deleted
+    // without waiting, and does not count as that lowest pod.
     let mut unhealthy = condemned
         .clone()
         .filter(|(_, pod)| !stateful.is_healthy(pod) && !pods::is_terminal(pod));
@@ -138,6 +148,7 @@ pub fn delete(stateful: &Stateful<'_>, pod: &Pod) -> Action {
     Action::delete(pod).noted(note)
 }
 
+/// The Events that report the success and the failure of creating or deleting a pod.
 fn note(set: &StatefulSet, verb: &str, pod: &Pod, reasons: (&'static str, &'static str)) -> Note {
     let about = format!(
         "{verb} Pod {} in StatefulSet {}",

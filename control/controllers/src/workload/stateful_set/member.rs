@@ -1,6 +1,10 @@
 //! The identity of a StatefulSet's pods: their ordinals and names, and the fields that are added to the template.
 //!
 //! Follows `newVersionedStatefulSetPod`, `updateIdentity` and `updateStorage` of `pkg/controller/statefulset`.
+//!
+//! `Stateful` is the StatefulSet with its pods, as one reconcile sees them. As in its status, the
+//! *update* revision has the newest template, and the *current* revision has the template from
+//! before the rollout. An `Outline` is a copy of an object without its large fields.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +25,8 @@ pub fn name(set: &StatefulSet, ordinal: i64) -> String {
     format!("{}-{ordinal}", set.metadata.name())
 }
 
-/// A pod's name as a DNS label, which ends with its ordinal. The set's own name may already have the maximum length.
+/// Converts a pod's name to a DNS label that still ends with the ordinal. The set's name is
+/// shortened if necessary, since it may already have a label's maximum length.
 fn host_name(pod: &str) -> String {
     let (set, ordinal) = pod.rsplit_once('-').unwrap_or_default();
     let set = names::shortened(set, names::MAX_LABEL - 1 - ordinal.len());
@@ -47,8 +52,10 @@ pub fn revision_for<'a>(
         Some(rolling) => {
             ordinal < stateful.range().start + i64::from(rolling.partition.unwrap_or(0))
         }
-        // Without a partition, a pod keeps the current revision until the rollout reaches it. Upstream derives the
-        // rollout's position from `status.currentReplicas`, which here may still count the pod that was just deleted.
+        // Without a partition, a pod keeps the current revision until the rollout, which proceeds
+        // from the highest ordinal downwards, reaches it. Upstream derives the rollout's position
+        // from `status.currentReplicas`. Here that may still count a pod that was just deleted, so
+        // the position is taken from the existing pods.
         None => stateful.rolling().is_some() && Some(ordinal) < stateful.highest_current,
     };
     if keeps_current {

@@ -2,6 +2,11 @@
 //!
 //! Upstream waits for such a pod to become ready even after a rollback, until somebody deletes it. Here a pod is replaced only
 //! if that cannot spread a bad template: a pod that is briefly unready in the middle of a rollout is left alone.
+//!
+//! `Stateful` is the StatefulSet with its pods, as one reconcile sees them. As in its status, the
+//! *update* revision has the newest template, and the *current* revision has the template from
+//! before the rollout. A pod with neither revision is from a rollout that was abandoned. A pod is
+//! *healthy* if it is available and not terminating.
 
 use caravel_api::time;
 use k8s_openapi::api::core::v1::Pod;
@@ -10,7 +15,8 @@ use super::{Stateful, has_revision, is_terminating};
 use crate::query::outline::Outline;
 use crate::workload::pods;
 
-/// A Ready condition that was last changed this soon after the pod's start has been false since then.
+/// If a pod's Ready condition is false and last changed within this many seconds of the pod's
+/// start, the pod has never been ready.
 const START_SECONDS: i64 = 2;
 
 /// Whether `pod`, the lowest one that is not available, is to be deleted so that it is created from the newest template.
@@ -33,10 +39,14 @@ pub fn is_stuck(stateful: &Stateful<'_>, ordinal: i64, pod: &Pod) -> bool {
         .map(|(_, pod)| pod);
     let is_updated = |pod: &Pod| has_revision(pod, &stateful.update);
     if has_revision(pod, &stateful.current) {
-        // This template has worked, or it is the set's first. The pod must be the next in the rollout's order.
+        // The pod's template has worked before, or is the set's first one, so the pod may only be
+        // briefly unready. It is replaced only if it cannot start, and the rollout would reach it
+        // next anyway.
         cannot_start(pod) && higher.all(|pod| is_updated(pod) && stateful.is_healthy(pod))
     } else {
-        // Its rollout was abandoned. The newest template must not be failing elsewhere, unless it is the proven one.
+        // The pod is from an abandoned rollout. It is replaced unless the newest template is
+        // failing in another pod. A rollback returns to a template that has worked, so then it is
+        // always replaced.
         is_rollback(stateful) || higher.all(|pod| !is_updated(pod) || stateful.is_healthy(pod))
     }
 }

@@ -1,6 +1,10 @@
 //! Computes a StatefulSet's status from its pods.
 //!
 //! Follows `updateStatus` and `completeRollingUpdate` of `pkg/controller/statefulset`.
+//!
+//! `Stateful` is the StatefulSet with its pods, as one reconcile sees them. As in its status, the
+//! *update* revision has the newest template, and the *current* revision has the template from
+//! before the rollout.
 
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetStatus};
 use k8s_openapi::api::core::v1::Pod;
@@ -10,13 +14,14 @@ use crate::engine::action::{Action, Plan};
 use crate::query::outline::Outline;
 use crate::workload::pods;
 
+/// Returns the new status, and requeues for the time at which the next pod becomes available.
 pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) -> StatefulSetStatus {
-    let count = |holds: &dyn Fn(&Pod) -> bool| {
-        let held = stateful
+    let count = |predicate: &dyn Fn(&Pod) -> bool| {
+        let matching = stateful
             .pods
             .values()
-            .filter(|pod: &&Outline<Pod>| holds(pod));
-        i32::try_from(held.count()).unwrap_or(i32::MAX)
+            .filter(|pod: &&Outline<Pod>| predicate(pod));
+        i32::try_from(matching.count()).unwrap_or(i32::MAX)
     };
     let is_ready = |pod: &Pod| pods::phase(pod) == "Running" && pods::is_ready(pod);
     let seconds = stateful.spec.min_ready_seconds.unwrap_or(0);

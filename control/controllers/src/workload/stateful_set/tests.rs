@@ -1,4 +1,6 @@
-//! Tests plans with tables, and that no pod name ever has two processes, whatever users, nodes and stale reconciles do.
+//! Tests the StatefulSet controller. Tables check the writes of single reconciles. A simulation
+//! checks that two pods of the same name never run at the same time, whatever users, nodes and
+//! reconciles of stale snapshots do.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,7 +61,7 @@ fn pod(ordinal: i64, revision: &str, state: char) -> String {
     } else {
         "True"
     };
-    let going = if state == '~' {
+    let deletion = if state == '~' {
         "deletionTimestamp: 2026-01-01T00:00:00Z, "
     } else {
         ""
@@ -68,7 +70,7 @@ fn pod(ordinal: i64, revision: &str, state: char) -> String {
         "
 apiVersion: v1
 kind: Pod
-metadata: {{name: s-{ordinal}, namespace: a, uid: p{ordinal}, {going}labels: {{app: s, controller-revision-hash: s-{revision}, statefulset.kubernetes.io/pod-name: s-{ordinal}, apps.kubernetes.io/pod-index: '{ordinal}'}}, {OWNER}}}
+metadata: {{name: s-{ordinal}, namespace: a, uid: p{ordinal}, {deletion}labels: {{app: s, controller-revision-hash: s-{revision}, statefulset.kubernetes.io/pod-name: s-{ordinal}, apps.kubernetes.io/pod-index: '{ordinal}'}}, {OWNER}}}
 spec: {{containers: [{{name: c, image: i}}]}}
 status: {{phase: {phase}, conditions: [{{type: Ready, status: '{ready}', lastTransitionTime: 2026-01-01T00:00:30Z}}]}}
 "
@@ -92,6 +94,10 @@ async fn pods_are_created_and_deleted_by_the_policy() {
             .map(|(at, state)| (at, "old", state))
             .collect()
     };
+    // Each case has a description, the set's spec, its pods, and the expected creations and
+    // deletions. A pod is an ordinal, a revision and a state (see `pod`). `new("+-")` is short for
+    // pods 0 and 1 of the revision `new`. The set's template is `new`, its current revision is
+    // `old`, and `bad` is from an abandoned rollout.
     for (story, spec, pods, expected) in [
         ("the first comes first", three, vec![], "create s-0"),
         ("the next when it is ready", three, new("+"), "create s-1"),
@@ -257,7 +263,7 @@ async fn pods_are_created_and_deleted_by_the_policy() {
 
 #[tokio::test]
 async fn claims_are_created_first_and_follow_the_retention_policy() {
-    let with = |policy: &str, replicas: i64| {
+    let set_with_policy = |policy: &str, replicas: i64| {
         set(&format!(
             "replicas: {replicas}\n  persistentVolumeClaimRetentionPolicy: {policy}\n  volumeClaimTemplates: [{{metadata: {{name: d}}, spec: {{}}}}]"
         ))
@@ -267,57 +273,65 @@ async fn claims_are_created_first_and_follow_the_retention_policy() {
             "{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: d-s-0, namespace: a, uid: c, ownerReferences: [{owner}]}}}}"
         )
     };
-    let of_set = "{apiVersion: apps/v1, kind: StatefulSet, name: s, uid: s, controller: true, blockOwnerDeletion: true}";
-    let of_pod = |uid: &str| {
+    let set_reference = "{apiVersion: apps/v1, kind: StatefulSet, name: s, uid: s, controller: true, blockOwnerDeletion: true}";
+    let pod_reference = |uid: &str| {
         format!(
             "{{apiVersion: v1, kind: Pod, name: s-0, uid: {uid}, controller: true, blockOwnerDeletion: true}}"
         )
     };
-    let (keep, drop) = (
+    let (retain, delete) = (
         "{whenDeleted: Retain, whenScaled: Retain}",
         "{whenDeleted: Delete, whenScaled: Delete}",
     );
-    for (story, objects, expected) in [
+    for (case, objects, expected) in [
         (
-            "a claim before the pod",
-            vec![with(keep, 1)],
+            "the claim is created before the pod",
+            vec![set_with_policy(retain, 1)],
             "create persistentvolumeclaim a/d-s-0",
         ),
         (
-            "then the pod",
-            vec![with(keep, 1), claim("")],
+            "the pod is created once its claim exists",
+            vec![set_with_policy(retain, 1), claim("")],
             "create pod a/s-0",
         ),
         (
-            "a claim that goes with the last pod is not taken",
-            vec![with(drop, 1), claim(&of_pod("gone"))],
+            "a claim that will be deleted with the previous pod is not reused",
+            vec![set_with_policy(delete, 1), claim(&pod_reference("gone"))],
             "",
         ),
         (
-            "the set takes it along",
-            vec![with(drop, 1), claim(""), pod(0, "new", '+')],
+            "with whenDeleted: Delete, the set becomes the claim's owner",
+            vec![set_with_policy(delete, 1), claim(""), pod(0, "new", '+')],
             "update persistentvolumeclaim a/d-s-0",
         ),
         (
-            "as it is",
-            vec![with(drop, 1), claim(of_set), pod(0, "new", '+')],
+            "a claim with the right owner is not updated",
+            vec![
+                set_with_policy(delete, 1),
+                claim(set_reference),
+                pod(0, "new", '+'),
+            ],
             "",
         ),
         (
-            "or the pod does",
-            vec![with(drop, 0), claim(of_set), pod(0, "new", '+')],
+            "with whenScaled: Delete, a surplus pod becomes the claim's owner",
+            vec![
+                set_with_policy(delete, 0),
+                claim(set_reference),
+                pod(0, "new", '+'),
+            ],
             "update persistentvolumeclaim a/d-s-0, delete pod a/s-0",
         ),
         (
-            "it stays",
-            vec![with(keep, 0), claim(""), pod(0, "new", '+')],
+            "with Retain, the claim of a surplus pod is not changed",
+            vec![set_with_policy(retain, 0), claim(""), pod(0, "new", '+')],
             "delete pod a/s-0",
         ),
         (
-            "a stranger's is left alone",
+            "a claim that an earlier set of the same name owns is left alone",
             vec![
-                with(drop, 1),
-                claim(&of_set.replace("uid: s", "uid: t")),
+                set_with_policy(delete, 1),
+                claim(&set_reference.replace("uid: s", "uid: t")),
                 pod(0, "new", '+'),
             ],
             "event Warning ConflictingController: PersistentVolumeClaim d-s-0 has a conflicting OwnerReference that acts as a manging controller, the retention policy is ignored for this claim",
@@ -330,25 +344,25 @@ async fn claims_are_created_first_and_follow_the_retention_policy() {
             .lines()
             .filter(|line| !line.starts_with("status"))
             .collect();
-        assert_eq!(actions.join(", "), expected, "{story}");
+        assert_eq!(actions.join(", "), expected, "{case}");
     }
 }
 
 /// A simulation of a set, its users, and nodes whose processes are slow to exit.
-struct World {
+struct Simulation {
     store: Store,
     executor: Arc<FakeExecutor>,
-    past: Vec<Snapshot>,
+    snapshots: Vec<Snapshot>,
     /// The uid of the pod whose process runs, by the pod's name.
     processes: BTreeMap<String, String>,
     random: StdRng,
 }
 
-impl World {
+impl Simulation {
     async fn apply(&mut self, action: Action) -> bool {
         let epoch = self.store.leadership().borrow().unwrap();
         let done = self.executor.apply(epoch, "test", action).await.is_ok();
-        self.past.push(self.store.snapshot());
+        self.snapshots.push(self.store.snapshot());
         done
     }
 
@@ -365,11 +379,11 @@ impl World {
         (*found.unwrap().unwrap()).clone()
     }
 
-    async fn user(&mut self) {
+    async fn change_set_or_delete_pod(&mut self) {
         let pods = self.pods();
         if !pods.is_empty() && self.random.random_bool(0.3) {
-            let doomed = &pods[self.random.random_range(0..pods.len())];
-            self.apply(Action::delete(&**doomed)).await;
+            let victim = &pods[self.random.random_range(0..pods.len())];
+            self.apply(Action::delete(&**victim)).await;
             return;
         }
         let mut set = self.set();
@@ -390,7 +404,7 @@ impl World {
     }
 
     /// Starts a pod's process, or stops that of a terminating pod.
-    async fn node(&mut self) {
+    async fn step_node(&mut self) {
         let pods = self.pods();
         if pods.is_empty() {
             return;
@@ -423,16 +437,16 @@ impl World {
         self.apply(Action::update_status(&pod)).await;
     }
 
-    /// Reconciles one of the recent snapshots, and applies the plan until an action is refused or the controller
-    /// crashes.
-    async fn controller(&mut self, oldest: usize) {
+    /// Reconciles a snapshot that is at most `max_lag` writes old, and applies its writes until one
+    /// is refused or the controller crashes.
+    async fn reconcile(&mut self, max_lag: usize) {
         let back = self
             .random
-            .random_range(0..=oldest.min(self.past.len() - 1));
-        let snapshot = &self.past[self.past.len() - 1 - back];
+            .random_range(0..=max_lag.min(self.snapshots.len() - 1));
+        let snapshot = &self.snapshots[self.snapshots.len() - 1 - back];
         let plan = decide(&super::CONTROLLER, snapshot, "a/s", &Settings::default());
         for action in plan.actions {
-            if !self.apply(action).await || (oldest > 0 && self.random.random_bool(0.1)) {
+            if !self.apply(action).await || (max_lag > 0 && self.random.random_bool(0.1)) {
                 break;
             }
         }
@@ -463,36 +477,36 @@ impl World {
 }
 
 #[tokio::test]
-async fn no_name_has_two_processes() {
+async fn two_pods_of_the_same_name_never_run_at_once() {
     for seed in 0..8 {
         let policy = ["OrderedReady", "Parallel"][seed as usize % 2];
         let set = set(&format!(
             "replicas: 3\n  podManagementPolicy: {policy}\n  updateStrategy: {{type: RollingUpdate, rollingUpdate: {{partition: 0}}}}"
         ));
         let (store, executor) = cluster(&[NAMESPACE.to_owned(), set]).await;
-        let mut world = World {
-            past: vec![store.snapshot()],
+        let mut simulation = Simulation {
+            snapshots: vec![store.snapshot()],
             store,
             executor,
             processes: BTreeMap::new(),
             random: StdRng::seed_from_u64(seed),
         };
         for _ in 0..150 {
-            match world.random.random_range(0..10) {
-                0 => world.user().await,
-                1..6 => world.node().await,
-                _ => world.controller(5).await,
+            match simulation.random.random_range(0..10) {
+                0 => simulation.change_set_or_delete_pod().await,
+                1..6 => simulation.step_node().await,
+                _ => simulation.reconcile(5).await,
             }
         }
         let mut steps = 0;
-        while !world.is_done() {
-            world.node().await;
-            world.controller(0).await;
+        while !simulation.is_done() {
+            simulation.step_node().await;
+            simulation.reconcile(0).await;
             steps += 1;
             assert!(
                 steps < 2000,
-                "seed {seed}: it never ends: {:#?}",
-                world.set().status
+                "seed {seed}: the set never converged: {:#?}",
+                simulation.set().status
             );
         }
     }
