@@ -1,4 +1,6 @@
 //! How pods and ResourceClaims refer to each other. Follows `k8s.io/dynamic-resource-allocation/resourceclaim`.
+//!
+//! In this file, a *claim* is a ResourceClaim.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -34,7 +36,8 @@ pub fn entries(pod: &Pod) -> &[PodResourceClaim] {
     entries.unwrap_or_default()
 }
 
-/// The claims generated from templates, by the name of the pod's entry. `None` where an entry needs no claim.
+/// Maps the name of each of the pod's entries to the claim that was generated from its template.
+/// The value is `None` if the entry needs no claim.
 pub fn generated_names(pod: &Pod) -> HashMap<&str, Option<&str>> {
     let statuses = pod
         .status
@@ -90,7 +93,7 @@ pub(super) fn claiming_pod(entry: &Arc<Entry>) -> Option<Arc<Pod>> {
     mentions::resource_claim(entry).then(|| entry.decode().ok())?
 }
 
-/// The claims that a changed pod uses or owns.
+/// An event handler that enqueues the claims that a changed pod uses or owns.
 pub(super) fn of_changed_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     let Some(pod) = claiming_pod(changed.entry).filter(|pod| has_claims(pod)) else {
         return Vec::new();
@@ -164,16 +167,17 @@ pub fn is_owned_by(claim: &ResourceClaim, pod: &Pod) -> bool {
         .is_some_and(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref())
 }
 
-/// The metadata of a claim that a pod owns. If the pod's name and `purpose` are too long together, both are shortened
-/// in proportion, so that they stay recognizable.
+/// Builds the metadata of a new claim that a pod owns. Its `generateName` is `<pod>-<purpose>-`. If
+/// that is too long, both parts are shortened in proportion, so that they stay recognizable.
 pub fn generated(pod: &Pod, purpose: &str) -> ObjectMeta {
-    /// Leaves room for a hyphen and five random characters within 63.
-    const PREFIX: usize = 57;
+    /// The length to shorten to. It leaves room for a hyphen and five random characters within the
+    /// 63 characters of a DNS label.
+    const MAX_PREFIX: usize = 57;
     let ObjectName { namespace, name } = name_of(pod);
     let mut prefix = format!("{name}-{purpose}-");
-    if prefix.len() > PREFIX {
+    if prefix.len() > MAX_PREFIX {
         let cut = |text: &str| {
-            let length = (text.len() * PREFIX / prefix.len()).max(1);
+            let length = (text.len() * MAX_PREFIX / prefix.len()).max(1);
             crate::names::prefix(text, length).to_owned()
         };
         prefix = format!("{}-{}", cut(&name), cut(purpose));
@@ -192,6 +196,7 @@ mod tests {
 
     #[test]
     fn a_claim_has_a_valid_prefix_for_names_of_any_length() {
+        // Each case has the lengths of the pod's name and of the purpose.
         for (pod, purpose) in [(1, 63), (253, 1), (253, 63)] {
             let pod = serde_json::json!({"metadata": {"name": "p".repeat(pod)}});
             let metadata = generated(&serde_json::from_value(pod).unwrap(), &"c".repeat(purpose));

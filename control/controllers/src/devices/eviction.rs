@@ -1,4 +1,5 @@
-//! Deletes the pods of a claim whose device has a NoExecute taint, once the claim's tolerations expire.
+//! Deletes the pods of a ResourceClaim whose device has a NoExecute taint, once the claim's
+//! tolerations expire.
 //!
 //! Follows `pkg/controller/devicetainteviction`: `tolerationSeconds` count from the taint's `timeAdded`.
 
@@ -34,7 +35,9 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// A claim has a term for each way in which a DeviceTaintRule can select one of its devices.
+/// Indexes each allocated claim under every way in which a DeviceTaintRule can select one of its
+/// devices: by driver, pool or device name, or by an empty selector (the empty string). These index
+/// keys are called *terms*.
 static CLAIMS_BY_DEVICE: Index<ResourceClaim> = Index::new(|claim| {
     let results = claims::allocation(claim)
         .into_iter()
@@ -53,7 +56,7 @@ static CLAIMS_BY_DEVICE: Index<ResourceClaim> = Index::new(|claim| {
 static SLICES_BY_POOL: Index<ResourceSlice> = Index::new(|slice| vec![pool_of(slice)]);
 
 static TAINTED_SLICES_BY_POOL: Index<ResourceSlice> =
-    Index::new(|slice| Vec::from_iter(evicts(slice).then(|| pool_of(slice))));
+    Index::new(|slice| Vec::from_iter(has_no_execute_taint(slice).then(|| pool_of(slice))));
 
 fn pool_term(driver: &str, pool: &str) -> String {
     format!("{driver} {pool}")
@@ -63,7 +66,7 @@ fn pool_of(slice: &ResourceSlice) -> String {
     pool_term(&slice.spec.driver, &slice.spec.pool.name)
 }
 
-fn evicts(slice: &ResourceSlice) -> bool {
+fn has_no_execute_taint(slice: &ResourceSlice) -> bool {
     let devices = slice.spec.devices.iter().flatten();
     let mut taints = devices.flat_map(|device| &device.taints).flatten();
     taints.any(|taint| taint.effect == "NoExecute")
@@ -76,7 +79,7 @@ fn is_tainted(cluster: &Cluster, pool: &str) -> bool {
         .is_some()
 }
 
-/// Wakes the claims of a pod that has just been bound to a node.
+/// Enqueues the claims of a pod that has just been bound to a node.
 fn of_new_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     match changed.meta().node.is_some()
         && changed
@@ -88,19 +91,23 @@ fn of_new_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     }
 }
 
-/// Any slice of a pool can decide which generation, and so which taints, are current.
+/// Enqueues the claims with a device from the changed slice's pool, if the pool has or had a
+/// NoExecute taint. Even a slice without taints matters: only the pool's newest generation counts,
+/// and any slice can change which that is.
 fn of_slice(changed: &Changed<'_>) -> Vec<ObjectName> {
     let slices = versions::<ResourceSlice>(changed).into_iter().flatten();
-    let tainted =
-        slices.filter(|slice| evicts(slice) || is_tainted(changed.cluster, &pool_of(slice)));
+    let tainted = slices.filter(|slice| {
+        has_no_execute_taint(slice) || is_tainted(changed.cluster, &pool_of(slice))
+    });
     tainted
         .flat_map(|slice| {
             let term = format!("pool {}", slice.spec.pool.name);
-            allocated(changed.cluster, &term, |result| is_from(result, &slice))
+            claims_with_device(changed.cluster, &term, |result| is_from(result, &slice))
         })
         .collect()
 }
 
+/// Enqueues the claims whose devices a changed NoExecute rule selects, or selected before.
 fn of_rule(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut names = Vec::new();
     for rule in versions::<DeviceTaintRule>(changed).into_iter().flatten() {
@@ -114,25 +121,26 @@ fn of_rule(changed: &Changed<'_>) -> Vec<ObjectName> {
             (.., Some(driver)) => format!("driver {driver}"),
             _ => String::new(),
         };
-        names.extend(allocated(changed.cluster, &term, |result| {
+        names.extend(claims_with_device(changed.cluster, &term, |result| {
             taints::selects(&rule, name(result))
         }));
     }
     names
 }
 
-fn allocated(
+/// The claims that are indexed under `term` and were allocated a device for which `wanted` holds.
+fn claims_with_device(
     cluster: &Cluster,
     term: &str,
     wanted: impl Fn(&DeviceRequestAllocationResult) -> bool,
 ) -> Vec<ObjectName> {
-    let has = |claim: Arc<ResourceClaim>| {
+    let has_device = |claim: Arc<ResourceClaim>| {
         claims::allocation(&claim)
             .is_some_and(|allocation| claims::results(allocation).iter().any(&wanted))
     };
     let candidates = cluster.lookup(&CLAIMS_BY_DEVICE, None, term);
     candidates
-        .filter(|entry| entry.decode().is_ok_and(has))
+        .filter(|entry| entry.decode().is_ok_and(has_device))
         .map(|entry| entry.key.object())
         .collect()
 }
@@ -183,8 +191,9 @@ fn reconcile(
     Ok(plan)
 }
 
-/// The earliest time at which a taint of the allocated devices evicts. `node` is where one of the claim's pods runs;
-/// the slices of other nodes cannot have its devices.
+/// The earliest time at which a taint of an allocated device requires eviction. `node` is the node
+/// of one of the claim's pods. Slices of other nodes are skipped, since they cannot contain the
+/// claim's devices.
 fn eviction_time(
     cluster: &Cluster,
     allocation: &AllocationResult,

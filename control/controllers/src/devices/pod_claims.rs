@@ -1,6 +1,10 @@
 //! Creates a pod's ResourceClaims from their templates, and reserves allocated claims for a pod that bypassed the scheduler.
 //!
 //! Follows `pkg/controller/resourceclaim`.
+//!
+//! In this file, a *claim* is a ResourceClaim, and an *entry* of a pod is an item of its
+//! `spec.resourceClaims`. A reconcile writes nothing itself. It returns a *plan*: the API writes to
+//! make, in order.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -31,11 +35,12 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 /// The annotation on a generated claim that names its entry in the pod's `spec.resourceClaims`.
-const ENTRY: &str = "resource.kubernetes.io/pod-claim-name";
+const ENTRY_ANNOTATION: &str = "resource.kubernetes.io/pod-claim-name";
 const FAILED: &str = "FailedResourceClaimCreation";
 /// The maximum number of claims that one plan creates. It is small, because each is a copy of its template.
-const CREATES: usize = 8;
+const MAX_CREATES: usize = 8;
 
+/// The pods that are bound to a node, by the names of their claims.
 static BOUND_BY_CLAIM: Index<Pod> = Index::of_entry(|entry| {
     let pod = entry
         .meta
@@ -54,6 +59,7 @@ static BY_TEMPLATE: Index<Pod> = Index::of_entry(|entry| {
         .collect()
 });
 
+/// Enqueues the changed pod if it has claims.
 fn with_claims(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted
         && claims::claiming_pod(changed.entry).is_some_and(|pod| claims::has_claims(&pod))
@@ -64,7 +70,8 @@ fn with_claims(changed: &Changed<'_>) -> Vec<ObjectName> {
     }
 }
 
-/// The pods that may have waited for a new template. The spec of a template is immutable.
+/// When a template is created, enqueues the pods that may have waited for it. Updates are ignored,
+/// because the spec of a template is immutable.
 fn of_template(changed: &Changed<'_>) -> Vec<ObjectName> {
     if changed.deleted || changed.previous.is_some() {
         return Vec::new();
@@ -72,18 +79,20 @@ fn of_template(changed: &Changed<'_>) -> Vec<ObjectName> {
     pods_in(&BY_TEMPLATE, changed)
 }
 
-/// A generated claim's pod, or else the bound pods that may be waiting for a reservation.
+/// Enqueues the pod that owns the changed claim. If the claim has just become able to take another
+/// reservation, also enqueues the bound pods that name it.
 fn users(changed: &Changed<'_>) -> Vec<ObjectName> {
     let owners = its_controller::<Pod>(changed);
-    let takes_more = |entry: &Arc<caravel_store::Entry>| {
+    let can_be_reserved = |entry: &Arc<caravel_store::Entry>| {
         entry.decode::<ResourceClaim>().is_ok_and(|claim| {
             claims::allocation(&claim).is_some() && claims::consumers(&claim).len() < MAX_CONSUMERS
         })
     };
-    if !takes_more(changed.entry) || changed.previous.is_some_and(takes_more) {
+    if !can_be_reserved(changed.entry) || changed.previous.is_some_and(can_be_reserved) {
         return owners;
     }
-    // A claim that is allocated and reserved in one write was updated by the scheduler, and usually has no other user.
+    // The scheduler allocates a claim and reserves it in one write. If a pod owns such a claim, no
+    // other pod usually uses it, so the search for other pods is skipped.
     let is_reserved = (changed.entry.decode::<ResourceClaim>())
         .is_ok_and(|claim| !claims::consumers(&claim).is_empty());
     if is_reserved && !owners.is_empty() {
@@ -158,13 +167,13 @@ fn generate(cluster: &Cluster, pod: &Pod) -> Result<Plan, Undecodable> {
         let Some(template) = &entry.resource_claim_template_name else {
             continue;
         };
-        let is_settled = match recorded.get(entry.name.as_str()) {
+        let needs_no_new_claim = match recorded.get(entry.name.as_str()) {
             Some(Some(name)) => (cluster.get(&in_namespace(name))?)
                 .is_some_and(|claim| claims::is_owned_by(&claim, pod)),
             Some(None) => true,
             None => false,
         };
-        if is_settled || plan.actions.len() == CREATES {
+        if needs_no_new_claim || plan.actions.len() == MAX_CREATES {
             continue;
         }
         if let Some(name) = owned.get(&entry.name) {
@@ -209,7 +218,7 @@ fn owned(cluster: &Cluster, pod: &Pod) -> HashMap<String, String> {
             .metadata
             .annotations
             .as_ref()
-            .and_then(|annotations| annotations.get(ENTRY));
+            .and_then(|annotations| annotations.get(ENTRY_ANNOTATION));
         if let Some(entry) = entry.filter(|_| claims::is_owned_by(&claim, pod)) {
             all.insert(entry.clone(), name_of(&*claim).name);
         }
@@ -219,15 +228,15 @@ fn owned(cluster: &Cluster, pod: &Pod) -> HashMap<String, String> {
 
 fn create(pod: &Pod, entry: &str, template: &ResourceClaimTemplate) -> Action {
     let template = template.spec.clone().unwrap_or_default();
-    let (given, mut metadata) = (
+    let (template_metadata, mut metadata) = (
         template.metadata.unwrap_or_default(),
         claims::generated(pod, entry),
     );
-    metadata.labels = given.labels;
+    metadata.labels = template_metadata.labels;
     let annotations = metadata
         .annotations
-        .insert(given.annotations.unwrap_or_default());
-    annotations.insert(ENTRY.to_owned(), entry.to_owned());
+        .insert(template_metadata.annotations.unwrap_or_default());
+    annotations.insert(ENTRY_ANNOTATION.to_owned(), entry.to_owned());
     let claim = ResourceClaim {
         metadata,
         spec: template.spec,

@@ -1,7 +1,8 @@
 //! Releases a ResourceClaim when its pods are done. It removes their reservations, then the allocation, then the
 //! finalizer, and deletes the claim if it was generated for a pod.
 //!
-//! Follows `pkg/controller/resourceclaim`. An allocation without the finalizer belongs to another controller, and is
+//! Follows `pkg/controller/resourceclaim`. The built-in scheduler adds a finalizer to each claim
+//! that it allocates. An allocation without that finalizer belongs to another controller, and is
 //! left alone.
 
 use caravel_api::{Kind, ObjectName, time};
@@ -26,9 +27,11 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// The name in `Plan::waits` that tells the next reconcile that this plan removed the allocation.
+/// A marker that tells the next reconcile that this one removed the allocation. It is set in
+/// `Plan::waits`, and read from `context.last.waited`.
 const DEALLOCATED: &str = "deallocated";
-/// The scheduler adds the finalizer before it allocates, so an unallocated claim keeps it for this many seconds.
+/// How long an unallocated claim keeps the finalizer. The scheduler adds the finalizer first and
+/// allocates in a second write, so it must not be removed in between.
 const ALLOCATION_SECONDS: i64 = 30;
 
 fn reconcile(
@@ -41,36 +44,37 @@ fn reconcile(
         return Ok(Plan::nothing());
     };
     let stored = entry.decode::<ResourceClaim>()?;
-    let is_over = |name: &str, uid: &str| -> Result<bool, Undecodable> {
+    let is_pod_done = |name: &str, uid: &str| -> Result<bool, Undecodable> {
         let pod = cluster.get::<Pod>(&ObjectName::new(key.namespace.clone(), name))?;
         Ok(pod.is_none_or(|pod| pod.metadata.uid.as_deref() != Some(uid) || claims::is_done(&pod)))
     };
     let mut remaining = Vec::new();
     for consumer in claims::consumers(&stored) {
-        if !claims::is_pod(consumer) || !is_over(&consumer.name, &consumer.uid)? {
+        if !claims::is_pod(consumer) || !is_pod_done(&consumer.name, &consumer.uid)? {
             remaining.push(consumer.clone());
         }
     }
-    let (is_ours, is_terminating) = (claims::has_finalizer(&stored), entry.meta.is_terminating());
+    let (has_finalizer, is_terminating) =
+        (claims::has_finalizer(&stored), entry.meta.is_terminating());
     let is_allocated = claims::allocation(&stored).is_some();
-    let has_shrunk = remaining.len() < claims::consumers(&stored).len();
+    let lost_consumers = remaining.len() < claims::consumers(&stored).len();
     let deallocates =
-        is_ours && is_allocated && remaining.is_empty() && (has_shrunk || is_terminating);
+        has_finalizer && is_allocated && remaining.is_empty() && (lost_consumers || is_terminating);
     let (mut plan, mut claim) = (Plan::nothing(), ResourceClaim::clone(&stored));
     if deallocates {
         claim.status = Some(Default::default());
         plan.waits.insert(DEALLOCATED.to_owned());
-    } else if has_shrunk {
+    } else if lost_consumers {
         claim.status.get_or_insert_default().reserved_for =
             Some(remaining).filter(|remaining| !remaining.is_empty());
     } else if !remaining.is_empty() {
         return Ok(plan);
     }
-    if deallocates || has_shrunk {
+    if deallocates || lost_consumers {
         plan.push(Action::update_status(&claim));
         return Ok(plan);
     }
-    if is_ours && !is_allocated {
+    if has_finalizer && !is_allocated {
         let due = time::after((context.seen)(entry.revision), ALLOCATION_SECONDS);
         if is_terminating || context.last.waited.contains_key(DEALLOCATED) || due <= context.now {
             claim
@@ -83,12 +87,13 @@ fn reconcile(
             plan.again(due);
         }
     }
-    // The garbage collector deletes the claims of a pod that is gone.
+    // A generated claim is deleted here only if its pod is done but still exists. Once the pod is
+    // deleted, the garbage collector deletes the claim.
     let owner = controller_of(&stored.metadata)
         .filter(|owner| owner.api_version == "v1" && owner.kind == "Pod");
     if let Some(owner) =
         owner.filter(|owner| !is_terminating && cluster.by_uid(&owner.uid).is_some())
-        && is_over(&owner.name, &owner.uid)?
+        && is_pod_done(&owner.name, &owner.uid)?
     {
         plan.push(Action::delete(&*stored));
     }

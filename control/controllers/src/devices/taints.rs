@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use k8s_openapi::api::resource::v1::{Device, DeviceTaint, DeviceTaintRule, DeviceToleration};
 
-/// Driver, pool and device.
+/// The names of a device's driver, of its pool, and of the device itself.
 pub type DeviceName<'a> = (&'a str, &'a str, &'a str);
 
+/// All taints of a device. `published` is the device in its ResourceSlice, if that is known.
 pub fn of_device<'a>(
     name: DeviceName<'a>,
     published: Option<&'a Device>,
@@ -24,7 +25,8 @@ pub fn of_device<'a>(
     )
 }
 
-/// A rule without a selector selects nothing; an empty selector, everything.
+/// Whether the rule applies to the device. A rule without a selector selects no device, and one
+/// with an empty selector selects every device.
 pub fn selects(rule: &DeviceTaintRule, (driver, pool, device): DeviceName<'_>) -> bool {
     let allows =
         |wanted: &Option<String>, name| wanted.as_deref().is_none_or(|wanted| wanted == name);

@@ -1,12 +1,19 @@
-//! The plans of the three controllers.
+//! Tests the controllers that create ResourceClaims for pods, release them, and evict pods for
+//! device taints.
+//!
+//! Expected results are *plans* as text: one line for each write of the reconcile, and `again at`
+//! for a requeue.
 
 use super::{eviction, pod_claims, release};
 use crate::testing::{plan, plan_after};
 
 const TEMPLATE: &str = "{apiVersion: resource.k8s.io/v1, kind: ResourceClaimTemplate, metadata: {name: t, namespace: ns}, spec: {spec: {}}}";
-const OURS: &str = "finalizers: [resource.kubernetes.io/delete-protection]";
+const WITH_FINALIZER: &str = "finalizers: [resource.kubernetes.io/delete-protection]";
+/// The metadata of a claim that was generated for the item `e` in the `spec.resourceClaims` of pod
+/// `p`.
 const GENERATED: &str = "ownerReferences: [{apiVersion: v1, kind: Pod, name: p, uid: u, controller: true}], annotations: {resource.kubernetes.io/pod-claim-name: e}";
 const RESERVED: &str = "allocation: {}, reservedFor: [{resource: pods, name: p, uid: u}]";
+/// The status of a pod that names its generated claim.
 const RECORDED: &str = "resourceClaimStatuses: [{name: e, resourceClaimName: c}]";
 
 fn pod(spec: &str, status: &str) -> String {
@@ -43,19 +50,20 @@ async fn claims_are_generated_recorded_and_reserved() {
 #[tokio::test]
 #[rustfmt::skip]
 async fn claims_are_released() {
-    let deleted = format!("{OURS}, deletionTimestamp: '2026-01-01T00:00:00Z'");
+    let deleted = format!("{WITH_FINALIZER}, deletionTimestamp: '2026-01-01T00:00:00Z'");
     let (status, update) = ("status resourceclaim ns/c", "update resourceclaim ns/c");
+    // The first column is the seconds since the claim was last written.
     for (seconds, objects, expected) in [
-        (0, vec![claim(OURS, RESERVED), pod("", "")], ""),
+        (0, vec![claim(WITH_FINALIZER, RESERVED), pod("", "")], ""),
         (0, vec![claim(&deleted, RESERVED), pod("", "")], ""),
-        (0, vec![claim(OURS, RESERVED), pod("", "phase: Succeeded")], status),
-        (0, vec![claim(OURS, RESERVED)], status),
-        (0, vec![claim(OURS, "allocation: {}, reservedFor: [{resource: jobs, name: j, uid: j}]")], ""),
-        (0, vec![claim(OURS, "allocation: {}")], ""),
+        (0, vec![claim(WITH_FINALIZER, RESERVED), pod("", "phase: Succeeded")], status),
+        (0, vec![claim(WITH_FINALIZER, RESERVED)], status),
+        (0, vec![claim(WITH_FINALIZER, "allocation: {}, reservedFor: [{resource: jobs, name: j, uid: j}]")], ""),
+        (0, vec![claim(WITH_FINALIZER, "allocation: {}")], ""),
         (0, vec![claim(&deleted, "allocation: {}")], status),
         (0, vec![claim(&deleted, "")], update),
-        (0, vec![claim(OURS, "")], "again at 2026-01-01T00:01:30Z"),
-        (30, vec![claim(OURS, "")], update),
+        (0, vec![claim(WITH_FINALIZER, "")], "again at 2026-01-01T00:01:30Z"),
+        (30, vec![claim(WITH_FINALIZER, "")], update),
         (0, vec![claim(GENERATED, ""), pod("", "")], ""),
         (0, vec![claim(GENERATED, ""), pod("", "phase: Failed")], "delete resourceclaim ns/c"),
     ] {
@@ -67,6 +75,8 @@ async fn claims_are_released() {
 #[rustfmt::skip]
 async fn a_taint_evicts_when_its_toleration_expires() {
     let evicted = "status pod ns/p\ndelete pod ns/p";
+    // Each case has the tainted device, the taint's effect, the claim's tolerations, and the
+    // expected plan. The claim has device `a`, and the taint was added 60 seconds ago.
     for (device, effect, tolerations, expected) in [
         ("a", "NoExecute", "", evicted),
         ("b", "NoExecute", "", ""),
@@ -82,7 +92,7 @@ async fn a_taint_evicts_when_its_toleration_expires() {
         let allocation = format!("allocation: {{devices: {{results: [{{request: r, driver: d, pool: p, device: a, tolerations: [{tolerations}]}}]}}}}");
         for source in [slice, rule] {
             let source = format!("{{apiVersion: resource.k8s.io/v1, metadata: {{name: x}}, kind: {source}}}");
-            let objects = [source, pod("nodeName: n1", ""), claim(OURS, &RESERVED.replace("allocation: {}", &allocation))];
+            let objects = [source, pod("nodeName: n1", ""), claim(WITH_FINALIZER, &RESERVED.replace("allocation: {}", &allocation))];
             assert_eq!(plan(&eviction::CONTROLLER, "ns/c", &objects).await.trim(), expected, "{objects:?}");
         }
     }

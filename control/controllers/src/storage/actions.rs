@@ -33,7 +33,7 @@ pub(crate) fn warning(claim: &PersistentVolumeClaim, reason: &str, message: Stri
 /// Sets the phase Failed on a volume that could not be reclaimed, with a warning. The plan is empty
 /// if it is already Failed.
 pub(crate) fn failed(volume: &PersistentVolume, reason: &str, message: &str) -> Plan {
-    let Some(failed_volume) = binding::volume_in(volume, "Failed", message) else {
+    let Some(failed_volume) = binding::volume_with_phase(volume, "Failed", message) else {
         return Plan::nothing();
     };
     let event = EventRecord::warning(reference(volume), COMPONENT, reason, message);
@@ -43,15 +43,15 @@ pub(crate) fn failed(volume: &PersistentVolume, reason: &str, message: &str) -> 
     ])
 }
 
-/// The actions that remove the PersistentVolume once its data has been deleted.
+/// The writes that remove the PersistentVolume once its data has been deleted.
 pub(super) fn remove_object(volume: &PersistentVolume) -> Vec<Action> {
     let mut actions = Vec::new();
-    let mut free = volume.clone();
-    let finalizers = free.metadata.finalizers.get_or_insert_default();
-    let held = finalizers.len();
+    let mut updated = volume.clone();
+    let finalizers = updated.metadata.finalizers.get_or_insert_default();
+    let old_count = finalizers.len();
     finalizers.retain(|finalizer| finalizer != FINALIZER);
-    if finalizers.len() < held {
-        actions.push(Action::update(&free));
+    if finalizers.len() < old_count {
+        actions.push(Action::update(&updated));
     }
     if volume.metadata.deletion_timestamp.is_none() {
         actions.push(Action::delete(volume));

@@ -1,8 +1,14 @@
 //! Attaches CSI volumes to the nodes whose pods need them, by creating and deleting the VolumeAttachments that the
 //! driver's attacher acts on.
 //!
-//! Follows `pkg/controller/volume/attachdetach`. The key is a node. There is only one worker, so that two nodes never
-//! both find a volume unattached.
+//! Follows `pkg/controller/volume/attachdetach`. Each reconcile handles one node. There is only one
+//! worker, because concurrent reconciles of two nodes could both find a volume unattached, and both
+//! attach it.
+//!
+//! A volume's *unique name* is the one in a node's status: `kubernetes.io/csi/<driver>^<handle>`. A
+//! *shared volume* is a directory on a network file system, from Caravel's built-in `shared-fs`
+//! driver. A volume is *fenced* on a node if the node has stopped renewing its Lease and is known
+//! to have stopped the pods that use the volume.
 
 #[cfg(test)]
 mod tests;
@@ -30,7 +36,8 @@ use crate::engine::controller::{Controller, ReconcileContext};
 use crate::engine::events::EventRecord;
 
 const IDENTITY: &str = "attachdetach-controller";
-/// A volume that no pod needs and a NotReady node still reports in use is detached after this long, as upstream does.
+/// If a NotReady node still reports a volume as in use although no pod needs it, the volume is
+/// detached after this long, as in upstream.
 const FORCE_AFTER: Duration = Duration::from_secs(360);
 const RECHECK_SECONDS: i64 = 30;
 
@@ -111,7 +118,8 @@ fn reconcile(
     let (name, mut plan) = (&key.name, Plan::nothing());
     let node = cluster.get::<Node>(key)?;
     let mut wanted = BTreeMap::new();
-    // While an object cannot be decoded, any volume on the node may be needed.
+    // If a pod or one of its storage objects cannot be decoded, the pod might need any volume on
+    // the node, so none is detached.
     let mut may_detach = true;
     for pod in crate::node::pods_on(cluster, name).filter(|_| node.is_some()) {
         if let Err(error) = add_wanted(cluster, name, pod, &mut wanted) {
@@ -120,6 +128,7 @@ fn reconcile(
             plan.again(time::after(context.now, RECHECK_SECONDS));
         }
     }
+    // The node's existing VolumeAttachments, by name.
     let here = decoded::<VolumeAttachment, _>(cluster.lookup(&ATTACHMENTS_BY_NODE, None, name));
     let here = BTreeMap::from_iter(
         here.filter_map(|attachment| Some((attachment.metadata.name.clone()?, attachment))),
@@ -151,8 +160,8 @@ fn reconcile(
         events,
     } = changes;
 
-    // The node's status is written first: if the node has begun to use a volume since the snapshot, this write
-    // conflicts and nothing is detached.
+    // The node's status is written first. If the node has begun to use a volume since it was read,
+    // this write fails with a conflict, and the deletions after it are not sent.
     listed.sort_by(|a, b| a.name.cmp(&b.name));
     if let Some(node) = node.as_ref().filter(|_| listed != state.listed) {
         let mut node = Node::clone(node);
@@ -200,13 +209,16 @@ fn detach_unwanted(
         }
         let volume = attachment.spec.source.persistent_volume_name.as_ref();
         let is_fenced = volume.is_some_and(|volume| fenced.volumes.contains(volume));
-        // A deleted node may still have had the volume mounted.
+        // A volume is held while the node may have it mounted. A deleted Node reports nothing, so
+        // all its volumes count as held.
         let is_held = (node.is_none() || in_use.contains_key(id))
             && !is_fenced
             && !node.is_some_and(is_out_of_service);
-        // No storage system fences the old node off from a shared volume, so a timeout never detaches one.
+        // No storage system cuts off the old node's access when a shared volume is detached. Two
+        // nodes could then write to it, so it is never detached after a timeout.
         let may_time_out = attachment.spec.attacher != shared_fs::DRIVER;
         if is_held && may_time_out && !node.is_some_and(caravel_net::node::is_ready) {
+            // Later reconciles find the time since this first happened in `context.last.waited`.
             changes.plan.waits.insert(id.clone());
             changes
                 .plan
@@ -245,7 +257,8 @@ fn attach_wanted(
                     ))
                 })
             }
-            // A shared volume has no attacher: its VolumeAttachment is only a lock.
+            // A shared volume has no CSI attacher, so this controller marks it as attached. Its
+            // VolumeAttachment serves only as a lock against other nodes.
             Some(attachment)
                 if desired.source.driver == shared_fs::DRIVER
                     && attachment.metadata.deletion_timestamp.is_none() =>
@@ -358,7 +371,8 @@ fn is_attached(attachment: &VolumeAttachment) -> bool {
             .is_some_and(|status| status.attached)
 }
 
-/// As upstream, the taint alone counts here; pod garbage collection also requires the node to be NotReady.
+/// Whether the node has the out-of-service taint. As in upstream, that is enough to detach its
+/// volumes, although pod garbage collection also requires the node to be NotReady.
 fn is_out_of_service(node: &Node) -> bool {
     let mut taints = node.spec.iter().flat_map(|spec| &spec.taints).flatten();
     taints.any(|taint| taint.key == "node.kubernetes.io/out-of-service")
@@ -383,7 +397,8 @@ fn is_taken(cluster: &Cluster, wanted: &DesiredAttachment) -> bool {
         .lookup(&VOLUMES_BY_UNIQUE_NAME, None, &unique)
         .flat_map(|volume| cluster.lookup(&ATTACHMENTS_BY_VOLUME, None, &volume.meta.name))
         .filter_map(|attachment| attachment.meta.node.as_ref());
-    // The PersistentVolume of an attachment may have been deleted.
+    // The PersistentVolume of an attachment may have been deleted, so the nodes' statuses are
+    // searched too.
     let by_status = cluster.lookup(&NODES_BY_UNIQUE_NAME, None, &unique);
     let mut nodes = by_volumes.chain(by_status.map(|node| &node.meta.name));
     nodes.any(|node| {

@@ -1,7 +1,8 @@
 //! Pure functions that compute the changes that bind a PersistentVolume and a claim to each other.
 //!
-//! The volume is written first, at the revision that it was read at, so that one of two competing claims gets a
-//! conflict. Follows `GetBindVolumeToClaim`, `bindClaimToVolume` and `updateClaimStatus` of upstream's binder.
+//! Callers write the volume first, with its `resourceVersion` as a precondition. If two claims
+//! compete for a volume, one of them then gets a conflict. Follows `GetBindVolumeToClaim`,
+//! `bindClaimToVolume` and `updateClaimStatus` of upstream's binder.
 
 use caravel_api::ObjectMetaExt;
 use caravel_api::storage::{BIND_COMPLETED, BOUND_BY_CONTROLLER, annotation};
@@ -38,7 +39,7 @@ pub fn volume_of(claim: &PersistentVolumeClaim) -> Option<&str> {
         .filter(|name| !name.is_empty())
 }
 
-fn is_of(reference: &ObjectReference, claim: &PersistentVolumeClaim) -> bool {
+fn refers_to(reference: &ObjectReference, claim: &PersistentVolumeClaim) -> bool {
     (&reference.namespace, &reference.name, &reference.uid)
         == (
             &claim.metadata.namespace,
@@ -52,11 +53,11 @@ pub fn volume_to_claim(
     volume: &PersistentVolume,
     claim: &PersistentVolumeClaim,
 ) -> Option<PersistentVolume> {
-    let known = volume
+    let claim_ref = volume
         .spec
         .as_ref()
         .and_then(|spec| spec.claim_ref.as_ref());
-    if known.is_some_and(|known| is_of(known, claim)) {
+    if claim_ref.is_some_and(|claim_ref| refers_to(claim_ref, claim)) {
         return None;
     }
     let mut bound = volume.clone();
@@ -84,7 +85,7 @@ pub fn claim_to_volume(
 
 /// The volume unbound from its claim. A `claimRef` that a user set loses only its UID, so the volume stays reserved for
 /// that name.
-pub fn untied(volume: &PersistentVolume) -> PersistentVolume {
+pub fn unbound(volume: &PersistentVolume) -> PersistentVolume {
     let mut free = volume.clone();
     let spec = free.spec.get_or_insert_default();
     if annotation(&volume.metadata, BOUND_BY_CONTROLLER).is_some() {
@@ -97,7 +98,7 @@ pub fn untied(volume: &PersistentVolume) -> PersistentVolume {
 }
 
 /// The claim with this phase and with its volume's properties in its status, or `None` if nothing changes.
-pub fn claim_in(
+pub fn claim_with_phase(
     claim: &PersistentVolumeClaim,
     phase: &str,
     volume: Option<&PersistentVolume>,
@@ -128,7 +129,7 @@ pub fn claim_in(
 }
 
 /// The volume with this phase and message, or `None` if it is already in that phase.
-pub fn volume_in(
+pub fn volume_with_phase(
     volume: &PersistentVolume,
     phase: &str,
     message: &str,

@@ -3,6 +3,10 @@
 //! Follows `syncClaim` of `pkg/controller/volume/persistentvolume/pv_controller.go`. A volume that appears later is
 //! matched with a claim by `volume.rs`. For a class with `WaitForFirstConsumer`, the scheduler chooses the volume or
 //! the node.
+//!
+//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order.
+//! Caravel has two built-in provisioners: `local_path` for directories on a node, and `shared_fs`
+//! for directories on a network file system.
 
 use caravel_api::storage::{
     BIND_COMPLETED, LOCAL_PATH, OLD_PROVISIONER, PROVISIONED_BY, PROVISIONER, SELECTED_NODE,
@@ -40,7 +44,8 @@ pub const CONTROLLER: Controller = Controller {
 /// The seconds after which the Event of a pending claim is repeated, so that it does not expire.
 const REPEAT_EVENT_SECONDS: i64 = 1800;
 
-/// The claim in a volume's `claimRef`, now and before, and the claims that name the volume.
+/// Enqueues the claim in a volume's `claimRef`, before and after the change, and the claims that
+/// name the volume.
 fn of_volume(changed: &Changed<'_>) -> Vec<ObjectName> {
     let volumes = versions::<PersistentVolume>(changed).into_iter().flatten();
     let naming = indexes::claims_naming(changed.cluster, &changed.meta().name);
@@ -50,7 +55,7 @@ fn of_volume(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
-/// Wakes the unbound claims that have this class, or no class.
+/// Enqueues the unbound claims that have this class, or no class.
 fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
     let classless = indexes::unbound_claims(changed.cluster, "").filter(|claim| !has_class(claim));
     indexes::unbound_claims(changed.cluster, &changed.meta().name)
@@ -59,7 +64,7 @@ fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
-/// Wakes the claims of an unschedulable pod, so that their Events say what they wait for.
+/// Enqueues the claims of an unschedulable pod, so that their Events say what they wait for.
 fn of_unscheduled(changed: &Changed<'_>) -> Vec<ObjectName> {
     if changed.deleted || changed.meta().node.is_some() || !mentions::volume_claim(changed.entry) {
         return Vec::new();
@@ -67,9 +72,9 @@ fn of_unscheduled(changed: &Changed<'_>) -> Vec<ObjectName> {
     let Ok(pod) = changed.entry.decode::<Pod>() else {
         return Vec::new();
     };
-    let refused =
+    let is_unschedulable =
         pods::condition(&pod, "PodScheduled").is_some_and(|condition| condition.status == "False");
-    if !refused {
+    if !is_unschedulable {
         return Vec::new();
     }
     claims_of(&pod)
@@ -90,7 +95,7 @@ fn reconcile(
         None => None,
     };
     if annotation(&claim.metadata, BIND_COMPLETED).is_some() {
-        let plan = bound(&claim, named.as_deref());
+        let plan = reconcile_bound(&claim, named.as_deref());
         let is_bound = claim
             .status
             .as_ref()
@@ -100,7 +105,7 @@ fn reconcile(
             && plan.actions.is_empty()
             && matching::requested(&claim) > reported_capacity(&claim);
         return match named.filter(|_| grows) {
-            Some(volume) => grow(cluster, &claim, &volume, context),
+            Some(volume) => expand(cluster, &claim, &volume, context),
             None => Ok(plan),
         };
     }
@@ -108,19 +113,19 @@ fn reconcile(
         return Ok(Plan::nothing());
     }
     match (binding::volume_of(&claim), named) {
-        (None, _) => unbound(cluster, &claim, context),
+        (None, _) => reconcile_unbound(cluster, &claim, context),
         // The volume that the claim names does not exist yet. Retry at upstream's resync interval.
         (Some(_), None) => {
             let mut plan = set_phase(&claim, "Pending");
             plan.again(time::after(context.now, 15));
             Ok(plan)
         }
-        (Some(_), Some(volume)) => Ok(requested(&claim, &volume, context)),
+        (Some(_), Some(volume)) => Ok(reconcile_with_volume_name(&claim, &volume, context)),
     }
 }
 
 fn set_phase(claim: &PersistentVolumeClaim, phase: &str) -> Plan {
-    let updated = binding::claim_in(claim, phase, None);
+    let updated = binding::claim_with_phase(claim, phase, None);
     Plan::of(updated.iter().map(Action::update_status).collect())
 }
 
@@ -133,7 +138,7 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Plan {
     if let Some(claim) = binding::claim_to_volume(claim, volume) {
         plan.push(Action::update(&claim));
     } else if plan.actions.is_empty()
-        && let Some(claim) = binding::claim_in(claim, "Bound", Some(volume))
+        && let Some(claim) = binding::claim_with_phase(claim, "Bound", Some(volume))
     {
         plan.push(Action::update_status(&claim));
     }
@@ -141,7 +146,7 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Plan {
 }
 
 /// Reconciles a claim whose binding was completed. If it has lost its volume, it becomes Lost and never gets another.
-fn bound(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolume>) -> Plan {
+fn reconcile_bound(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolume>) -> Plan {
     let lost = |reason: &str, message: &str| {
         let mut plan = Plan::nothing();
         if claim
@@ -166,11 +171,11 @@ fn bound(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolume>) -> Pl
             "Bound claim has lost its PersistentVolume. Data on the volume is lost!",
         );
     };
-    let of = volume
+    let claim_ref = volume
         .spec
         .as_ref()
         .and_then(|spec| spec.claim_ref.as_ref());
-    if of.is_some_and(|of| of.uid != claim.metadata.uid) {
+    if claim_ref.is_some_and(|claim_ref| claim_ref.uid != claim.metadata.uid) {
         return lost(
             "ClaimMisbound",
             "Two claims are bound to the same volume, this one is bound incorrectly",
@@ -191,13 +196,14 @@ fn reported_capacity(claim: &PersistentVolumeClaim) -> i128 {
 }
 
 /// Expands the volume of a claim whose request has grown. Admission accepts that only if the class allows expansion.
-fn grow(
+fn expand(
     cluster: &Cluster,
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    // A shared volume has neither a node nor a quota, so only its capacity changes.
+    // A `shared_fs` volume has neither a node nor a disk quota, so the local-path code can expand
+    // it too: it only updates the capacity.
     let is_shared = annotation(&volume.metadata, PROVISIONED_BY) == Some(SHARED_FS);
     if is_shared || local_path::is_own(volume, context.settings) {
         return local_path::expand(cluster, claim, volume, context);
@@ -207,7 +213,7 @@ fn grow(
 }
 
 /// Reconciles an unbound claim whose user set `volumeName`.
-fn requested(
+fn reconcile_with_volume_name(
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
     context: &ReconcileContext<'_>,
@@ -241,31 +247,33 @@ fn requested(
     plan
 }
 
-fn unbound(
+/// Reconciles a claim that names no volume: binds it to the best match, or has a volume
+/// provisioned.
+fn reconcile_unbound(
     cluster: &Cluster,
     claim: &PersistentVolumeClaim,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let name = claim_class(claim);
     let class = cluster.get::<StorageClass>(&ObjectName::cluster(name))?;
-    let waits = class.as_deref().is_some_and(waits_for_consumer);
-    let free = (!waits).then(|| indexes::free_volumes(cluster, name));
+    let waits_for_pod = class.as_deref().is_some_and(waits_for_consumer);
+    let free = (!waits_for_pod).then(|| indexes::free_volumes(cluster, name));
     let volumes = indexes::volumes_of(cluster, &name_of(claim)).chain(free.into_iter().flatten());
-    if let Some(volume) = matching::best(volumes, claim, waits) {
+    if let Some(volume) = matching::best(volumes, claim, waits_for_pod) {
         return Ok(bind(claim, &volume));
     }
     if !has_class(claim) {
         let classes: Vec<_> = cluster.small::<StorageClass>(None).collect();
         // A class became the default after the claim was created.
         if let Some(class) = default_class(classes.iter().map(|class| &**class)) {
-            let mut classed = claim.clone();
-            let spec = classed.spec.get_or_insert_default();
+            let mut with_class = claim.clone();
+            let spec = with_class.spec.get_or_insert_default();
             spec.storage_class_name.clone_from(&class.metadata.name);
-            return Ok(Plan::of(vec![Action::update(&classed)]));
+            return Ok(Plan::of(vec![Action::update(&with_class)]));
         }
     }
-    let mut plan = if waits && annotation(&claim.metadata, SELECTED_NODE).is_none() {
-        let (reason, message) = waiting(cluster, claim);
+    let mut plan = if waits_for_pod && annotation(&claim.metadata, SELECTED_NODE).is_none() {
+        let (reason, message) = waiting_event(cluster, claim);
         Plan::of(vec![event(claim, reason, message)])
     } else if name.is_empty() {
         let message = "no persistent volumes available for this claim and no storage class is set";
@@ -278,7 +286,7 @@ fn unbound(
 }
 
 /// The reason and message of the Event for a claim whose class has `WaitForFirstConsumer`.
-fn waiting(cluster: &Cluster, claim: &PersistentVolumeClaim) -> (&'static str, String) {
+fn waiting_event(cluster: &Cluster, claim: &PersistentVolumeClaim) -> (&'static str, String) {
     let unscheduled = indexes::pods_of(cluster, &name_of(claim))
         .filter(|pod| pod.meta.node.as_deref().is_none_or(str::is_empty));
     let waiting: Vec<String> = decoded::<Pod, _>(unscheduled)
@@ -328,7 +336,8 @@ fn provision(
         plan.push(Action::update(&annotated));
     }
     if provisioner == LOCAL_PATH && context.settings.local_storage {
-        // If the claim is being annotated, that update wakes it again, and the volume is provisioned then.
+        // If the claim is being annotated, that update enqueues it again, and the volume is
+        // provisioned then.
         if plan.actions.is_empty() {
             plan = local_path::provision(cluster, claim, class, context)?;
         }

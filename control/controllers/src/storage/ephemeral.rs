@@ -26,8 +26,8 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// When a claim is deleted, wakes the pods that need one with its name, including those that a
-/// foreign claim was blocking.
+/// When a claim is deleted, enqueues the pods that need a claim with its name. That includes a pod
+/// whose claim could not be created because another owner's claim had the name.
 fn if_deleted(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted {
         return Vec::new();
@@ -36,6 +36,7 @@ fn if_deleted(changed: &Changed<'_>) -> Vec<ObjectName> {
     pods.map(|pod| pod.key.object()).collect()
 }
 
+/// Enqueues the changed pod if it has an ephemeral volume.
 fn with_ephemeral(changed: &Changed<'_>) -> Vec<ObjectName> {
     if changed.deleted
         || changed.meta().is_terminating()
@@ -44,14 +45,18 @@ fn with_ephemeral(changed: &Changed<'_>) -> Vec<ObjectName> {
         return Vec::new();
     }
     let pod = changed.entry.decode::<Pod>();
-    let has = pod.is_ok_and(|pod| {
+    let has_ephemeral = pod.is_ok_and(|pod| {
         let mut volumes = pod
             .spec
             .iter()
             .flat_map(|spec| spec.volumes.iter().flatten());
         volumes.any(|volume| volume.ephemeral.is_some())
     });
-    if has { itself(changed) } else { Vec::new() }
+    if has_ephemeral {
+        itself(changed)
+    } else {
+        Vec::new()
+    }
 }
 
 fn reconcile(

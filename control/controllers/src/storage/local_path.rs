@@ -4,6 +4,9 @@
 //! Follows Rancher's local-path-provisioner as k3s configures it: `local` volumes with node affinity. For a class with
 //! `Immediate` binding no pod determines the node, so of the nodes with enough space, the one with the fewest such
 //! volumes is chosen.
+//!
+//! The `Ledger` tracks how much disk space each node has left for these volumes. A reconcile writes
+//! nothing itself. It returns a *plan*: the API writes to make, in order.
 
 #[cfg(test)]
 mod disabled_tests;
@@ -39,11 +42,13 @@ use crate::storage::matching::{self, claim_spec};
 pub use ledger::{Fit, Ledger, ON_NODE, Request};
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
-/// The seconds before a failed expansion is retried, or a failed provisioning whose node the scheduler did not select.
+/// The delay before a failed expansion is retried. It also applies to a failed provisioning, unless
+/// the scheduler selected the node and will select another.
 const RETRY_SECONDS: i64 = 15;
 
-/// Whether the built-in provisioner expands and deletes this volume. While it is disabled, Rancher's may run under the
-/// same name, so only the volumes with its own marks count.
+/// Whether the built-in provisioner expands and deletes this volume. While it is disabled,
+/// Rancher's provisioner may run under the same name. A volume then counts only if it has the
+/// annotation or the finalizer that only the built-in provisioner sets.
 pub(super) fn is_own(volume: &PersistentVolume, settings: &Settings) -> bool {
     let meta = &volume.metadata;
     let is_marked = annotation(meta, SIZE_ENFORCED).is_some()
@@ -81,16 +86,16 @@ pub fn provision(
     let node = match (selected, node) {
         (Some(_), Some(node)) => Ok(node),
         (Some(node), None) => Err(format!("node {node:?} not found")),
-        (None, _) => emptiest(cluster, class, &ledger, &request)?
+        (None, _) => best_node(cluster, class, &ledger, &request)?
             .ok_or_else(|| "no node is ready to hold the volume".to_owned()),
     };
-    let refused = context.last.refusal(Verb::Provision);
-    let node = match (node, refused) {
+    let previous_error = context.last.refusal(Verb::Provision);
+    let node = match (node, previous_error) {
         (Ok(node), None) => node,
         (Err(why), _) => return Ok(retry_later(claim, failure(why), context)),
         (_, Some(error)) => return Ok(retry_later(claim, failure(error.to_string()), context)),
     };
-    let on = node.metadata.name();
+    let node_name = node.metadata.name();
     let mut volume = volume(claim, class, &node);
     if !request.node_path.is_empty() {
         annotate(&mut volume.metadata, NODE_PATH, &request.node_path);
@@ -100,10 +105,10 @@ pub fn provision(
         volume.metadata.name()
     );
     let mut plan = Plan::of(vec![
-        Action::provision(on, &volume),
+        Action::provision(node_name, &volume),
         event(claim, "ProvisioningSucceeded", message),
     ]);
-    match shortage(&ledger, on, &request) {
+    match shortage(&ledger, node_name, &request) {
         Ok(None) => {}
         Ok(Some(why)) => plan.push(warning(claim, "StorageOvercommitted", why)),
         Err(why) => return Ok(retry_later(claim, failure(why), context)),
@@ -111,7 +116,8 @@ pub fn provision(
     Ok(plan)
 }
 
-/// Raises the volume's size to the claim's request, and its quota if it has one.
+/// Raises the volume's capacity to the claim's request. If a disk quota enforces the size, the node
+/// raises that too.
 pub fn expand(
     cluster: &Cluster,
     claim: &PersistentVolumeClaim,
@@ -168,13 +174,14 @@ pub fn expand(
     Ok(plan)
 }
 
-/// Reads the ledger for a claim. It counts only the pending claims with a lower UID, so that two claims cannot block
-/// each other.
+/// Reads the ledger for a claim. Of the other claims that wait for a volume, it counts only those
+/// with a lower UID. Otherwise two claims that do not both fit would block each other.
 fn ledger(cluster: &Cluster, claim: &PersistentVolumeClaim) -> Ledger {
     Ledger::read(cluster, |other| other.metadata.uid < claim.metadata.uid)
 }
 
-/// Why the request does not fit on the node: an error, or a warning if its class allows overcommitting.
+/// Checks whether the request fits on the node. Returns `Ok(None)` if it does. If not, returns the
+/// reason: as `Ok` for a warning if the class allows overcommitting, and otherwise as `Err`.
 fn shortage(ledger: &Ledger, node: &str, request: &Request) -> Result<Option<String>, String> {
     let why = match ledger.fit(node, request) {
         Fit::Fits | Fit::Unknown => return Ok(None),
@@ -194,7 +201,8 @@ fn shortage(ledger: &Ledger, node: &str, request: &Request) -> Result<Option<Str
     }
 }
 
-/// Reports a failure. Removing the selected node makes the scheduler choose again; a claim without one is requeued.
+/// Reports a failure and arranges a retry. If the scheduler selected the node, its annotation is
+/// removed, which makes the scheduler choose again. Any other claim is requeued.
 fn retry_later(
     claim: &PersistentVolumeClaim,
     failure: Action,
@@ -202,9 +210,9 @@ fn retry_later(
 ) -> Plan {
     let mut plan = Plan::of(vec![failure]);
     if annotation(&claim.metadata, SELECTED_NODE).is_some() {
-        let mut free = claim.clone();
-        unannotate(&mut free.metadata, SELECTED_NODE);
-        plan.push(Action::update(&free));
+        let mut unselected = claim.clone();
+        unannotate(&mut unselected.metadata, SELECTED_NODE);
+        plan.push(Action::update(&unselected));
     } else {
         plan.again(time::after(context.now, RETRY_SECONDS));
     }
@@ -226,8 +234,9 @@ fn unsupported(claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<St
     Some(local_path_parameters(class).err()?.to_string())
 }
 
-/// The ready node where the volume fits best, then the one with the fewest such volumes, of those that the class allows.
-fn emptiest(
+/// Chooses among the schedulable nodes that the class allows. The node where the volume fits best
+/// wins, and then the one with the fewest local-path volumes.
+fn best_node(
     cluster: &Cluster,
     class: &StorageClass,
     ledger: &Ledger,
@@ -247,7 +256,7 @@ fn emptiest(
     best.map_or(Ok(None), |name| cluster.get(name))
 }
 
-/// A node that takes new pods.
+/// The labels of a node that accepts new pods.
 #[derive(PartialEq)]
 struct Schedulable {
     labels: BTreeMap<String, String>,
@@ -266,14 +275,14 @@ impl Summary for Schedulable {
 /// Whether the node is a ready Caravel node, and is neither cordoned nor tainted against new pods.
 pub fn takes_pods(node: &Node) -> bool {
     let spec = node.spec.clone().unwrap_or_default();
-    let repels = spec
+    let is_tainted = spec
         .taints
         .iter()
         .flatten()
         .any(|taint| taint.effect != "PreferNoSchedule");
     caravel_net::node::is_caravel(node)
         && caravel_net::node::is_ready(node)
-        && !repels
+        && !is_tainted
         && spec.unschedulable != Some(true)
 }
 
@@ -296,7 +305,7 @@ fn volume(claim: &PersistentVolumeClaim, class: &StorageClass, node: &Node) -> P
     let uid = claim.metadata.uid();
     let name = format!("pvc-{uid}");
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
-    let on = text(&node.metadata.name);
+    let node_name = text(&node.metadata.name);
     let spec = claim_spec(claim);
     let deletes = !matches!(class.reclaim_policy.as_deref(), Some("Retain" | ""));
     let mut metadata = ObjectMeta {
@@ -305,7 +314,7 @@ fn volume(claim: &PersistentVolumeClaim, class: &StorageClass, node: &Node) -> P
         ..ObjectMeta::default()
     };
     annotate(&mut metadata, PROVISIONED_BY, LOCAL_PATH);
-    annotate(&mut metadata, ON_NODE, &on);
+    annotate(&mut metadata, ON_NODE, &node_name);
     PersistentVolume {
         metadata,
         spec: Some(PersistentVolumeSpec {
@@ -320,7 +329,7 @@ fn volume(claim: &PersistentVolumeClaim, class: &StorageClass, node: &Node) -> P
                 ..LocalVolumeSource::default()
             }),
             node_affinity: Some(VolumeNodeAffinity {
-                required: Some(only(node, &on)),
+                required: Some(only(node, &node_name)),
             }),
             persistent_volume_reclaim_policy: class.reclaim_policy.clone(),
             storage_class_name: class.metadata.name.clone(),
@@ -343,7 +352,7 @@ pub fn directory(volume: &str, claim: &PersistentVolumeClaim) -> String {
     name
 }
 
-/// The node affinity of a volume on this node.
+/// The node affinity that restricts a volume to the node with this name.
 pub fn only(node: &Node, name: &str) -> NodeSelector {
     let rule = |key: &str, value: &str| NodeSelectorRequirement {
         key: key.to_owned(),
@@ -355,8 +364,8 @@ pub fn only(node: &Node, name: &str) -> NodeSelector {
         .labels
         .as_ref()
         .and_then(|labels| labels.get(HOSTNAME));
-    // The node's name is required too, because a node can change its own labels. The label is there for the tools that
-    // read it.
+    // The hostname label alone is not enough, because a node can change its own labels to those of
+    // another node. The label is included for the tools that read it.
     let term = NodeSelectorTerm {
         match_expressions: label.map(|hostname| vec![rule(HOSTNAME, hostname)]),
         match_fields: Some(vec![rule("metadata.name", name)]),

@@ -32,6 +32,7 @@ fn nanos(amount: Option<&Amount>) -> i128 {
         .map_or(0, |amount| amount.nanos())
 }
 
+/// The volume's capacity, in billionths of a byte.
 pub fn capacity(volume: &PersistentVolume) -> i128 {
     nanos(
         volume_spec(volume)
@@ -41,6 +42,7 @@ pub fn capacity(volume: &PersistentVolume) -> i128 {
     )
 }
 
+/// The claim's requested size, in billionths of a byte.
 pub fn requested(claim: &PersistentVolumeClaim) -> i128 {
     let resources = claim_spec(claim).resources.as_ref();
     nanos(resources.and_then(|resources| resources.requests.as_ref()?.get("storage")))
@@ -48,19 +50,23 @@ pub fn requested(claim: &PersistentVolumeClaim) -> i128 {
 
 /// Whether the volume's `claimRef` names this claim, whether a user or the cluster set it.
 pub fn is_reserved(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
-    volume_spec(volume).claim_ref.as_ref().is_some_and(|of| {
-        of.name == claim.metadata.name
-            && of.namespace == claim.metadata.namespace
-            && of
-                .uid
-                .as_deref()
-                .is_none_or(|uid| uid.is_empty() || Some(uid) == claim.metadata.uid.as_deref())
-    })
+    volume_spec(volume)
+        .claim_ref
+        .as_ref()
+        .is_some_and(|claim_ref| {
+            claim_ref.name == claim.metadata.name
+                && claim_ref.namespace == claim.metadata.namespace
+                && claim_ref
+                    .uid
+                    .as_deref()
+                    .is_none_or(|uid| uid.is_empty() || Some(uid) == claim.metadata.uid.as_deref())
+        })
 }
 
 fn same_mode(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
-    let or = |mode: &Option<String>| mode.clone().unwrap_or_else(|| "Filesystem".to_owned());
-    or(&volume_spec(volume).volume_mode) == or(&claim_spec(claim).volume_mode)
+    let or_default =
+        |mode: &Option<String>| mode.clone().unwrap_or_else(|| "Filesystem".to_owned());
+    or_default(&volume_spec(volume).volume_mode) == or_default(&claim_spec(claim).volume_mode)
 }
 
 fn has_access_modes(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
@@ -69,7 +75,8 @@ fn has_access_modes(volume: &PersistentVolume, claim: &PersistentVolumeClaim) ->
     wanted.all(|mode| offered.unwrap_or_default().contains(mode))
 }
 
-/// The binder's choice. Unlike the scheduler, it checks the access modes of a reserved volume too, as upstream's `findByClaim` does.
+/// The volume that the PersistentVolume controller binds the claim to. Unlike the scheduler, it
+/// checks the access modes of a reserved volume too, as upstream's `findByClaim` does.
 pub fn best(
     volumes: impl Iterator<Item = Arc<PersistentVolume>>,
     claim: &PersistentVolumeClaim,
@@ -122,9 +129,9 @@ pub fn fits(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     volume_spec(volume).claim_ref.is_none() && unfit(volume, claim).is_none() && selected()
 }
 
-/// The volumes that the claim could be bound to, best first. Volumes that are reserved for it exclude all others.
-/// Otherwise, the fewest access modes and then the smallest capacity win. Pass `only_reserved` if the scheduler will
-/// choose among the free ones.
+/// The volumes that the claim could be bound to, best first. If any are reserved for it, only those
+/// are returned. Otherwise, the fewest access modes and then the smallest capacity win. Pass
+/// `only_reserved` if the scheduler will choose among the unclaimed volumes.
 pub fn candidates(
     volumes: impl IntoIterator<Item = Arc<PersistentVolume>>,
     claim: &PersistentVolumeClaim,
@@ -134,10 +141,10 @@ pub fn candidates(
     let mut free = Vec::new();
     for volume in volumes {
         if is_reserved(&volume, claim) {
-            let good = volume.metadata.deletion_timestamp.is_none()
+            let is_usable = volume.metadata.deletion_timestamp.is_none()
                 && capacity(&volume) >= requested(claim)
                 && same_mode(&volume, claim);
-            if good {
+            if is_usable {
                 reserved.push(volume);
             }
         } else if !only_reserved && fits(&volume, claim) {
@@ -189,7 +196,8 @@ mod tests {
 
     #[test]
     fn the_smallest_matching_volume_is_chosen() {
-        let of = |uid: &str| json!({"claimRef": {"namespace": "n", "name": "c", "uid": uid}});
+        let reserved_for =
+            |uid: &str| json!({"claimRef": {"namespace": "n", "name": "c", "uid": uid}});
         let all = [
             volume("large", "9Gi", json!({})),
             volume("small", "2Gi", json!({})),
@@ -207,7 +215,9 @@ mod tests {
                 json!({"claimRef": {"namespace": "n", "name": "d"}}),
             ),
         ];
-        for (claim, more, best) in [
+        // Each case has a claim, the volumes that exist besides `all`, and the name of the expected
+        // volume.
+        for (claim, extra_volumes, expected) in [
             (claim("1Gi", json!({})), vec![], Some("tiny")),
             (claim("1500Mi", json!({})), vec![], Some("small")),
             (claim("10Gi", json!({})), vec![], None),
@@ -223,26 +233,26 @@ mod tests {
             ),
             (
                 claim("1Gi", json!({})),
-                vec![volume("mine", "5Gi", of("u"))],
+                vec![volume("mine", "5Gi", reserved_for("u"))],
                 Some("mine"),
             ),
             (
                 claim("1Gi", json!({})),
-                vec![volume("before", "5Gi", of("v"))],
+                vec![volume("before", "5Gi", reserved_for("v"))],
                 Some("tiny"),
             ),
             (
                 claim("1Gi", json!({"accessModes": ["ReadWriteMany"]})),
-                vec![volume("mine", "5Gi", of(""))],
+                vec![volume("mine", "5Gi", reserved_for(""))],
                 Some("open"),
             ),
         ] {
-            let volumes = all.iter().cloned().chain(more);
+            let volumes = all.iter().cloned().chain(extra_volumes);
             let found = super::best(volumes, &claim, false);
             let name = found
                 .as_ref()
                 .and_then(|volume| volume.metadata.name.as_deref());
-            assert_eq!(name, best, "{:?}", claim.spec);
+            assert_eq!(name, expected, "{:?}", claim.spec);
         }
     }
 }

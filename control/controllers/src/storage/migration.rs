@@ -38,12 +38,12 @@ fn reconcile(
         .status
         .iter()
         .flat_map(|status| status.conditions.iter().flatten());
-    let is = |kind: &str| {
+    let has_condition = |kind: &str| {
         conditions
             .clone()
             .any(|condition| condition.type_ == kind && condition.status == "True")
     };
-    if is("Succeeded") || is("Failed") {
+    if has_condition("Succeeded") || has_condition("Failed") {
         return Ok(Plan::nothing());
     }
     let report =
@@ -64,9 +64,11 @@ fn reconcile(
     let Some(custom) = &resource_type.custom else {
         return Ok(report("Succeeded", String::new()));
     };
-    if !is("Running") {
+    if !has_condition("Running") {
         return Ok(report("Running", String::new()));
     }
+    // These errors in the previous reconcile are permanent, so the migration fails. Others are
+    // retried.
     let refusal = context.last.refusal(Verb::Rewrite);
     if let Some(error) = refusal.filter(|error| matches!(error.code, 400 | 403 | 413 | 422)) {
         return Ok(report(
@@ -92,6 +94,8 @@ fn reconcile(
     Ok(plan)
 }
 
+/// Returns the writes that rewrite one batch of the objects that are not stored in `version`. An
+/// index finds them: it lists each such object under the empty string, and omits all others.
 fn rewrites(cluster: &Cluster, resource_type: &ResourceTypeRef, version: &str) -> Vec<Action> {
     let current = format!("{}/{version}", resource_type.group);
     let index = format!("not stored as {current}");
@@ -113,6 +117,8 @@ fn rewrites(cluster: &Cluster, resource_type: &ResourceTypeRef, version: &str) -
     .collect()
 }
 
+/// Returns the status update that sets the condition `kind` to `True`. An earlier `Running`
+/// condition becomes `False`.
 fn status(
     migration: &StorageVersionMigration,
     kind: &str,

@@ -19,7 +19,7 @@ pub const CLAIMS: Controller = Controller {
     workers: 2,
     wakes: &[
         on::<PersistentVolumeClaim>(itself),
-        on::<Pod>(of_gone).if_any::<PersistentVolumeClaim>(),
+        on::<Pod>(claims_of_deleted_pod).if_any::<PersistentVolumeClaim>(),
     ],
     reconcile: claim,
 };
@@ -32,8 +32,9 @@ pub const VOLUMES: Controller = Controller {
     reconcile: volume,
 };
 
-/// A pod that is deleted, or being deleted, may have been the last to use its claims.
-fn of_gone(changed: &Changed<'_>) -> Vec<ObjectName> {
+/// Enqueues the claims of a pod that is terminating or deleted, since it may have been their last
+/// user.
+fn claims_of_deleted_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted && !changed.meta().is_terminating() {
         return Vec::new();
     }
@@ -52,7 +53,7 @@ fn claim(
         return Ok(Plan::nothing());
     };
     let deleted = claim.metadata.deletion_timestamp.is_some();
-    Ok(guard(
+    Ok(sync_finalizer(
         &*claim,
         CLAIM_PROTECTION,
         deleted && !is_used(cluster, key, &claim),
@@ -72,23 +73,27 @@ fn volume(
         .as_ref()
         .is_some_and(|status| status.phase.as_deref() == Some("Bound"));
     let deleted = volume.metadata.deletion_timestamp.is_some();
-    Ok(guard(&*volume, VOLUME_PROTECTION, deleted && !bound))
+    Ok(sync_finalizer(
+        &*volume,
+        VOLUME_PROTECTION,
+        deleted && !bound,
+    ))
 }
 
-/// Removes the finalizer from a terminating object that is `free`, and adds it to any other that is not terminating and
-/// lacks it.
-fn guard<K: Kind>(object: &K, finalizer: &str, free: bool) -> Plan {
+/// Removes the finalizer if `may_remove`, which means that the object is terminating and no longer
+/// in use. Adds the finalizer to an object that lacks it and is not terminating.
+fn sync_finalizer<K: Kind>(object: &K, finalizer: &str, may_remove: bool) -> Plan {
     let metadata = object.metadata();
-    let has = metadata
+    let has_finalizer = metadata
         .finalizers
         .iter()
         .flatten()
         .any(|name| name == finalizer);
     let mut changed = object.clone();
     let finalizers = changed.metadata_mut().finalizers.get_or_insert_default();
-    if has && free {
+    if has_finalizer && may_remove {
         finalizers.retain(|name| name != finalizer);
-    } else if !has && metadata.deletion_timestamp.is_none() {
+    } else if !has_finalizer && metadata.deletion_timestamp.is_none() {
         finalizers.push(finalizer.to_owned());
     } else {
         return Plan::nothing();
@@ -103,8 +108,11 @@ fn is_used(cluster: &Cluster, key: &ObjectName, claim: &PersistentVolumeClaim) -
     scheduled.any(|pod| pod.decode::<Pod>().ok().is_none_or(|pod| uses(&pod, claim)))
 }
 
-/// A pod uses a claim that it owns only until it has shut down, because a pod that is deleted in the foreground waits
-/// for that claim. An ephemeral volume never uses a claim that its pod does not own.
+/// Whether the pod uses the claim.
+///
+/// A pod that owns the claim stops using it once the pod has shut down. A pod that is deleted in
+/// the foreground waits for the claims that it owns, so the two would otherwise wait for each other
+/// for ever. An ephemeral volume never uses a claim that its pod does not own.
 fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
     let meta = &pod.metadata;
     let shut_down =
@@ -139,10 +147,10 @@ mod tests {
                 "{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a, uid: p}}, spec: {{{node}containers: [], volumes: [{{name: v, persistentVolumeClaim: {{claimName: c}}}}]}}}}"
             )
         };
-        let held = ", finalizers: [kubernetes.io/pvc-protection]";
-        let deleted = format!("{held}, deletionTimestamp: 2026-01-01T00:00:00Z");
+        let finalizer = ", finalizers: [kubernetes.io/pvc-protection]";
+        let deleted = format!("{finalizer}, deletionTimestamp: 2026-01-01T00:00:00Z");
         for (objects, expected) in [
-            (vec![claim(held)], ""),
+            (vec![claim(finalizer)], ""),
             (vec![claim("")], "update persistentvolumeclaim a/c\n"),
             (vec![claim(&deleted), pod("nodeName: n, ")], ""),
             (
@@ -163,6 +171,8 @@ mod tests {
         let deleted = "deletionTimestamp: 2026-01-01T00:00:00Z";
         let released = "update persistentvolumeclaim a/p-v\n";
         let (ephemeral, named) = ("ephemeral: {}", "persistentVolumeClaim: {claimName: p-v}");
+        // Each case has the volume of the terminating pod `p`, the UID of the claim's owner, the
+        // pod's remaining grace period, and the expected write.
         for (volume, owner, grace, expected) in [
             (ephemeral, "p", 30, ""),
             (ephemeral, "p", 0, released),

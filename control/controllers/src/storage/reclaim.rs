@@ -21,8 +21,9 @@ use crate::storage::{binding, recycler, shared_fs};
 /// The volume with the deletion finalizer added or removed to match its reclaim policy, or `None` if it already
 /// matches.
 ///
-/// The finalizer is otherwise removed only after a released volume's data is deleted, so a volume that will not get
-/// there must lose it here. As in upstream, a volume that is deleted while it is Available keeps its data.
+/// The finalizer keeps the PersistentVolume until a built-in provisioner has deleted its data, and
+/// is normally removed then. If the data will never be deleted, the finalizer must be removed here.
+/// As in upstream, a volume that is deleted while it is Available keeps its data.
 pub fn with_matching_finalizer(
     volume: &PersistentVolume,
     settings: &Settings,
@@ -38,29 +39,29 @@ pub fn with_matching_finalizer(
         .status
         .as_ref()
         .and_then(|status| status.phase.as_deref());
-    let own = match annotation(meta, PROVISIONED_BY) {
+    let is_built_in = match annotation(meta, PROVISIONED_BY) {
         Some(LOCAL_PATH) => spec.local.is_some() && local_path::is_own(volume, settings),
         Some(SHARED_FS) => is_shared(spec),
         _ => false,
     };
     let deleted = meta.deletion_timestamp.is_some();
-    let held = meta
+    let has_finalizer = meta
         .finalizers
         .iter()
         .flatten()
         .any(|name| name == FINALIZER);
-    let release = held && (!deletes || (deleted && !(claimed && own)));
-    let hold = !held && deletes && own && !deleted && phase == Some("Bound");
-    (release || hold).then(|| {
+    let should_remove = has_finalizer && (!deletes || (deleted && !(claimed && is_built_in)));
+    let should_add = !has_finalizer && deletes && is_built_in && !deleted && phase == Some("Bound");
+    (should_remove || should_add).then(|| {
         let mut changed = volume.clone();
         let finalizers = changed.metadata.finalizers.get_or_insert_default();
         finalizers.retain(|name| name != FINALIZER);
-        finalizers.extend(hold.then(|| FINALIZER.to_owned()));
+        finalizers.extend(should_add.then(|| FINALIZER.to_owned()));
         changed
     })
 }
 
-/// Plans the next step for a volume whose claim is gone.
+/// Returns the writes for the next step of reclaiming a volume whose claim was deleted.
 pub fn released(
     cluster: &Cluster,
     volume: &PersistentVolume,
@@ -72,7 +73,7 @@ pub fn released(
         .and_then(|status| status.phase.as_deref());
     // The phase Failed stays visible while the reclaim is retried.
     if !matches!(phase, Some("Released" | "Failed"))
-        && let Some(released) = binding::volume_in(volume, "Released", "")
+        && let Some(released) = binding::volume_with_phase(volume, "Released", "")
     {
         return Ok(Plan::of(vec![Action::update_status(&released)]));
     }
@@ -110,6 +111,8 @@ fn delete(cluster: &Cluster, volume: &PersistentVolume, context: &ReconcileConte
             return failed(volume, "VolumeFailedDelete", &why);
         }
     };
+    // If the previous reconcile could not remove the directory on its node, report that once, and
+    // then retry.
     if let Some(error) = context.last.refusal(Verb::Discard) {
         let report = failed(volume, "VolumeFailedDelete", &error.to_string());
         if !report.actions.is_empty() {

@@ -32,7 +32,7 @@ const DEADLINE: i64 = 300;
 /// The seconds from a failed pod's creation to the next attempt.
 const RETRY_SECONDS: i64 = 60;
 
-/// Wakes the volume that a recycler pod empties.
+/// An event handler that enqueues the volume that a changed recycler pod empties.
 pub fn volume_of(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
     let named = meta.name.strip_prefix(PREFIX);
@@ -67,9 +67,9 @@ pub fn recycle(
     {
         // The pod was for an earlier claim of the volume, or is not a recycler pod. Its result says nothing about the
         // current data.
-        let stale = pod.metadata.deletion_timestamp.is_none();
+        let needs_deletion = pod.metadata.deletion_timestamp.is_none();
         return Ok(Plan::of(Vec::from_iter(
-            stale.then(|| Action::delete(&*pod)),
+            needs_deletion.then(|| Action::delete(&*pod)),
         )));
     }
     let event = |reason: &str, message: &str| {
@@ -82,7 +82,7 @@ pub fn recycle(
     };
     Ok(match pods::phase(&pod) {
         "Succeeded" => Plan::of(vec![
-            Action::update(&binding::untied(volume)),
+            Action::update(&binding::unbound(volume)),
             event("VolumeRecycled", "Volume recycled"),
             Action::delete(&*pod),
         ]),
@@ -98,11 +98,11 @@ pub fn recycle(
                 &format!("Recycle failed: {why}"),
             );
             let created = pod.metadata.creation_timestamp.as_ref();
-            let again = time::after(created.map_or(context.now, |time| time.0), RETRY_SECONDS);
-            if again <= context.now {
+            let retry_at = time::after(created.map_or(context.now, |time| time.0), RETRY_SECONDS);
+            if retry_at <= context.now {
                 plan.push(Action::delete(&*pod));
             } else {
-                plan.again(again);
+                plan.again(retry_at);
             }
             plan
         }
@@ -110,6 +110,7 @@ pub fn recycle(
     })
 }
 
+/// Builds the recycler pod for a volume, or returns `None` if its type cannot be recycled.
 fn pod(volume: &PersistentVolume) -> Option<Pod> {
     let spec = volume.spec.clone().unwrap_or_default();
     if spec.host_path.is_none() && spec.nfs.is_none() {

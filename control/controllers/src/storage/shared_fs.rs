@@ -1,6 +1,11 @@
 //! Provisions and deletes the volumes of `caravel.io/shared-fs`: each is a directory on NFS, CephFS or GlusterFS (ADR 91).
 //!
-//! A node does the work and is polled, so a file system that hangs holds no worker. After a failure, the next node is tried.
+//! The controller asks a node to mount the file system and to create or delete the directory. It
+//! polls for the result, so a file system that hangs blocks none of the controller's workers. After
+//! a failure, the next node is tried.
+//!
+//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
+//! write that fails stops the rest of the plan.
 
 #[cfg(test)]
 mod tests;
@@ -33,7 +38,8 @@ use crate::storage::matching::claim_spec;
 const RETRY_SECONDS: i64 = 15;
 /// A node that has not finished after this long counts as failed, since its mount may hang.
 const NODE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The key in [`Plan::tried`] and [`Plan::waits`].
+/// The name under which the plan passes two values to the next reconcile: the number of failures in
+/// [`Plan::tried`], and the wait for the current node in [`Plan::waits`].
 const FAILURES: &str = "shared-fs";
 
 pub fn provision(
@@ -89,8 +95,8 @@ pub fn delete(
         .status
         .as_ref()
         .and_then(|status| status.phase.as_deref());
-    // Each node's error has a different message. Writing a status for each would wake this key and bypass the back-off,
-    // so later failures are only Events.
+    // Each node's error has a different message. Writing each one to the status would enqueue the
+    // volume again at once and bypass the back-off, so later failures are reported only as Events.
     let failed = |why: String| match phase {
         Some("Failed") => vec![Action::Emit(EventRecord::warning(
             reference(volume),
@@ -104,8 +110,9 @@ pub fn delete(
     on_a_node(cluster, spec, Verb::Discard, context, failed, then)
 }
 
-/// Reports the previous failure with `failed`, and has a node create or delete the directory. The actions in `then`
-/// follow once that has succeeded.
+/// Plans that a node creates (`Verb::Provision`) or deletes (`Verb::Discard`) the directory.
+/// `failed` builds the actions that report a failure of the previous attempt. The actions in `then`
+/// follow once the node has succeeded.
 fn on_a_node(
     cluster: &Cluster,
     volume: PersistentVolumeSpec,
@@ -126,6 +133,7 @@ fn on_a_node(
         .tried
         .get(FAILURES)
         .map_or(0, |attempts| attempts.times);
+    // A conflict only means that the node has not finished yet.
     if let Some(error) = context
         .last
         .refusal(verb)
@@ -168,6 +176,7 @@ impl Summary for ReadyNode {
     }
 }
 
+/// The ready nodes that the volume's node affinity allows.
 fn candidates(cluster: &Cluster, volume: &PersistentVolumeSpec) -> Vec<NodeName> {
     let required = volume
         .node_affinity

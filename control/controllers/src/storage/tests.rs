@@ -1,5 +1,9 @@
-//! Tests the binder's plans with tables, and that no volume is ever bound to two claims, whatever the order of events
-//! and however stale the snapshots.
+//! Tests the controllers that bind PersistentVolumes and claims. Tables check single reconciles. A
+//! simulation checks that no volume is ever bound to two claims, whatever the order of events and
+//! however stale the controllers' snapshots are.
+//!
+//! Expected results are *plans* as text: one line for each write of the reconcile, and `again at`
+//! for a requeue. `provision` and `discard` create and delete a volume's directory on a node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,27 +43,27 @@ fn a_volume(class: &str, more: &str, phase: &str) -> String {
 
 #[tokio::test]
 async fn a_claim_is_bound_provisioned_or_reported() {
-    let asked = "volume.kubernetes.io/storage-provisioner: rancher.io/local-path";
-    let selected = format!("{asked}, volume.kubernetes.io/selected-node: n1");
+    let with_provisioner = "volume.kubernetes.io/storage-provisioner: rancher.io/local-path";
+    let selected = format!("{with_provisioner}, volume.kubernetes.io/selected-node: n1");
     let again = "again at 2026-01-01T00:31:00Z\n";
-    for (story, objects, expected) in [
+    for (case, objects, expected) in [
         (
-            "a volume that fits",
+            "a matching volume is bound",
             vec![a_claim("", "", ""), a_volume("", "", "Available")],
             "update persistentvolume v\nupdate persistentvolumeclaim a/c\n".to_owned(),
         ),
         (
-            "none, and no class",
+            "no volume matches, and the claim has no class",
             vec![a_claim("", "", ""), a_volume("t", "", "Available")],
             format!("event Normal FailedBinding: no persistent volumes available for this claim and no storage class is set\n{again}"),
         ),
         (
-            "a class that is not there",
+            "the class does not exist",
             vec![a_claim("s", "", "")],
             format!("event Warning ProvisioningFailed: storageclass.storage.k8s.io \"s\" not found\n{again}"),
         ),
         (
-            "a class that waits leaves free volumes alone",
+            "with WaitForFirstConsumer, an available volume is not bound",
             vec![
                 a_claim("s", "", ""),
                 a_volume("s", "", "Available"),
@@ -77,21 +81,21 @@ async fn a_claim_is_bound_provisioned_or_reported() {
             format!("provision pvc-c on n1\nevent Normal ProvisioningSucceeded: Successfully provisioned volume pvc-c using rancher.io/local-path\n{again}"),
         ),
         (
-            "a class that binds at once",
-            vec![a_claim("s", asked, ""), class("Immediate"), NODE.to_owned()],
+            "with Immediate binding, a volume is provisioned at once",
+            vec![a_claim("s", with_provisioner, ""), class("Immediate"), NODE.to_owned()],
             format!("provision pvc-c on n1\nevent Normal ProvisioningSucceeded: Successfully provisioned volume pvc-c using rancher.io/local-path\n{again}"),
         ),
         (
-            "what a directory cannot be",
+            "a block volume cannot be provisioned as a directory",
             vec![
-                a_claim("s", asked, ", volumeMode: Block"),
+                a_claim("s", with_provisioner, ", volumeMode: Block"),
                 class("Immediate"),
                 NODE.to_owned(),
             ],
             format!("event Warning ProvisioningFailed: failed to provision volume with StorageClass \"s\": rancher.io/local-path does not support block volume provisioning\n{again}"),
         ),
         (
-            "a volume by name, which is too small",
+            "the volume in volumeName is too small",
             vec![
                 a_claim("", "", ", volumeName: v").replace("1Gi", "3Gi"),
                 a_volume("", "", "Available"),
@@ -99,12 +103,12 @@ async fn a_claim_is_bound_provisioned_or_reported() {
             format!("event Warning VolumeMismatch: Cannot bind to requested volume \"v\": requested PV is too small\n{again}"),
         ),
         (
-            "a volume that is gone",
+            "the bound volume was deleted",
             vec![a_claim("", "pv.kubernetes.io/bind-completed: 'yes'", ", volumeName: v")],
             "status persistentvolumeclaim a/c\nevent Warning ClaimLost: Bound claim has lost its PersistentVolume. Data on the volume is lost!\n".to_owned(),
         ),
     ] {
-        assert_eq!(plan(&claim::CONTROLLER, "a/c", &objects).await, expected, "{story}");
+        assert_eq!(plan(&claim::CONTROLLER, "a/c", &objects).await, expected, "{case}");
     }
 }
 
@@ -120,14 +124,14 @@ async fn local_path_sizes_and_free_space() {
             &format!("parameters: {{{parameters}}}, reclaimPolicy"),
         )
     };
-    let new = || {
+    let new_claim = || {
         vec![a_claim(
             "s",
             "volume.kubernetes.io/storage-provisioner: rancher.io/local-path",
             "",
         )]
     };
-    let growing = |annotation: &str| {
+    let expanding_claim = |annotation: &str| {
         let claim = a_claim(
             "s",
             "pv.kubernetes.io/bind-completed: 'yes'",
@@ -145,43 +149,54 @@ async fn local_path_sizes_and_free_space() {
         ]
     };
     let strict = "overcommit: 'false'";
-    for (parameters, mut objects, begins, tells) in [
-        ("", new(), "provision pvc-c on n1", "StorageOvercommitted"),
+    // Each case has the class's parameters, the objects, the start of the plan, and other text that
+    // it must contain. The node's disk has only 1000 bytes, so no volume fits.
+    for (parameters, mut objects, expected_start, expected_text) in [
+        (
+            "",
+            new_claim(),
+            "provision pvc-c on n1",
+            "StorageOvercommitted",
+        ),
         (
             strict,
-            new(),
+            new_claim(),
             "event Warning ProvisioningFailed",
             "more than its disk",
         ),
         (
             "nodePath: /none",
-            new(),
+            new_claim(),
             "event Warning ProvisioningFailed",
             "no writable directory /none",
         ),
-        // A volume of an earlier release grows without its node.
+        // A volume without the `size-enforced` annotation has no disk quota, so it is expanded
+        // without a request to its node.
         (
             "",
-            growing(""),
+            expanding_claim(""),
             "update persistentvolume v",
             "VolumeResizeSuccessful",
         ),
         (
             "",
-            growing("caravel.io/size-enforced: 'true'"),
+            expanding_claim("caravel.io/size-enforced: 'true'"),
             "provision v on n1",
             "VolumeResizeSuccessful",
         ),
         (
             strict,
-            growing(""),
+            expanding_claim(""),
             "event Warning VolumeResizeFailed",
             "more than its disk",
         ),
     ] {
         objects.extend([node.clone(), class(parameters)]);
         let got = plan(&claim::CONTROLLER, "a/c", &objects).await;
-        assert!(got.starts_with(begins) && got.contains(tells), "{got}");
+        assert!(
+            got.starts_with(expected_start) && got.contains(expected_text),
+            "{got}"
+        );
     }
 }
 
@@ -189,15 +204,18 @@ async fn local_path_sizes_and_free_space() {
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn a_volume_is_bound_released_or_reclaimed() {
     let of = |uid: &str| format!(", claimRef: {{namespace: a, name: c, uid: {uid}}}");
+    // A Released volume that the local-path provisioner created.
     let made = |policy: &str| {
         a_volume("", &of("gone"), "Released")
             .replace("Retain", policy)
             .replace("hostPath", "local")
             .replace("uid: v}", "uid: v, annotations: {pv.kubernetes.io/provisioned-by: rancher.io/local-path, local.path.provisioner/selected-node: n1}}")
     };
+    // A second volume, whose `claimRef` has this UID.
     let other = |uid: &str| {
         a_volume("", &of(uid), "Available").replace("name: v, uid: v", "name: w, uid: w")
     };
+    // A provisioned volume whose claim is bound to another volume.
     let spare = |annotation: &str| {
         let volume = made("Delete")
             .replace("gone", "c")
@@ -207,6 +225,7 @@ async fn a_volume_is_bound_released_or_reclaimed() {
             a_claim("", "", ", volumeName: w"),
         ]
     };
+    // A Released volume, and a succeeded recycler pod with this claim UID and owner UID.
     let recycled = |claim: &str, owner: &str| {
         vec![
             a_volume("", &of("gone"), "Released").replace("Retain", "Recycle"),
@@ -327,7 +346,8 @@ async fn a_volume_is_bound_released_or_reclaimed() {
 
 #[test]
 fn the_deletion_finalizer_follows_the_reclaim_policy() {
-    // Policy, phase, is being deleted, has the finalizer, has it afterwards.
+    // The columns are the reclaim policy, the phase, whether the volume is terminating, whether it
+    // has the finalizer, and whether it should have it afterwards.
     for case @ (policy, phase, deleted, held, expected) in [
         ("Delete", "Bound", false, true, true),
         ("Delete", "Bound", false, false, true),
@@ -362,26 +382,26 @@ fn the_deletion_finalizer_follows_the_reclaim_policy() {
 }
 
 /// A simulation of claims, volumes, and controllers that may reconcile stale snapshots.
-struct World {
+struct Simulation {
     store: Store,
     executor: Arc<FakeExecutor>,
-    past: Vec<Snapshot>,
+    snapshots: Vec<Snapshot>,
     random: StdRng,
 }
 
-impl World {
-    async fn new(seed: u64) -> World {
+impl Simulation {
+    async fn new(seed: u64) -> Simulation {
         let (store, executor) =
             cluster(&["{apiVersion: v1, kind: Namespace, metadata: {name: a, uid: a}}"]).await;
-        World {
-            past: vec![store.snapshot()],
+        Simulation {
+            snapshots: vec![store.snapshot()],
             store,
             executor,
             random: StdRng::seed_from_u64(seed),
         }
     }
 
-    async fn user(&mut self) {
+    async fn create_or_delete_object(&mut self) {
         let epoch = self.store.leadership().borrow().unwrap();
         let number = self.random.random_range(0..4);
         let size = format!("{}Gi", self.random.random_range(1..4));
@@ -435,18 +455,19 @@ impl World {
         let _ = self.executor.apply(epoch, "user", action).await;
     }
 
-    /// Reconciles one of the recent snapshots, and applies the plan until an action is refused.
-    async fn controller(
+    /// Reconciles a snapshot that is at most `max_lag` writes old, and applies the plan until an
+    /// action is refused. Returns whether the plan had any write.
+    async fn reconcile(
         &mut self,
         controller: &'static Controller,
         key: &str,
-        oldest: usize,
+        max_lag: usize,
     ) -> bool {
         let epoch = self.store.leadership().borrow().unwrap();
         let back = self
             .random
-            .random_range(0..=oldest.min(self.past.len() - 1));
-        let snapshot = &self.past[self.past.len() - 1 - back];
+            .random_range(0..=max_lag.min(self.snapshots.len() - 1));
+        let snapshot = &self.snapshots[self.snapshots.len() - 1 - back];
         let plan = decide(controller, snapshot, key, &Settings::default());
         let mut wrote = false;
         for action in plan.actions {
@@ -462,13 +483,13 @@ impl World {
             {
                 break;
             }
-            self.past.push(self.store.snapshot());
-            self.check();
+            self.snapshots.push(self.store.snapshot());
+            self.assert_no_volume_has_two_claims();
         }
         wrote
     }
 
-    fn check(&self) {
+    fn assert_no_volume_has_two_claims(&self) {
         let snapshot = self.store.snapshot();
         let mut bound: BTreeMap<String, String> = BTreeMap::new();
         for claim in snapshot
@@ -489,14 +510,14 @@ impl World {
             else {
                 continue;
             };
-            let of = found
+            let claim_ref = found
                 .spec
                 .as_ref()
                 .unwrap()
                 .claim_ref
                 .clone()
                 .unwrap_or_default();
-            if of.uid == claim.metadata.uid {
+            if claim_ref.uid == claim.metadata.uid {
                 let other = bound.insert(volume.clone(), claim.metadata.name.clone().unwrap());
                 assert_eq!(other, None, "volume {volume} has two claims");
             }
@@ -520,16 +541,16 @@ async fn no_volume_is_bound_to_two_claims() {
         }
     };
     for seed in 0..24 {
-        let mut world = World::new(seed).await;
+        let mut simulation = Simulation::new(seed).await;
         for _ in 0..120 {
-            if world.random.random_bool(0.2) {
-                world.user().await;
-                world.past.push(world.store.snapshot());
+            if simulation.random.random_bool(0.2) {
+                simulation.create_or_delete_object().await;
+                simulation.snapshots.push(simulation.store.snapshot());
                 continue;
             }
-            let controller = STORAGE_CONTROLLERS[world.random.random_range(0..4)];
-            let key = key(controller, world.random.random_range(0..4));
-            world.controller(controller, &key, 6).await;
+            let controller = STORAGE_CONTROLLERS[simulation.random.random_range(0..4)];
+            let key = key(controller, simulation.random.random_range(0..4));
+            simulation.reconcile(controller, &key, 6).await;
         }
         // Eventually, no claim is pending while a matching volume is free.
         let mut rounds = 0;
@@ -537,8 +558,8 @@ async fn no_volume_is_bound_to_two_claims() {
             let mut wrote = false;
             for controller in STORAGE_CONTROLLERS {
                 for number in 0..4 {
-                    wrote |= world
-                        .controller(controller, &key(controller, number), 0)
+                    wrote |= simulation
+                        .reconcile(controller, &key(controller, number), 0)
                         .await;
                 }
             }
@@ -546,9 +567,12 @@ async fn no_volume_is_bound_to_two_claims() {
                 break;
             }
             rounds += 1;
-            assert!(rounds < 50, "seed {seed}: it goes on for ever");
+            assert!(
+                rounds < 50,
+                "seed {seed}: the controllers never stop writing"
+            );
         }
-        let snapshot = world.store.snapshot();
+        let snapshot = simulation.store.snapshot();
         let volumes: Vec<Arc<PersistentVolume>> =
             snapshot.all(None).collect::<Result<_, _>>().unwrap();
         for claim in snapshot
@@ -560,7 +584,7 @@ async fn no_volume_is_bound_to_two_claims() {
             let free = matching::candidates(volumes.iter().cloned(), &claim, false);
             assert!(
                 !waits || free.is_empty(),
-                "seed {seed}: {:?} waits beside {:?}",
+                "seed {seed}: {:?} is pending although {:?} is available",
                 claim.metadata.name,
                 free[0].metadata.name
             );

@@ -33,8 +33,8 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// Wakes the volume that a claim names or named, and the volumes that name the claim. Several may have chosen it
-/// concurrently.
+/// Enqueues the volume that a claim names or named, and the volumes whose `claimRef` names the
+/// claim. There can be several, if they were matched with the claim concurrently.
 fn of_claim(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut names = Vec::new();
     for entry in [Some(changed.entry), changed.previous]
@@ -46,8 +46,8 @@ fn of_claim(changed: &Changed<'_>) -> Vec<ObjectName> {
             names.push(ObjectName::cluster(name));
         }
     }
-    let promised = volumes_of(changed.cluster, &changed.name());
-    names.extend(promised.map(|volume| name_of(&*volume)));
+    let reserved = volumes_of(changed.cluster, &changed.name());
+    names.extend(reserved.map(|volume| name_of(&*volume)));
     names.dedup();
     names
 }
@@ -63,70 +63,75 @@ fn reconcile(
     if let Some(changed) = reclaim::with_matching_finalizer(&volume, context.settings) {
         return Ok(Plan::of(vec![Action::update(&changed)]));
     }
-    let of = volume
+    let claim_ref = volume
         .spec
         .as_ref()
         .and_then(|spec| spec.claim_ref.as_ref());
-    let Some(of) = of else {
-        let mut plan = phase(&volume, "Available");
+    let Some(claim_ref) = claim_ref else {
+        let mut plan = set_phase(&volume, "Available");
         if plan.actions.is_empty() {
             plan = find_claim(cluster, &volume)?;
         }
         return Ok(plan);
     };
-    if of.uid.as_deref().is_none_or(str::is_empty) {
+    if claim_ref.uid.as_deref().is_none_or(str::is_empty) {
         // The volume is reserved by name. The claim does not exist yet, or its own reconcile completes the binding.
-        return Ok(phase(&volume, "Available"));
+        return Ok(set_phase(&volume, "Available"));
     }
     let claim = match claim_name(&volume) {
         Some(name) => cluster.get::<PersistentVolumeClaim>(&name)?,
         None => None,
     };
-    let Some(claim) = claim.filter(|claim| claim.metadata.uid == of.uid) else {
+    let Some(claim) = claim.filter(|claim| claim.metadata.uid == claim_ref.uid) else {
         return reclaim::released(cluster, &volume, context);
     };
     match binding::volume_of(&claim) {
-        None => Ok(mismatch(&volume, &claim)),
-        Some(name) if Some(name) == volume.metadata.name.as_deref() => Ok(phase(&volume, "Bound")),
+        None => Ok(report_mode_mismatch(&volume, &claim)),
+        Some(name) if Some(name) == volume.metadata.name.as_deref() => {
+            Ok(set_phase(&volume, "Bound"))
+        }
         // The claim is bound to another volume. This one is reclaimed if it was provisioned for the claim, and is
         // otherwise unbound.
         Some(_) => {
             let spec = volume.spec.clone().unwrap_or_default();
-            // A volume that this controller matched was provisioned for an earlier claim, and may hold its data.
+            // `BOUND_BY_CONTROLLER` means that this controller matched an existing volume with the
+            // claim. Such a volume was provisioned for an earlier claim and may still hold its
+            // data, so it must not be deleted.
             let is_provisioned_for_claim = annotation(&volume.metadata, PROVISIONED_BY).is_some()
                 && annotation(&volume.metadata, BOUND_BY_CONTROLLER).is_none()
                 && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
             if is_provisioned_for_claim {
                 reclaim::released(cluster, &volume, context)
             } else {
-                Ok(Plan::of(vec![Action::update(&binding::untied(&volume))]))
+                Ok(Plan::of(vec![Action::update(&binding::unbound(&volume))]))
             }
         }
     }
 }
 
-fn phase(volume: &PersistentVolume, phase: &str) -> Plan {
-    let updated = binding::volume_in(volume, phase, "");
+fn set_phase(volume: &PersistentVolume, phase: &str) -> Plan {
+    let updated = binding::volume_with_phase(volume, phase, "");
     Plan::of(updated.iter().map(Action::update_status).collect())
 }
 
-/// Reports that a claim and the volume that is reserved for it differ in `volumeMode`, which nothing else would report.
-/// Otherwise the claim's reconcile completes the binding.
-fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Plan {
+/// Emits warnings if a claim and the volume that is reserved for it differ in `volumeMode`, which
+/// nothing else would report. If the modes agree, there is nothing to do here: the claim's own
+/// reconcile completes the binding.
+fn report_mode_mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Plan {
     let mode = |mode: Option<&String>| mode.map_or("Filesystem", String::as_str).to_owned();
-    let has = volume
+    let volume_mode = volume
         .spec
         .as_ref()
         .and_then(|spec| spec.volume_mode.as_ref());
-    if mode(has) == mode(matching::claim_spec(claim).volume_mode.as_ref()) {
+    if mode(volume_mode) == mode(matching::claim_spec(claim).volume_mode.as_ref()) {
         return Plan::nothing();
     }
     let name = |name: &Option<String>| name.clone().unwrap_or_default();
-    let of_volume = format!(
+    let volume_message = format!(
         "Cannot bind PersistentVolume to requested PersistentVolumeClaim {:?} due to incompatible volumeMode.",
         name(&claim.metadata.name)
     );
-    let of_claim = format!(
+    let claim_message = format!(
         "Cannot bind PersistentVolume {:?} to requested PersistentVolumeClaim due to incompatible volumeMode.",
         name(&volume.metadata.name)
     );
@@ -135,9 +140,9 @@ fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Plan {
             reference(volume),
             COMPONENT,
             "VolumeMismatch",
-            of_volume,
+            volume_message,
         )),
-        warning(claim, "VolumeMismatch", of_claim),
+        warning(claim, "VolumeMismatch", claim_message),
     ])
 }
 
@@ -163,7 +168,8 @@ fn find_claim(cluster: &Cluster, volume: &PersistentVolume) -> Result<Plan, Unde
     Ok(Plan::of(bound.iter().map(Action::update).collect()))
 }
 
-/// Whether a volume that can serve the claim names it already. If that changes, the claim is woken and finds a free one itself.
+/// Whether another volume that satisfies the claim is already reserved for it. If that reservation
+/// ends, the claim is enqueued, and its own reconcile finds an available volume.
 fn has_reserved_volume(cluster: &Cluster, claim: &PersistentVolumeClaim) -> bool {
     let volumes = volumes_of(cluster, &name_of(claim));
     !matching::candidates(volumes, claim, true).is_empty()

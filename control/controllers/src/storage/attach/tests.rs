@@ -1,4 +1,6 @@
-//! Tests when a volume is attached and detached.
+//! Tests when a volume is attached and detached. Each case expects the first word of each step of
+//! the reconcile: `create` and `delete` of a VolumeAttachment, a `status` update, an `event`, and
+//! `again` for a requeue.
 
 use caravel_api::csi::attachment_name;
 
@@ -6,6 +8,8 @@ use crate::testing::plan_waited;
 
 const UNIQUE: &str = "kubernetes.io/csi/d^h";
 
+/// The node `n1`. `in_use` puts the volume in its `volumesInUse`, and `listed` in its
+/// `volumesAttached`.
 fn node(is_ready: bool, in_use: bool, listed: bool, spec: &str) -> String {
     let ready = if is_ready { "True" } else { "Unknown" };
     let in_use = if in_use { UNIQUE } else { "" };
@@ -25,6 +29,7 @@ fn attachment(node: &str, is_attached: bool) -> String {
     )
 }
 
+/// A pod on `n1`, its claim, and the bound volume `v` with this access mode.
 fn pod(mode: &str) -> String {
     format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a}},
@@ -40,38 +45,44 @@ fn pod(mode: &str) -> String {
 #[tokio::test]
 async fn a_volume_is_attached_to_one_node_and_detached_when_it_is_safe() {
     let idle = || node(true, false, false, "");
-    let (once, own) = (|| pod("ReadWriteOnce"), || attachment("n1", true));
+    let (rwo_pod, attached) = (|| pod("ReadWriteOnce"), || attachment("n1", true));
     let tainted = "taints: [{key: node.kubernetes.io/out-of-service, effect: NoExecute}]";
-    let unattachable = "{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: d}, spec: {attachRequired: false}}";
+    let needs_no_attach = "{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: d}, spec: {attachRequired: false}}";
     let undecodable = "{apiVersion: v1, kind: Pod, metadata: {name: b, namespace: a}, spec: {nodeName: n1}, status: undecodable}";
+    // The Lease of `n1`, with an annotation which says that the node has lost its right to use
+    // `volume`. The annotation no longer applies once the node renews the Lease, which sets
+    // `holderIdentity`.
     let revoked = |volume: &str, spec: &str| {
         format!(
             r#"{{apiVersion: coordination.k8s.io/v1, kind: Lease, spec: {{{spec}}}, metadata: {{name: n1, namespace: kube-node-lease,
               annotations: {{caravel.io/fencing-revocation: '{{"volumes": ["{volume}"]}}'}}}}}}"#
         )
     };
+    // The columns are the seconds since the first reconcile, the objects, and the expected steps.
+    // The arguments of `node` are: is ready, volume is in use, volume is listed as attached, and
+    // the spec.
     #[rustfmt::skip] // a table
     let cases = [
-        (0, vec![idle(), once()], "create"),
-        (0, vec![idle(), once(), unattachable.into()], ""),
-        (0, vec![idle(), once(), attachment("n1", false)], ""),
-        (0, vec![idle(), once(), own()], "status event"),
-        (0, vec![node(true, true, true, ""), once(), own()], ""),
-        (0, vec![idle(), once(), attachment("n2", false)], "event again"),
+        (0, vec![idle(), rwo_pod()], "create"),
+        (0, vec![idle(), rwo_pod(), needs_no_attach.into()], ""),
+        (0, vec![idle(), rwo_pod(), attachment("n1", false)], ""),
+        (0, vec![idle(), rwo_pod(), attached()], "status event"),
+        (0, vec![node(true, true, true, ""), rwo_pod(), attached()], ""),
+        (0, vec![idle(), rwo_pod(), attachment("n2", false)], "event again"),
         (0, vec![idle(), pod("ReadWriteMany"), attachment("n2", true)], "create"),
-        (0, vec![node(true, false, true, ""), own()], "status delete"),
-        (999, vec![node(true, true, true, ""), own()], ""),
-        (0, vec![node(true, true, true, ""), own(), revoked("v", "leaseDurationSeconds: 40")], "status delete"),
-        (0, vec![node(true, true, true, ""), own(), revoked("w", "leaseDurationSeconds: 40")], ""),
-        (0, vec![node(true, true, true, ""), own(), revoked("v", "holderIdentity: n1")], ""),
-        (350, vec![node(false, true, true, ""), own()], "again"),
-        (360, vec![node(false, true, true, ""), own()], "status delete again"),
-        (999, vec![node(false, true, true, ""), once(), own()], ""),
-        (0, vec![node(false, true, true, tainted), own()], "status delete"),
-        (0, vec![idle(), once(), undecodable.into()], "create again"),
-        (0, vec![node(true, false, true, ""), own(), undecodable.into()], "again"),
-        (0, vec![own()], "again"),
-        (360, vec![own()], "delete again"),
+        (0, vec![node(true, false, true, ""), attached()], "status delete"),
+        (999, vec![node(true, true, true, ""), attached()], ""),
+        (0, vec![node(true, true, true, ""), attached(), revoked("v", "leaseDurationSeconds: 40")], "status delete"),
+        (0, vec![node(true, true, true, ""), attached(), revoked("w", "leaseDurationSeconds: 40")], ""),
+        (0, vec![node(true, true, true, ""), attached(), revoked("v", "holderIdentity: n1")], ""),
+        (350, vec![node(false, true, true, ""), attached()], "again"),
+        (360, vec![node(false, true, true, ""), attached()], "status delete again"),
+        (999, vec![node(false, true, true, ""), rwo_pod(), attached()], ""),
+        (0, vec![node(false, true, true, tainted), attached()], "status delete"),
+        (0, vec![idle(), rwo_pod(), undecodable.into()], "create again"),
+        (0, vec![node(true, false, true, ""), attached(), undecodable.into()], "again"),
+        (0, vec![attached()], "again"),
+        (360, vec![attached()], "delete again"),
     ];
     for (index, (waited, objects, expected)) in cases.into_iter().enumerate() {
         let plan = plan_waited(waited, &super::CONTROLLER, "n1", &objects).await;
@@ -83,6 +94,7 @@ async fn a_volume_is_attached_to_one_node_and_detached_when_it_is_safe() {
 #[tokio::test]
 async fn a_shared_volume_needs_no_attacher_and_never_times_out() {
     let driver = caravel_pod::shared_fs::DRIVER;
+    // Changes the objects' CSI driver to Caravel's built-in one for shared file systems.
     let shared = |objects: String| {
         let rename = |text: String, node| {
             text.replace(

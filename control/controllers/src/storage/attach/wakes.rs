@@ -1,5 +1,5 @@
-//! The wakes of the attach controller. Each returns the nodes whose VolumeAttachments a change can
-//! affect.
+//! The event handlers (*wakes*) of the attach controller. Each returns the nodes to reconcile
+//! because a change can affect their VolumeAttachments.
 
 use caravel_api::ObjectName;
 use caravel_api::storage::claims_of;
@@ -64,7 +64,8 @@ fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     }
 }
 
-/// Wakes the attachment's node and, once it is deleted, the nodes that wait for its volume.
+/// Returns the attachment's node and, once the attachment is deleted, the nodes that wait for its
+/// volume.
 fn of_attachment(changed: &Changed<'_>) -> Vec<ObjectName> {
     let Ok(attachment) = changed.entry.decode::<VolumeAttachment>() else {
         return Vec::new();
@@ -76,13 +77,13 @@ fn of_attachment(changed: &Changed<'_>) -> Vec<ObjectName> {
             .cluster
             .get::<PersistentVolume>(&ObjectName::cluster(name))
     {
-        nodes.extend(users_of_volume(changed.cluster, &volume));
+        nodes.extend(nodes_using_volume(changed.cluster, &volume));
     }
     nodes
 }
 
-/// Wakes the nodes of a claim's pods when its CSI volume changes. A pod with `nodeName` can be on a
-/// node before its claim is bound.
+/// Returns the nodes of a claim's pods when its CSI volume changes. A pod with `nodeName` can be on
+/// a node before its claim is bound.
 fn of_claim(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] = versions::<PersistentVolumeClaim>(changed)
         .map(|claim| binding::volume_of(&*claim?).map(ObjectName::cluster));
@@ -91,7 +92,7 @@ fn of_claim(changed: &Changed<'_>) -> Vec<ObjectName> {
         volume.is_some_and(|volume| super::source(&volume).is_some())
     };
     if before != after && before.iter().chain(&after).any(is_csi) {
-        users(changed.cluster, &changed.name())
+        nodes_using_claim(changed.cluster, &changed.name())
     } else {
         Vec::new()
     }
@@ -107,12 +108,12 @@ fn of_volume(changed: &Changed<'_>) -> Vec<ObjectName> {
     }
     let volumes = versions::<PersistentVolume>(changed).into_iter().flatten();
     volumes
-        .flat_map(|volume| users_of_volume(changed.cluster, &volume))
+        .flat_map(|volume| nodes_using_volume(changed.cluster, &volume))
         .collect()
 }
 
-/// Wakes the nodes that use a driver's volumes when `attachRequired` changes. It is true if the
-/// CSIDriver does not exist.
+/// Returns the nodes that use a driver's volumes when `attachRequired` changes. A missing CSIDriver
+/// means that attaching is required.
 fn of_driver(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] = versions::<CSIDriver>(changed)
         .map(|driver| driver.is_none_or(|driver| driver.spec.attach_required != Some(false)));
@@ -123,17 +124,17 @@ fn of_driver(changed: &Changed<'_>) -> Vec<ObjectName> {
         .cluster
         .lookup(&VOLUMES_BY_DRIVER, None, &changed.meta().name);
     decoded::<PersistentVolume, _>(volumes)
-        .flat_map(|volume| users_of_volume(changed.cluster, &volume))
+        .flat_map(|volume| nodes_using_volume(changed.cluster, &volume))
         .collect()
 }
 
-fn users_of_volume(cluster: &Cluster, volume: &PersistentVolume) -> Vec<ObjectName> {
+fn nodes_using_volume(cluster: &Cluster, volume: &PersistentVolume) -> Vec<ObjectName> {
     let claim = super::source(volume).and_then(|_| claim_name(volume));
-    claim.map_or_else(Vec::new, |claim| users(cluster, &claim))
+    claim.map_or_else(Vec::new, |claim| nodes_using_claim(cluster, &claim))
 }
 
 /// The nodes of the claim's pods.
-fn users(cluster: &Cluster, claim: &ObjectName) -> Vec<ObjectName> {
+fn nodes_using_claim(cluster: &Cluster, claim: &ObjectName) -> Vec<ObjectName> {
     let nodes = pods_of(cluster, claim).filter_map(|pod| pod.meta.node.as_ref());
     nodes.map(ObjectName::cluster).collect()
 }

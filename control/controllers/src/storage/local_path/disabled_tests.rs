@@ -1,4 +1,5 @@
-//! Tests what the built-in provisioner leaves to another one while it is disabled.
+//! Tests that the built-in local-path provisioner, while it is disabled, leaves claims and volumes
+//! to an external provisioner of the same name.
 
 use crate::Settings;
 use crate::storage::{claim, volume};
@@ -33,7 +34,9 @@ async fn a_claim_waits_for_the_external_provisioner() {
 }
 
 #[tokio::test]
-async fn only_its_own_volumes_are_still_deleted() {
+async fn only_volumes_that_the_built_in_provisioner_created_are_still_deleted() {
+    // The first column adds metadata to the volume. Only the built-in provisioner sets that
+    // annotation or that finalizer.
     for (mark, is_deleted) in [
         ("annotations: {", false),
         ("annotations: {caravel.io/size-enforced: 'false', ", true),

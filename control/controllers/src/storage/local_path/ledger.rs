@@ -28,7 +28,8 @@ pub const ON_NODE: &str = "local.path.provisioner/selected-node";
 /// A request for the space of one volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// Empty for the node's default directory.
+    /// The parent directory on the node, from the class's `nodePath`. It is empty for the default
+    /// directory.
     pub node_path: String,
     pub bytes: u64,
     /// Whether the volume may be created on a node where it does not fit.
@@ -52,15 +53,18 @@ impl Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fit {
     Fits,
-    /// The node has not reported this directory: it is new, or the node runs an older release.
+    /// The node has not reported this directory, because the directory is new or the node runs an
+    /// older release.
     Unknown,
     /// The disk has less free space than is requested.
     NotFree,
     /// The sizes of the volumes would add up to more than the disk.
     Overcommitted,
+    /// The node reports that it has no such writable directory.
     NoDirectory,
 }
 
+/// The file system of each of a node's volume directories, from an annotation that the node writes.
 #[derive(Debug, PartialEq)]
 struct ReportedDisks(Disks);
 
@@ -85,22 +89,23 @@ struct Usage {
 struct Provisioned(OrdMap<String, BTreeMap<String, Usage>>);
 
 impl Provisioned {
-    fn count(&mut self, node: &str, path: &str, bytes: u64, step: i64) {
+    /// Adds a volume to the totals if `sign` is 1, or removes it if `sign` is -1.
+    fn count(&mut self, node: &str, path: &str, bytes: u64, sign: i64) {
         let mut paths = self.0.remove(node).unwrap_or_default();
         let mut usage = paths.remove(path).unwrap_or_default();
-        usage.volumes += step;
-        usage.bytes += i128::from(bytes) * i128::from(step);
+        usage.volumes += sign;
+        usage.bytes += i128::from(bytes) * i128::from(sign);
         paths.extend((usage.volumes != 0).then(|| (path.to_owned(), usage)));
         self.0
             .extend((!paths.is_empty()).then(|| (node.to_owned(), paths)));
     }
 
-    fn count_volume(&mut self, entry: &Arc<Entry>, step: i64) {
+    fn count_volume(&mut self, entry: &Arc<Entry>, sign: i64) {
         if let Ok(volume) = entry.decode::<PersistentVolume>()
             && let Some(node) = annotation(&volume.metadata, ON_NODE)
         {
             let path = annotation(&volume.metadata, NODE_PATH).unwrap_or_default();
-            self.count(node, path, volume_bytes(&volume), step);
+            self.count(node, path, volume_bytes(&volume), sign);
         }
     }
 
@@ -130,6 +135,7 @@ static PENDING: Index<PersistentVolumeClaim> = Index::new(|claim| {
     Vec::from_iter(is_pending.then(|| claim_class(claim).to_owned()))
 });
 
+/// The disks of all nodes, with the sizes of their existing and pending volumes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Ledger {
     disks: Arc<Summaries<ReportedDisks>>,
@@ -193,11 +199,11 @@ impl Ledger {
                 Ok(own) => own,
                 Err(fit) => return fit,
             };
-            let beside = requests.iter();
-            let beside = beside.filter(|other| {
+            let on_same_disk = requests.iter();
+            let on_same_disk = on_same_disk.filter(|other| {
                 disk(other).is_ok_and(|other_disk| other_disk.device == own.device)
             });
-            let wanted = beside.fold(0u64, |sum, other| sum.saturating_add(other.bytes));
+            let wanted = on_same_disk.fold(0u64, |sum, other| sum.saturating_add(other.bytes));
             if wanted.saturating_add(self.committed(node, own.device)) > own.capacity {
                 Fit::Overcommitted
             } else if wanted > own.available {
@@ -252,6 +258,8 @@ mod tests {
         let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v", "annotations": {ON_NODE: "n"}}, "spec": {"capacity": {"storage": "60"}}});
         let (store, _) = crate::testing::cluster(&[node.to_string(), volume.to_string()]).await;
         let ledger = Ledger::read(&store.snapshot().into(), |_| true);
+        // Each case has requests, as a directory and bytes, and the worst fit among them. An
+        // existing volume takes 60 of the 100 bytes of device 1.
         for (requests, expected) in [
             (vec![("", 40)], Fit::Fits),
             (vec![("/same", 41)], Fit::Overcommitted),

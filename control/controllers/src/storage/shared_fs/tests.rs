@@ -1,4 +1,5 @@
-//! Tests which node creates or deletes a shared volume's directory, and which actions follow.
+//! Tests which node creates or deletes the directory of a volume on a shared file system, and which
+//! writes follow.
 
 use caravel_api::ApiError;
 
@@ -10,6 +11,7 @@ use crate::testing::{cluster, decide_deferred, plan_waited};
 
 const PARAMETERS: &str = "type: glusterfs, servers: s, path: p";
 
+/// Adds three nodes to the objects. `n0` is not ready.
 fn with_nodes(objects: String) -> Vec<String> {
     let node = |(name, ready)| {
         format!(
@@ -21,7 +23,8 @@ fn with_nodes(objects: String) -> Vec<String> {
     all
 }
 
-/// The first word of each action, or the node that it is sent to.
+/// Reconciles `key`, and returns one word for each planned action: the node's name for a directory
+/// operation, and otherwise the verb. `refusal` is an action that failed in the previous reconcile.
 async fn steps(
     controller: &Controller,
     key: &str,
@@ -58,6 +61,9 @@ async fn a_volume_is_created_after_its_directory() {
     let rack = |name| {
         format!("allowedTopologies: [{{matchLabelExpressions: [{{key: rack, values: [{name}]}}]}}]")
     };
+    // The columns are an extra parameter of the class, an extra field of the class, an extra field
+    // of the claim, the error of the previous attempt, and the expected steps. A conflict means
+    // that the node is still working.
     #[rustfmt::skip] // a table
     let cases = [
         ("", "", "", None, "n1 create event"),
@@ -79,6 +85,7 @@ async fn a_volume_is_created_after_its_directory() {
               metadata: {{name: c, namespace: a, uid: u, annotations: {{volume.kubernetes.io/storage-provisioner: caravel.io/shared-fs}}}}}}"
         );
         if expected == "n1 create event" {
+            // After ten minutes without a result, the next node is tried.
             let late =
                 plan_waited(600, &claim::CONTROLLER, "a/c", &with_nodes(objects.clone())).await;
             assert!(late.contains("a shared directory on n2"), "{late}");
@@ -91,6 +98,8 @@ async fn a_volume_is_created_after_its_directory() {
 
 #[tokio::test]
 async fn a_volume_is_deleted_after_its_directory() {
+    // Each case has the reclaim policy, the volume's phase, whether the previous attempt failed,
+    // and the expected steps.
     for (policy, phase, has_failed, expected) in [
         ("Delete", "Released", false, "n1 update delete"),
         ("Delete", "Released", true, "status event n2 update delete"),
