@@ -26,17 +26,19 @@ pub const CONTROLLER: Controller = Controller {
     workers: 1,
     // Namespaces trigger the first reconcile, because a new cluster has neither of the other kinds.
     wakes: &[
-        on::<APIService>(all),
-        on::<CustomResourceDefinition>(all),
-        on::<Namespace>(all),
+        on::<APIService>(single_key),
+        on::<CustomResourceDefinition>(single_key),
+        on::<Namespace>(single_key),
     ],
     reconcile,
 };
 
-/// The deleted APIService of a metrics API is recreated only after this delay, so that an add-on can create its own.
-const PAUSE: Duration = Duration::from_secs(30);
+/// How long the controller waits before it recreates the deleted APIService of a metrics API. The
+/// delay lets an add-on, such as metrics-server, create its own.
+const RECREATE_DELAY: Duration = Duration::from_secs(30);
 
-fn all(_: &Changed<'_>) -> Vec<ObjectName> {
+/// Returns this controller's only work queue key. One reconcile handles all APIServices.
+fn single_key(_: &Changed<'_>) -> Vec<ObjectName> {
     vec![ObjectName::cluster("all")]
 }
 
@@ -46,7 +48,8 @@ fn reconcile(
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let catalog = cluster.catalog();
-    let answered = &context.settings.answered;
+    // The group versions of the built-in metrics APIs, which have no stored objects.
+    let metrics_apis = &context.settings.answered;
     let mut plan = Plan::nothing();
     let existing: Vec<_> = cluster.small::<APIService>(None).collect();
     let stored = catalog.resource_types().map(|resource_type| {
@@ -59,13 +62,17 @@ fn reconcile(
             },
         )
     });
+    // Maps each served group version to its `groupPriorityMinimum`. The loop over `existing`
+    // removes those that already have an APIService.
     let mut missing: BTreeMap<(&str, &str), i32> = stored.collect();
-    for served in answered {
+    for served in metrics_apis {
         missing.insert(*served, 100);
     }
     for api in &existing {
-        // Releases up to 0.4.0 left the label on an APIService that an add-on took over.
-        if answered.contains(&group_version(api)) && has_managed_label(api) && !is_managed(api) {
+        // Releases up to 0.4.0 left the "automanaged" label on an APIService after an add-on had
+        // pointed it to its own Service. The label is removed here.
+        if metrics_apis.contains(&group_version(api)) && has_managed_label(api) && !is_managed(api)
+        {
             let mut repaired = (**api).clone();
             remove_managed_label(&mut repaired);
             plan.isolate([Action::update(&repaired)]);
@@ -89,7 +96,8 @@ fn reconcile(
     }
     for ((group, version), priority) in missing {
         let name = format!("{version}.{group}");
-        // It exists, but cannot be decoded.
+        // An APIService that is stored but cannot be decoded is not in `existing`. Creating it
+        // again would fail.
         if cluster
             .entry(&APIService::resource_type().key("", &name))
             .is_some()
@@ -97,13 +105,14 @@ fn reconcile(
             continue;
         }
         if !existing.is_empty()
-            && answered.contains(&(group, version))
+            && metrics_apis.contains(&(group, version))
             && context
                 .last
                 .waited
                 .get(&name)
-                .is_none_or(|waited| *waited < PAUSE)
+                .is_none_or(|waited| *waited < RECREATE_DELAY)
         {
+            // The next reconcile finds the time that has passed in `context.last.waited`.
             plan.waits.insert(name);
             plan.again(time::after(context.now, 5));
             continue;
@@ -140,11 +149,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_add_on_loses_the_label_that_it_once_inherited() {
+    async fn the_managed_label_is_removed_from_an_add_ons_api_service() {
         let settings = crate::Settings {
             answered: vec![("m", "v1")],
             ..Default::default()
         };
+        // Each case has the APIService's `spec.service`, and the labels of each expected update.
         for (service, expected) in [
             ("{name: adapter}", vec![serde_json::json!({"app": "a"})]),
             ("null", vec![]),

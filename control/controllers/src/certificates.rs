@@ -20,6 +20,7 @@ pub trait Issuer: Send + Sync {
         usages: &[String],
         lifetime: Duration,
     ) -> Result<String, String>;
+    /// Whether the authorizer allows a request with these attributes.
     fn allows(&self, attributes: &Attributes<'_>) -> bool;
     /// Whether no joining machine may have this node name, for example because it is a server's.
     fn reserves(&self, node: &str) -> bool;

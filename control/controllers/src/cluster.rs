@@ -13,8 +13,8 @@ use caravel_store::{Entry, Index, Snapshot, Undecodable, View};
 use k8s_openapi::api::{apps, core, flowcontrol, networking, resource, storage};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration;
 
-/// A kind that may be listed, because a cluster or a namespace has only a few, however many workloads and nodes there
-/// are.
+/// A kind that may be listed, because a cluster or a namespace has only a few objects of it,
+/// however many workloads and nodes there are.
 pub trait Small: Kind {}
 
 impl Small for apiregistration::v1::APIService {}
@@ -50,7 +50,8 @@ impl Cluster {
         self.0.entry(key)
     }
 
-    /// An object that exists and cannot be decoded is an error, never `None`.
+    /// Returns the decoded object. An object that exists and cannot be decoded is an error, never
+    /// `None`.
     pub fn get<K: Kind>(&self, name: &ObjectName) -> Result<Option<Arc<K>>, Undecodable> {
         self.0.get(name)
     }
@@ -164,7 +165,8 @@ impl Cluster {
         decoded(self.0.list(&K::resource_type().prefix(namespace)))
     }
 
-    /// The names of all `K` in a namespace. It is only for waking them after a change to the Namespace itself.
+    /// The names of all `K` in a namespace. Use it only to enqueue them after a change to the
+    /// Namespace itself.
     pub(crate) fn names_to_wake<K: Kind>(&self, namespace: &str) -> Vec<ObjectName> {
         let entries = self.0.list(&K::resource_type().prefix(Some(namespace)));
         entries.map(|entry| entry.key.object()).collect()

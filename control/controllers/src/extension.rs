@@ -18,39 +18,40 @@ pub mod names;
 /// A condition that a controller wants a CRD to have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct CrdCondition {
-    kind: &'static str,
-    holds: bool,
+    type_: &'static str,
+    is_true: bool,
     reason: &'static str,
     message: String,
 }
 
 impl CrdCondition {
     fn new(
-        kind: &'static str,
-        holds: bool,
+        type_: &'static str,
+        is_true: bool,
         reason: &'static str,
         message: impl Into<String>,
     ) -> CrdCondition {
         CrdCondition {
-            kind,
-            holds,
+            type_,
+            is_true,
             reason,
             message: message.into(),
         }
     }
 
     fn status(&self) -> &'static str {
-        if self.holds { "True" } else { "False" }
+        if self.is_true { "True" } else { "False" }
     }
 
-    /// Whether the CRD already has exactly this condition.
+    /// Whether the CRD already has exactly this condition. `Definition` is a CRD without its
+    /// schemas.
     fn is_set_in(&self, definition: &Definition) -> bool {
         let mut conditions = definition.status.conditions.iter().flatten();
-        conditions.any(|known| {
-            known.kind == self.kind
-                && known.status == self.status()
-                && known.reason.as_deref() == Some(self.reason)
-                && known.message.as_deref() == Some(self.message.as_str())
+        conditions.any(|existing| {
+            existing.kind == self.type_
+                && existing.status == self.status()
+                && existing.reason.as_deref() == Some(self.reason)
+                && existing.message.as_deref() == Some(self.message.as_str())
         })
     }
 
@@ -63,19 +64,19 @@ impl CrdCondition {
             return;
         };
         let mut condition = json!({
-            "type": self.kind, "status": self.status(), "reason": self.reason, "message": self.message,
+            "type": self.type_, "status": self.status(), "reason": self.reason, "message": self.message,
             "lastTransitionTime": time::rfc3339(now),
         });
         match conditions
             .iter_mut()
-            .find(|known| known["type"] == self.kind)
+            .find(|existing| existing["type"] == self.type_)
         {
             None => conditions.push(condition),
-            Some(known) => {
-                if known["status"] == self.status() {
-                    condition["lastTransitionTime"] = known["lastTransitionTime"].take();
+            Some(existing) => {
+                if existing["status"] == self.status() {
+                    condition["lastTransitionTime"] = existing["lastTransitionTime"].take();
                 }
-                *known = condition;
+                *existing = condition;
             }
         }
     }

@@ -1,5 +1,7 @@
-//! An executor for tests, which writes to an in-memory store. Like the API server, it generates names, checks UIDs and
-//! preconditions, refuses stale updates, writes status and spec separately, and lets finalizers delay a deletion.
+//! A fake of the executor, which applies the writes (*actions*) of controllers through the API
+//! server. The fake writes to an in-memory store instead. Like the API server, it generates names,
+//! checks UIDs and preconditions, refuses stale updates, writes status and spec separately, and
+//! lets finalizers delay a deletion.
 //!
 //! It has no admission and no validation.
 

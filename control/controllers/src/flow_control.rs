@@ -22,14 +22,15 @@ pub const CONTROLLER: Controller = Controller {
     workers: 1,
     // Namespaces trigger the first reconcile, because a new cluster has neither of the other kinds.
     wakes: &[
-        on::<FlowSchema>(all),
-        on::<PriorityLevelConfiguration>(all),
-        on::<Namespace>(all),
+        on::<FlowSchema>(single_key),
+        on::<PriorityLevelConfiguration>(single_key),
+        on::<Namespace>(single_key),
     ],
     reconcile,
 };
 
-fn all(_: &Changed<'_>) -> Vec<ObjectName> {
+/// Returns this controller's only work queue key. One reconcile handles all objects.
+fn single_key(_: &Changed<'_>) -> Vec<ObjectName> {
     vec![ObjectName::cluster("all")]
 }
 
@@ -52,7 +53,7 @@ fn reconcile(
     let mut plan = Plan::of(actions);
     if plan.actions.is_empty() {
         for schema in cluster.small::<FlowSchema>(None) {
-            plan.isolate(dangling(cluster, &schema, context.now));
+            plan.isolate(update_dangling_condition(cluster, &schema, context.now));
         }
     }
     Ok(plan)
@@ -77,15 +78,21 @@ fn restore<K: Kind>(cluster: &Cluster, default: &K, reset: impl Fn(&mut K)) -> O
     (wanted != *found).then(|| Action::update(&wanted))
 }
 
-fn dangling(cluster: &Cluster, schema: &FlowSchema, now: Timestamp) -> Option<Action> {
+/// Returns the status update that sets the FlowSchema's `Dangling` condition, or `None` if that is
+/// already correct.
+fn update_dangling_condition(
+    cluster: &Cluster,
+    schema: &FlowSchema,
+    now: Timestamp,
+) -> Option<Action> {
     let level = &schema.spec.priority_level_configuration.name;
-    let (status, reason, end) =
+    let (status, reason, message_suffix) =
         match cluster.entry(&PriorityLevelConfiguration::resource_type().key("", level)) {
             Some(_) => ("False", "Found", "and it exists"),
             None => ("True", "NotFound", "but there is no such object"),
         };
     let message = Some(format!(
-        "This FlowSchema references the PriorityLevelConfiguration object named {level:?} {end}"
+        "This FlowSchema references the PriorityLevelConfiguration object named {level:?} {message_suffix}"
     ));
     let mut schema = schema.clone();
     let conditions = schema

@@ -17,8 +17,9 @@ use crate::{Controller, Outcomes, ReconcileContext, Settings};
 const NAMESPACE: &str = "{apiVersion: v1, kind: Namespace, metadata: {name: a, uid: a}}";
 const WORKLOAD: &str = "selector: {matchLabels: {app: w}}, template: {metadata: {labels: {app: w}}, spec: {containers: []}}";
 
-/// The stored objects after some reconciles of `key`, in which actions that begin with `refused` are refused.
-async fn settled(
+/// Reconciles `key` four times, and returns all stored objects. Every write whose description
+/// starts with `refused`, such as `delete job`, is refused.
+async fn objects_after_reconciles(
     controller: &Controller,
     key: &str,
     refused: &str,
@@ -73,6 +74,7 @@ fn object(api_version: &str, kind: &str, name: &str, metadata: &str, rest: &str)
     )
 }
 
+/// The metadata field that makes the workload `w` an object's controller.
 fn controlled_by(api_version: &str, kind: &str) -> String {
     format!(
         "ownerReferences: [{{apiVersion: {api_version}, kind: {kind}, name: w, uid: w, controller: true}}]"
@@ -110,14 +112,18 @@ async fn a_cron_job_runs_although_an_old_job_cannot_be_deleted() {
             complete,
         ),
     ];
-    let objects = settled(&cron_job::CONTROLLER, "a/w", "delete job", &objects).await;
+    let objects =
+        objects_after_reconciles(&cron_job::CONTROLLER, "a/w", "delete job", &objects).await;
     assert_eq!(names(&objects, "Job"), ["old", "w-29453761"]);
 }
 
 #[tokio::test]
-async fn protected_dependents_do_not_keep_the_others() {
+async fn undeletable_dependents_do_not_block_the_collection_of_others() {
     let owner = controlled_by("v1", "Secret");
     let shared = owner.replace('[', "[{apiVersion: v1, kind: Namespace, name: a, uid: a}, ");
+    // The owner `w` does not exist. ConfigMap `b` has a second owner and must remain, and `c` must
+    // be deleted. Each case has the number of undeletable ConfigMaps, which sort before `b`, and
+    // the writes that are refused.
     for (protected, refused) in [
         (1, "delete configmap a/a"),
         (450, "delete configmap a/a"),
@@ -127,7 +133,8 @@ async fn protected_dependents_do_not_keep_the_others() {
         let mut objects =
             Vec::from_iter((0..protected).map(|number| map(&format!("a{number}"), &owner)));
         objects.extend([map("b", &shared), map("c", &owner)]);
-        let objects = settled(&garbage::CONTROLLER, "a/w", refused, &objects).await;
+        let objects =
+            objects_after_reconciles(&garbage::CONTROLLER, "a/w", refused, &objects).await;
         assert_eq!(
             names(&objects, "ConfigMap").last(),
             Some(&"b"),
@@ -138,7 +145,7 @@ async fn protected_dependents_do_not_keep_the_others() {
 
 #[tokio::test]
 async fn a_suspended_job_reports_the_pod_that_it_cannot_stop() {
-    let held = format!(
+    let metadata = format!(
         "finalizers: [{}], {}",
         job::member::FINALIZER,
         controlled_by("batch/v1", "Job")
@@ -147,11 +154,11 @@ async fn a_suspended_job_reports_the_pod_that_it_cannot_stop() {
         format!("spec: {{parallelism: 2, suspend: true, {WORKLOAD}}}, status: {{active: 2}}");
     let objects = [
         object("batch/v1", "Job", "w", "", &spec),
-        pod("p", &held),
-        pod("q", &held),
+        pod("p", &metadata),
+        pod("q", &metadata),
     ];
     for refused in ["delete pod a/p", "update pod a/p"] {
-        let objects = settled(&job::CONTROLLER, "a/w", refused, &objects).await;
+        let objects = objects_after_reconciles(&job::CONTROLLER, "a/w", refused, &objects).await;
         let status = &of_kind(&objects, "Job")[0]["status"];
         assert_eq!(names(&objects, "Pod"), ["p"], "{refused}");
         assert_eq!(status["active"], 1, "{refused}");
@@ -166,7 +173,7 @@ async fn a_job_keeps_a_pod_whose_finalizer_was_removed() {
         object("batch/v1", "Job", "w", "", &spec),
         pod("p", &controlled_by("batch/v1", "Job")),
     ];
-    let objects = settled(&job::CONTROLLER, "a/w", "nothing", &objects).await;
+    let objects = objects_after_reconciles(&job::CONTROLLER, "a/w", "nothing", &objects).await;
     assert_eq!(names(&objects, "Pod"), ["p"]);
 }
 
@@ -180,7 +187,7 @@ async fn an_adoption_replaces_a_plain_reference_to_the_same_owner() {
         "",
         &format!("spec: {{{WORKLOAD}}}"),
     );
-    let objects = settled(
+    let objects = objects_after_reconciles(
         &replica_set::CONTROLLER,
         "a/w",
         "nothing",
@@ -197,7 +204,7 @@ async fn an_adoption_replaces_a_plain_reference_to_the_same_owner() {
 }
 
 #[tokio::test]
-async fn an_older_claim_gets_its_owner_before_the_pod_is_ready() {
+async fn an_existing_pvc_gets_its_owner_reference_before_the_pod_is_ready() {
     let spec = format!(
         "spec: {{{WORKLOAD}, persistentVolumeClaimRetentionPolicy: {{whenDeleted: Delete}}, volumeClaimTemplates: [{{metadata: {{name: d}}}}]}}"
     );
@@ -205,7 +212,8 @@ async fn an_older_claim_gets_its_owner_before_the_pod_is_ready() {
         object("apps/v1", "StatefulSet", "w", "", &spec),
         object("v1", "PersistentVolumeClaim", "d-w-0", "", ""),
     ];
-    let objects = settled(&stateful_set::CONTROLLER, "a/w", "nothing", &objects).await;
+    let objects =
+        objects_after_reconciles(&stateful_set::CONTROLLER, "a/w", "nothing", &objects).await;
     let claim = of_kind(&objects, "PersistentVolumeClaim")[0];
     assert_eq!(claim["metadata"]["ownerReferences"][0]["uid"], "w");
 }
@@ -223,7 +231,7 @@ async fn the_node_controller_removes_only_its_own_taints() {
             "{{apiVersion: v1, kind: Node, metadata: {{name: n, uid: n}}, spec: {{taints: [{{key: node.kubernetes.io/{key}, effect: {effect}}}]}}, \
              status: {{conditions: [{{type: Ready, status: 'True'}}]}}}}"
         );
-        let objects = settled(&health::CONTROLLER, "n", "nothing", &[node]).await;
+        let objects = objects_after_reconciles(&health::CONTROLLER, "n", "nothing", &[node]).await;
         let taints = &of_kind(&objects, "Node")[0]["spec"]["taints"];
         assert_eq!(taints.is_array(), stays, "{key}:{effect}");
     }
@@ -243,7 +251,7 @@ async fn endpoints_omit_a_pod_that_has_none_of_the_ports() {
             "",
             &format!("spec: {{selector: {{app: w}}, {spec}}}"),
         );
-        let objects = settled(
+        let objects = objects_after_reconciles(
             &endpoints::CONTROLLER,
             "a/w",
             "nothing",

@@ -1,5 +1,6 @@
-//! Tests that a reconcile's memory does not grow with the size of its dependents, and that large objects are reconciled
-//! one at a time.
+//! Tests that the memory which a reconcile uses does not grow with the size of the object's
+//! dependents, and that large objects are reconciled one at a time. To reconcile a large object, a
+//! controller needs a *turn*, which is a permit of a process-wide semaphore.
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -21,10 +22,10 @@ thread_local! {
     static BYTES: Cell<(isize, isize)> = const { Cell::new((0, 0)) };
 }
 
-struct Counting;
+struct CountingAllocator;
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 fn count(bytes: isize) {
     let (now, peak) = BYTES.get();
@@ -32,7 +33,7 @@ fn count(bytes: isize) {
 }
 
 // SAFETY: both methods pass their arguments on to the system's allocator, and the counter never allocates.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size().cast_signed());
         // SAFETY: the caller's guarantees are those that `System` needs.
@@ -46,7 +47,7 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// 500 volumes take 2 MiB.
+/// A pod spec with this many volumes. With 500 volumes, it takes 2 MiB once it is decoded.
 fn pod_spec(volumes: usize) -> Value {
     let volumes = Vec::from_iter((0..volumes).map(|at| json!({"name": format!("v{at}")})));
     json!({"containers": [{"name": "c"}], "volumes": volumes})
@@ -87,6 +88,8 @@ fn with_namespace(objects: impl IntoIterator<Item = Value>) -> Vec<String> {
 #[tokio::test]
 async fn no_reconcile_holds_all_its_dependents_decoded() {
     memory::set_total(512 << 20);
+    // Each case has the owner's kind, the kind of its 24 large dependents, and whether they are
+    // already owned or must be adopted.
     for (kind, dependent, is_owned) in [
         ("Job", "Pod", true),
         ("Job", "Pod", false),
@@ -111,7 +114,7 @@ async fn no_reconcile_holds_all_its_dependents_decoded() {
         let (last, settings) = (Outcomes::default(), Settings::default());
         BYTES.set((0, 0));
         decide_deferred(0, &last, controller, &store.snapshot(), "a/w", &settings);
-        // The cache of decoded objects may take 20 MiB.
+        // The limit includes the cache of decoded objects, which may take 20 MiB.
         let peak = BYTES.get().1 >> 20;
         assert!(peak < 36, "{kind} with {dependent}: {peak} MiB");
     }
@@ -128,7 +131,7 @@ async fn only_large_objects_wait_for_a_turn() {
     let epoch = store.leadership().borrow().unwrap();
     let pods = |snapshot: &Snapshot| snapshot.all::<Pod>(None).count();
     let turn = memory::large_object_turn("test", "b").await;
-    let story = async {
+    let scenario = async {
         eventually(&store, "the small set has its pod", |snapshot| {
             pods(snapshot) == 1
         })
@@ -142,7 +145,7 @@ async fn only_large_objects_wait_for_a_turn() {
         .await;
     };
     tokio::select! {
-        _ = run_controllers(REPLICA_SETS, store.clone(), executor, Settings::default(), epoch) => panic!("a loop has ended"),
-        () = story => {}
+        _ = run_controllers(REPLICA_SETS, store.clone(), executor, Settings::default(), epoch) => panic!("a controller has exited"),
+        () = scenario => {}
     }
 }

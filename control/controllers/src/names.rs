@@ -13,7 +13,8 @@ pub fn prefix(name: &str, max: usize) -> &str {
     name[..name.floor_char_boundary(max)].trim_end_matches('.')
 }
 
-/// `name` if it has at most `max` bytes, or else its start and a digest, so that different names stay different.
+/// Returns `name` if it has at most `max` bytes. A longer name is cut, and a digest of it is
+/// appended so that different names stay different.
 pub fn shortened(name: &str, max: usize) -> String {
     if name.len() <= max {
         return name.to_owned();

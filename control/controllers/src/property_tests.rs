@@ -10,13 +10,14 @@ use crate::testing::{cluster, decide, plan_waited};
 use crate::{Action, Settings, cleanup::garbage};
 
 #[tokio::test]
-async fn garbage_is_exactly_what_has_no_living_or_unknowable_owner() {
+async fn an_object_is_collected_only_if_all_its_owners_are_known_to_be_absent() {
     const OBJECTS: usize = 12;
     for seed in 0..30 {
         let mut random = StdRng::seed_from_u64(seed);
         let (mut objects, mut expected) = (Vec::new(), Vec::new());
         for number in 0..OBJECTS {
-            // Half of the UIDs belong to no object. Ownership cycles arise by chance.
+            // Each owner is a UID, and whether its kind is known. UIDs from `OBJECTS` upwards
+            // belong to no object. Ownership cycles arise by chance.
             let owners: Vec<(usize, bool)> = (0..random.random_range(0..3))
                 .map(|_| (random.random_range(0..2 * OBJECTS), random.random_bool(0.8)))
                 .collect();
@@ -50,7 +51,7 @@ async fn garbage_is_exactly_what_has_no_living_or_unknowable_owner() {
 }
 
 #[tokio::test]
-async fn eviction_comes_when_the_toleration_ends_whatever_the_clocks_show() {
+async fn a_pod_is_evicted_when_its_toleration_expires_regardless_of_stored_timestamps() {
     let times = [
         "2001-01-01T00:00:00Z",
         "2025-12-31T23:01:00Z",

@@ -1,4 +1,4 @@
-//! Indexes and views that several controllers share.
+//! Lookups, indexes and cached summaries of objects that several controllers share.
 
 pub mod annotations;
 pub mod mentions;

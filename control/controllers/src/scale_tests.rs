@@ -1,5 +1,11 @@
-//! Two rules for every controller in [`crate::CONTROLLERS`]: its work does not grow with unrelated objects, and it misses no change.
-//! `rule_tests` and `staleness_tests` have four more.
+//! Tests two rules for every controller in [`crate::CONTROLLERS`]: its work does not grow with the
+//! number of unrelated objects, and it misses no change. `rule_tests` and `staleness_tests` check
+//! further rules.
+//!
+//! A *wake* is a controller's event handler, which maps a changed object to the keys to reconcile.
+//! A *plan* is the list of writes that a reconcile returns. To *settle* is to reconcile until no
+//! key is queued. Work is measured in *visits*, the number of stored objects and index entries that
+//! are read.
 //!
 //! A new controller needs objects in `scale_tests/*.yaml` that make it act; `every_controller_is_exercised` fails until then.
 
@@ -19,12 +25,13 @@ mod testing;
 
 use testing::Harness;
 
-/// Objects that a cluster has once.
+/// The objects that all applications share, and that a cluster has only once.
 const SHARED: &str = include_str!("scale_tests/shared.yaml");
 /// One application with a node of its own. `APP` is its name, and `NUM` its number.
 const APPLICATION: &str = include_str!("scale_tests/application.yaml");
 
-/// Controllers for which every object of a kind is related, and why.
+/// The controllers that are exempt from the first rule, each with the reason why it must read every
+/// object of a kind.
 const MAY_GROW: &[(&str, &str)] = &[];
 
 fn parse(yaml: &str) -> Vec<Value> {
@@ -63,7 +70,9 @@ async fn cluster(numbers: impl IntoIterator<Item = usize>) -> Harness {
     harness
 }
 
-/// The most entries that each controller visits in one wake or reconcile while application 50 is created, changed and deleted.
+/// The most visits that each controller makes in one wake or reconcile while application 50 is
+/// created, changed and deleted. The cluster has `others` applications on each side of it in name
+/// order.
 async fn peak_visits(others: usize) -> BTreeMap<&'static str, u64> {
     let mut harness =
         cluster((1..=others).flat_map(|distance| [50 - distance, 50 + distance])).await;
@@ -94,7 +103,9 @@ async fn work_does_not_grow_with_unrelated_objects() {
     const MANY: usize = 16;
     let few = peak_visits(1).await;
     let many = peak_visits(MANY).await;
-    // A scan of one kind adds 2 * (MANY - 1) visits at least. Generated names reorder a few.
+    // A controller that lists all objects of a kind makes at least 2 * (MANY - 1) more visits in
+    // the larger cluster. A smaller difference is tolerated, because generated names change the
+    // order of lookups.
     let grown: Vec<String> = many
         .iter()
         .filter(|(name, _)| !MAY_GROW.iter().any(|(exempt, _)| exempt == *name))
@@ -155,7 +166,8 @@ async fn a_volume_that_is_created_again_wakes_its_lost_claim() {
     assert!(missed.is_empty(), "{missed:#?}");
 }
 
-/// Changes one stored object, or restores one of `originals`. Returns what it did.
+/// Changes or deletes a random stored object, or restores one of `originals`. Returns a description
+/// of the change.
 async fn mutate(harness: &mut Harness, originals: &[Value], random: &mut StdRng) -> String {
     let original = originals.choose(random).unwrap();
     let key: Key = harness.keys().choose(random).unwrap().clone();
@@ -223,7 +235,7 @@ fn remove_field(object: &mut Value, part: &str, pick: usize) {
         return;
     };
     let name = fields.keys().nth(pick % fields.len()).unwrap().clone();
-    // The API server keeps these.
+    // Validation would not let a user remove these fields.
     if !["selector", "template", "containers"].contains(&name.as_str()) {
         fields.remove(&name);
     }
@@ -234,9 +246,9 @@ fn remove_field(object: &mut Value, part: &str, pick: usize) {
 }
 
 #[tokio::test]
-async fn a_claim_that_two_volumes_chose_releases_one() {
+async fn the_second_volume_that_refers_to_a_claim_is_unbound() {
     let mut harness = cluster([]).await;
-    harness.races = true;
+    harness.plans_concurrently = true;
     let spec = "storageClassName: manual, accessModes: [ReadWriteOnce]";
     let volume = |name: &str| {
         format!(
@@ -253,15 +265,16 @@ async fn a_claim_that_two_volumes_chose_releases_one() {
         harness.put(object).await;
     }
     harness.settle().await;
-    // As when the claim is bound after both volumes were reconciled.
+    // Recreate the race in which both volumes are reconciled before the claim is bound, so that
+    // both refer to the claim.
     let [_, spare, claim] = objects.each_ref().map(testing::key_of);
     let unbind = |claim: &mut Value| {
         claim["spec"]["volumeName"] = Value::Null;
         claim["metadata"]["annotations"] = json!({});
     };
     harness.edit(&claim, unbind).await;
-    let promise = |volume: &mut Value| volume["spec"] = objects[1]["spec"].clone();
-    harness.edit(&spare, promise).await;
+    let refer_to_claim = |volume: &mut Value| volume["spec"] = objects[1]["spec"].clone();
+    harness.edit(&spare, refer_to_claim).await;
     harness.settle().await;
     assert_eq!(harness.plans_without_a_wake(), []);
     let spare = harness.stored(&spare).unwrap();
@@ -292,13 +305,13 @@ async fn a_reconcile_that_was_not_woken_would_plan_nothing() {
     for seed in 0..seeds {
         let random = &mut StdRng::seed_from_u64(seed);
         let mut harness = cluster([1, 2]).await;
-        harness.races = seed % 2 == 1;
+        harness.plans_concurrently = seed % 2 == 1;
         for _ in 0..60 {
             let change = mutate(&mut harness, &originals, random).await;
             harness.settle().await;
             for (controller, plan) in harness.plans_without_a_wake() {
                 let report =
-                    || format!("{controller}, seed {seed}: {plan}  after it {change:.600}");
+                    || format!("{controller}, seed {seed}: {plan}  after the test {change:.600}");
                 missed.entry(controller).or_insert_with(report);
             }
             harness.settle().await;

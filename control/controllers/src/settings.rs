@@ -23,11 +23,13 @@ pub struct Settings {
     pub signer: Option<Signer>,
     /// The ID of the signer's key, if the key was ever rotated. Tokens that other keys signed are then replaced.
     pub token_key_id: Option<String>,
-    /// Without it, CertificateSigningRequests are neither approved nor signed.
+    /// The CA and authorizer. Without them, CertificateSigningRequests are neither approved nor
+    /// signed.
     pub issuer: Option<Arc<dyn Issuer>>,
     /// The ranges from which the nodes' pod CIDRs are allocated.
     pub cluster_cidr: Cidrs,
-    /// The values that kubelets which join with kubeadm get.
+    /// The Service ranges. This field and the next two are published for kubelets that join with
+    /// kubeadm.
     pub service_cidr: Cidrs,
     pub cluster_domain: String,
     pub api_address: Option<IpAddr>,
@@ -49,7 +51,7 @@ pub struct Settings {
     pub ingress_nodes: Selector,
     /// Whether the servers have an ACME account (`--acme-directory`).
     pub acme: bool,
-    /// `None` with `--disable load-balancer`.
+    /// The built-in load balancer's settings. They are `None` with `--disable load-balancer`.
     pub load_balancer: Option<LoadBalancer>,
     /// Whether the built-in local-path provisioner is enabled (no `--disable local-storage`).
     pub local_storage: bool,
@@ -58,8 +60,8 @@ pub struct Settings {
     /// The metrics of the work queues.
     pub queues: QueueMetrics,
     pub metrics: Arc<Metrics>,
-    /// The pods that a scale-down deletes last. This affects only which pods are deleted, so a change wakes no
-    /// controller.
+    /// The pods that the autoscaler knows to be busy, which a scale-down deletes last. They affect
+    /// only which pods are deleted, and not how many, so a change needs no reconcile.
     pub busy_pods: Arc<BusyPods>,
 }
 
@@ -78,7 +80,9 @@ pub struct LoadBalancer {
 impl Settings {
     pub const TERMINATED_POD_THRESHOLD: usize = 12_500;
 
-    /// How far back the leader must remember when it first saw each revision: the longest node timeout, plus a margin.
+    /// How long the leader must remember the time at which it first saw each revision of the store.
+    /// It measures the age of a node's last heartbeat by those times, so this is the longest node
+    /// timeout, plus a margin.
     pub(crate) fn observation_window(&self) -> Duration {
         let longest = self
             .node_grace_seconds

@@ -1,4 +1,7 @@
 //! Tests that one tenant's objects cannot make a plan large, or affect another namespace.
+//!
+//! A *plan* is the list of writes (actions) that one reconcile returns. A *deferred* action builds
+//! its object only when it is sent, so it takes little memory in the plan.
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -37,7 +40,7 @@ fn workload(kind: &str, namespace: &str, more: Value) -> Value {
     object(kind, namespace, "w", spec)
 }
 
-fn texts(objects: &[Value]) -> Vec<String> {
+fn with_namespaces(objects: &[Value]) -> Vec<String> {
     let namespaces = ["a", "b"].map(|name| object("Namespace", "", name, json!({})));
     namespaces
         .iter()
@@ -86,7 +89,7 @@ async fn huge_counts_make_small_plans_of_deferred_creates() {
     ] {
         let mut objects = vec![workload(kind, "a", spec)];
         objects.extend(nodes.iter().filter(|_| kind == "DaemonSet").cloned());
-        let (store, executor) = cluster(&texts(&objects)).await;
+        let (store, executor) = cluster(&with_namespaces(&objects)).await;
         let plan = || {
             let (last, settings) = (Outcomes::default(), Settings::default());
             decide_deferred(
@@ -99,6 +102,7 @@ async fn huge_counts_make_small_plans_of_deferred_creates() {
             )
             .actions
         };
+        // A StatefulSet or DaemonSet first creates only its ControllerRevision.
         if let [revision] = plan().as_slice() {
             let epoch = store.leadership().borrow().unwrap();
             executor
@@ -126,7 +130,7 @@ async fn the_largest_deployment_does_not_overflow() {
         "a",
         json!({"replicas": i32::MAX, "strategy": strategy}),
     );
-    let snapshot = cluster(&texts(&[deployment])).await.0.snapshot();
+    let snapshot = cluster(&with_namespaces(&[deployment])).await.0.snapshot();
     let plan = decide(
         controller_named("deployment"),
         &snapshot,
@@ -139,7 +143,8 @@ async fn the_largest_deployment_does_not_overflow() {
     );
 }
 
-fn own(dependent: &mut Value, owner: &Value, api_version: &Value) {
+/// Makes `owner` the controller of `dependent`, by a reference with this `apiVersion`.
+fn set_controller(dependent: &mut Value, owner: &Value, api_version: &Value) {
     let metadata = &owner["metadata"];
     dependent["metadata"]["ownerReferences"] = json!([{
         "apiVersion": api_version, "kind": owner["kind"], "name": metadata["name"], "uid": metadata["uid"],
@@ -161,7 +166,7 @@ async fn owner_references_from_another_namespace_change_no_plan() {
         json!({"strategy": {"type": "Recreate"}, "template": {"metadata": {"labels": {"app": "w", "new": "1"}}}}),
     );
     let mut old = workload("ReplicaSet", "a", json!({"replicas": 0}));
-    own(&mut old, &deployment, &deployment["apiVersion"]);
+    set_controller(&mut old, &deployment, &deployment["apiVersion"]);
     let victims = [
         deployment,
         old,
@@ -175,7 +180,7 @@ async fn owner_references_from_another_namespace_change_no_plan() {
         deleted("orphan", "orphan"),
     ];
     let plans = async |objects: &[Value]| {
-        let snapshot = cluster(&texts(objects)).await.0.snapshot();
+        let snapshot = cluster(&with_namespaces(objects)).await.0.snapshot();
         [
             ("deployment", "a/w"),
             ("replicaset", "a/w"),
@@ -193,7 +198,7 @@ async fn owner_references_from_another_namespace_change_no_plan() {
             .to_string()
         })
     };
-    let alone = plans(&victims).await;
+    let undisturbed_plans = plans(&victims).await;
     for seed in 0..20 {
         let random = &mut StdRng::seed_from_u64(seed);
         let mut objects = victims.to_vec();
@@ -209,10 +214,10 @@ async fn owner_references_from_another_namespace_change_no_plan() {
             } else {
                 &unknown
             };
-            own(&mut foreign, owner, api_version);
+            set_controller(&mut foreign, owner, api_version);
             objects.push(foreign);
         }
-        assert_eq!(plans(&objects).await, alone, "seed {seed}");
+        assert_eq!(plans(&objects).await, undisturbed_plans, "seed {seed}");
     }
 }
 
@@ -220,14 +225,17 @@ async fn owner_references_from_another_namespace_change_no_plan() {
 async fn a_budget_does_not_read_the_scale_of_another_namespace() {
     let set = workload("ReplicaSet", "a", json!({"replicas": 4711}));
     let mut pod = object("Pod", "b", "p", json!({"containers": []}));
-    own(&mut pod, &set, &set["apiVersion"]);
+    set_controller(&mut pod, &set, &set["apiVersion"]);
     let budget = object(
         "PodDisruptionBudget",
         "b",
         "w",
         json!({"maxUnavailable": 1, "selector": {}}),
     );
-    let snapshot = cluster(&texts(&[set, pod, budget])).await.0.snapshot();
+    let snapshot = cluster(&with_namespaces(&[set, pod, budget]))
+        .await
+        .0
+        .snapshot();
     let plan = decide(
         controller_named("disruption"),
         &snapshot,

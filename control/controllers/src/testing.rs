@@ -1,5 +1,5 @@
-//! Fixtures for this crate's tests: an in-memory cluster from YAML, and a controller's plan as
-//! text.
+//! Fixtures for this crate's tests: an in-memory cluster from YAML, and functions that run one
+//! reconcile in it and return its *plan*, the list of writes (actions) to make.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::engine::outcomes::Outcomes;
 use crate::fake::FakeExecutor;
 use crate::settings::Settings;
 
-/// The time in all plans of tests.
+/// The current time in all test reconciles.
 pub const NOW: &str = "2026-01-01T00:01:00Z";
 
 pub fn now() -> Timestamp {
@@ -33,7 +33,7 @@ pub async fn cluster(objects: &[impl AsRef<str>]) -> (Store, Arc<FakeExecutor>) 
             executor
                 .put(&serde_json::from_slice::<Value>(&json).expect("JSON"))
                 .await
-                .expect("a good object");
+                .expect("a valid object");
         }
     }
     (store, executor)
@@ -46,11 +46,13 @@ pub fn name(text: &str) -> ObjectName {
     )
 }
 
+/// Runs one reconcile of `key`, and returns its plan.
 pub fn decide(controller: &Controller, cluster: &Snapshot, key: &str, settings: &Settings) -> Plan {
     decide_after(0, &Outcomes::default(), controller, cluster, key, settings)
 }
 
-/// As [`decide`], `seconds` after all objects in the cluster were first seen.
+/// As [`decide`], `seconds` after the controller first saw the cluster's objects. `last` holds the
+/// results of the key's previous reconcile.
 fn decide_after(
     seconds: i64,
     last: &Outcomes,
@@ -64,7 +66,8 @@ fn decide_after(
     plan
 }
 
-/// As [`decide_after`], with deferred actions left unbuilt.
+/// As [`decide_after`], but deferred actions, which build their object only when they are sent, are
+/// left unbuilt.
 pub fn decide_deferred(
     seconds: i64,
     last: &Outcomes,

@@ -1,6 +1,8 @@
-//! Decides whether a request that was made with a bootstrap token may be approved and signed (ADR 107).
+//! Decides whether a CertificateSigningRequest that was made with a bootstrap token may be approved
+//! and signed.
 //!
-//! Upstream approves it for any node name, so that a token obtains the Secrets of any node.
+//! Upstream approves such a request for any node name. Whoever has a token can then impersonate an
+//! existing node, and read the Secrets of its pods. Here the name must be unused (ADR 107).
 
 use caravel_api::{Kind as _, ObjectName};
 use caravel_auth::bootstrap_token::{BootstrapToken, secret_name};
@@ -13,7 +15,8 @@ use k8s_openapi::api::core::v1::{Node, Secret};
 use super::Issuer;
 use crate::cluster::Cluster;
 
-/// Returns why the token `id` must not obtain the identity of `node`.
+/// Returns the reason why the token `id` must not obtain a certificate for `node`, or `None` if it
+/// may.
 pub(super) fn denial(
     cluster: &Cluster,
     issuer: &dyn Issuer,

@@ -58,14 +58,14 @@ fn expire<K: Kind>(
 /// A request expires an hour after it was issued, denied or failed, or earlier if its certificate expires. A request
 /// without a certificate expires a day after its approval or creation.
 fn expiry(request: &CertificateSigningRequest, created: Timestamp) -> Timestamp {
-    let since = |kind| {
+    let condition_time = |kind| {
         condition(request, kind)
             .map(|found| found.last_update_time.as_ref().map_or(created, |at| at.0))
     };
-    if let Some(at) = since("Denied").or_else(|| since("Failed")) {
+    if let Some(at) = condition_time("Denied").or_else(|| condition_time("Failed")) {
         return time::after(at, HOUR);
     }
-    let approved = since("Approved").unwrap_or(created);
+    let approved = condition_time("Approved").unwrap_or(created);
     let Some(pem) = certificate(request) else {
         return time::after(approved, 24 * HOUR);
     };
@@ -83,6 +83,9 @@ mod tests {
     #[tokio::test]
     async fn finished_requests_are_kept_for_an_hour_and_others_for_a_day() {
         let deleted = "delete certificatesigningrequest r\n";
+        // Each case has the request's condition, the hour on 31 December at which that was set,
+        // more status fields, and the expected write or requeue. The request was created at noon,
+        // and the time is now 00:01 on 1 January.
         for (kind, hour, more, expected) in [
             ("Other", 22, "", "again at 2026-01-01T12:00:00Z\n"),
             ("Approved", 22, "", "again at 2026-01-01T22:00:00Z\n"),

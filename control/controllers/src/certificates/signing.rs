@@ -29,7 +29,7 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 /// The seconds until a request that RBAC did not allow is checked again.
-const RETRY: i64 = 30;
+const RETRY_SECONDS: i64 = 30;
 
 fn reconcile(
     cluster: &Cluster,
@@ -43,15 +43,15 @@ fn reconcile(
     ) else {
         return Ok(plan);
     };
-    let (spec, has) = (&object.spec, |kind| condition(&object, kind).is_some());
+    let (spec, has_condition) = (&object.spec, |kind| condition(&object, kind).is_some());
     let (signer, usages) = (
         spec.signer_name.as_str(),
         spec.usages.as_deref().unwrap_or_default(),
     );
     if !signers::BUILT_IN.contains(&signer)
         || certificate(&object).is_some()
-        || has("Denied")
-        || has("Failed")
+        || has_condition("Denied")
+        || has_condition("Failed")
     {
         return Ok(plan);
     }
@@ -61,7 +61,8 @@ fn reconcile(
             signers::check(signer, &request, usages).map_err(|error| error.to_string())?;
             check_requester(spec).map(|()| request)
         });
-    // Whoever approves a token's request by hand does not see the name in it, so this check applies then too.
+    // The node name of a bootstrap token's request is checked even if an administrator has approved
+    // the request, because `kubectl get csr` does not show that name.
     let user = spec.username.as_deref().unwrap_or_default();
     let denial = match (&request, user.strip_prefix(USER_PREFIX), signer) {
         (Ok(request), Some(id), signers::KUBELET_CLIENT) => {
@@ -71,8 +72,8 @@ fn reconcile(
         }
         _ => None,
     };
-    let mut next = (*object).clone();
-    if has("Approved") {
+    let mut updated = (*object).clone();
+    if has_condition("Approved") {
         let request = request.and_then(|request| denial.map_or(Ok(request), Err));
         let requested = spec
             .expiration_seconds
@@ -80,27 +81,29 @@ fn reconcile(
         let lifetime = requested.map_or(LEAF_VALIDITY, |requested| requested.min(LEAF_VALIDITY));
         match request.and_then(|request| issuer.sign(&request, usages, lifetime)) {
             Ok(pem) => {
-                next.status.get_or_insert_default().certificate = Some(ByteString(pem.into()))
+                updated.status.get_or_insert_default().certificate = Some(ByteString(pem.into()))
             }
-            Err(why) => add(&mut next, "Failed", "SignerValidationFailure", why),
+            Err(why) => add_condition(&mut updated, "Failed", "SignerValidationFailure", why),
         }
-        plan.push(Action::update_status(&next));
+        plan.push(Action::update_status(&updated));
     } else if let Some(why) = denial {
-        add(&mut next, "Denied", "BootstrapDenied", why);
-        plan.push(Action::approve(&next));
+        add_condition(&mut updated, "Denied", "BootstrapDenied", why);
+        plan.push(Action::approve(&updated));
     } else if let (Ok(request), signers::KUBELET_CLIENT) = (request, signer) {
-        let Some(what) = approval(spec, &request, issuer) else {
-            plan.again(time::after(context.now, RETRY));
+        let Some(description) = approval(spec, &request, issuer) else {
+            plan.again(time::after(context.now, RETRY_SECONDS));
             return Ok(plan);
         };
-        let message = format!("Auto approving {what} certificate after SubjectAccessReview.");
-        add(&mut next, "Approved", "AutoApproved", message);
-        plan.push(Action::approve(&next));
+        let message =
+            format!("Auto approving {description} certificate after SubjectAccessReview.");
+        add_condition(&mut updated, "Approved", "AutoApproved", message);
+        plan.push(Action::approve(&updated));
     }
     Ok(plan)
 }
 
-/// A bootstrap token gets no serving certificate, since it could name any node. Admission keeps a node to its own name.
+/// Refuses a serving certificate to a bootstrap token, since its request could name any node. A
+/// node's own request needs no check here, because admission restricts it to the node's name.
 fn check_requester(spec: &CertificateSigningRequestSpec) -> Result<(), String> {
     let user = spec.username.as_deref().unwrap_or_default();
     if spec.signer_name == signers::KUBELET_SERVING && user.starts_with(USER_PREFIX) {
@@ -109,7 +112,8 @@ fn check_requester(spec: &CertificateSigningRequestSpec) -> Result<(), String> {
     Ok(())
 }
 
-/// Describes the kubelet certificate if the requester is authorized to get it without manual approval.
+/// If RBAC lets the requester get this kubelet certificate without manual approval, returns a
+/// description of the certificate for the `Approved` condition.
 fn approval(
     spec: &CertificateSigningRequestSpec,
     request: &Request,
@@ -135,7 +139,12 @@ fn approval(
     may("nodeclient").then_some("kubelet client")
 }
 
-fn add(request: &mut CertificateSigningRequest, kind: &str, reason: &str, message: String) {
+fn add_condition(
+    request: &mut CertificateSigningRequest,
+    kind: &str,
+    reason: &str,
+    message: String,
+) {
     let conditions = request
         .status
         .get_or_insert_default()
@@ -158,7 +167,7 @@ mod tests {
     use rcgen::DnType;
     use serde_json::json;
 
-    /// Allows a user the subresource that is among its groups.
+    /// An issuer whose authorizer allows a subresource to the users in the group of the same name.
     struct Fake;
 
     impl Issuer for Fake {
@@ -193,6 +202,8 @@ mod tests {
             issuer: Some(std::sync::Arc::new(Fake)),
             ..Settings::default()
         };
+        // The columns are the signer, the requesting user, the user's group, the request's existing
+        // condition, and the outcome: nothing, a certificate, or the condition that is added.
         #[rustfmt::skip]
         let cases = [
             (CLIENT, "jane", "nodeclient", "Other", "nothing"),
@@ -205,10 +216,10 @@ mod tests {
             (KUBELET_CLIENT, "system:node:a", "selfnodeclient", "Other", "Approved"),
             (KUBELET_CLIENT, "system:node:b", "selfnodeclient", "Other", "nothing"),
         ];
-        for (signer, user, right, state, expected) in cases {
+        for (signer, user, group, condition_type, expected) in cases {
             let object = json!({"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest", "metadata": {"name": "r"},
-                "spec": {"request": pem, "signerName": signer, "usages": ["client auth", "digital signature"], "username": user, "groups": [right]},
-                "status": {"conditions": [{"type": state, "status": "True"}]}});
+                "spec": {"request": pem, "signerName": signer, "usages": ["client auth", "digital signature"], "username": user, "groups": [group]},
+                "status": {"conditions": [{"type": condition_type, "status": "True"}]}});
             let (store, _) = cluster(&[object.to_string()]).await;
             let plan = decide(&CONTROLLER, &store.snapshot(), "r", &settings);
             let written = match plan.actions.first() {
@@ -223,7 +234,11 @@ mod tests {
                 }
                 None => Some("nothing"),
             };
-            assert_eq!(outcome, Some(expected), "{signer} {user} {right} {state}");
+            assert_eq!(
+                outcome,
+                Some(expected),
+                "{signer} {user} {group} {condition_type}"
+            );
         }
     }
 
@@ -234,6 +249,10 @@ mod tests {
             issuer: Some(std::sync::Arc::new(Fake)),
             ..Settings::default()
         };
+        // The columns are the signer, the requesting user, the user's group, the request's existing
+        // condition, the requested node name, and text that the new status must contain. Only the
+        // token `abcdef` exists. The Node `taken` exists, and `lost` was revoked. `c2lnbmVk` is the
+        // fake certificate in base64.
         #[rustfmt::skip]
         let cases = [
             (KUBELET_CLIENT, "system:bootstrap:abcdef", "nodeclient", "Other", "new", "AutoApproved"),
@@ -247,7 +266,7 @@ mod tests {
             (KUBELET_SERVING, "system:bootstrap:abcdef", "", "Approved", "taken", "cannot request"),
             (KUBELET_SERVING, "system:node:taken", "", "Approved", "taken", "c2lnbmVk"),
         ];
-        for (signer, user, right, state, node, expected) in cases {
+        for (signer, user, group, condition_type, node, expected) in cases {
             let serves = signer == KUBELET_SERVING;
             let names = Vec::from_iter(serves.then(|| node.to_owned()));
             let mut params = rcgen::CertificateParams::new(names).unwrap();
@@ -258,8 +277,8 @@ mod tests {
             let pem = params.serialize_request(&key).unwrap().pem().unwrap();
             let usage = if serves { "server auth" } else { "client auth" };
             let request = json!({"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest", "metadata": {"name": "r"},
-                "spec": {"request": ByteString(pem.into()), "signerName": signer, "usages": [usage, "digital signature"], "username": user, "groups": [right]},
-                "status": {"conditions": [{"type": state, "status": "True"}]}});
+                "spec": {"request": ByteString(pem.into()), "signerName": signer, "usages": [usage, "digital signature"], "username": user, "groups": [group]},
+                "status": {"conditions": [{"type": condition_type, "status": "True"}]}});
             let objects = [
                 request.to_string(),
                 crate::identity::bootstrap_token::tests::token(""),

@@ -1,7 +1,8 @@
 //! Deletes Events once `--event-ttl` has passed since they last occurred, in bounded batches. The deletions are
 //! ordinary writes to the Raft log, so that all replicas agree.
 //!
-//! Upstream leaves this to etcd's leases. There is one key, which is reconciled once a minute.
+//! Upstream leaves this to etcd's leases. The controller has a single work queue key, which is
+//! reconciled once a minute.
 
 use std::sync::Arc;
 
@@ -20,29 +21,34 @@ pub const CONTROLLER: Controller = Controller {
     // This identity is exempt from webhooks and policies, which could otherwise keep Events for ever.
     identity: "system:apiserver",
     workers: 1,
-    // A Namespace always exists, so this wakes the single key at the start.
+    // A Namespace always exists, so watching Namespaces enqueues the key when the controller
+    // starts.
     wakes: &[on::<Namespace>(|_| vec![ObjectName::cluster("events")])],
     reconcile,
 };
 
+/// Events, sorted by creation time.
 static BY_CREATION: Index<Event> =
     Index::of_meta(|meta| vec![time_index::term("", meta.created.unwrap_or(Timestamp::MIN))]);
 
-const BATCH: usize = 256;
-const PERIOD: i64 = 60;
+const MAX_DELETIONS: usize = 256;
+const PERIOD_SECONDS: i64 = 60;
 
 fn reconcile(
     cluster: &Cluster,
     _: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    let before = time::after(context.now, -context.settings.event_ttl_seconds);
-    let expired = |entry: &&Arc<Entry>| last_seen(entry).is_none_or(|seen| seen <= before);
-    let old = time_index::until("", before);
+    let cutoff = time::after(context.now, -context.settings.event_ttl_seconds);
+    let expired = |entry: &&Arc<Entry>| last_seen(entry).is_none_or(|seen| seen <= cutoff);
+    let created_before_cutoff = time_index::until("", cutoff);
     let expired = cluster
-        .lookup_range(&BY_CREATION, &old.start..&old.end)
+        .lookup_range(
+            &BY_CREATION,
+            &created_before_cutoff.start..&created_before_cutoff.end,
+        )
         .filter(expired)
-        .take(BATCH)
+        .take(MAX_DELETIONS)
         .map(|entry| Action::Delete {
             resource_type: Event::resource_type().into(),
             name: ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone()),
@@ -56,10 +62,10 @@ fn reconcile(
     let mut plan = Plan::of(expired.collect());
     plan.again(time::after(
         context.now,
-        if plan.actions.len() == BATCH {
+        if plan.actions.len() == MAX_DELETIONS {
             1
         } else {
-            PERIOD
+            PERIOD_SECONDS
         },
     ));
     Ok(plan)

@@ -20,22 +20,24 @@ pub const CONTROLLER: Controller = Controller {
 
 const SWEEP_SECONDS: i64 = 15;
 
-/// The action for `operation`, if the cluster has an extension API server that may store objects. Servers of the
-/// metrics APIs store none.
+/// Returns the action that runs a cleanup in the extension API servers, or `None` if the cluster
+/// has no such server that may store objects. Servers of the metrics APIs store none.
 pub(crate) fn operation(
     cluster: &Cluster,
     context: &ReconcileContext<'_>,
     operation: Operation,
 ) -> Option<Action> {
+    // `settings.answered` lists the group versions of the metrics APIs.
     let is_metrics = |group: &str| {
         context
             .settings
             .answered
             .iter()
-            .any(|(own, _)| *own == group)
+            .any(|(metrics_group, _)| *metrics_group == group)
     };
-    let mut all = cluster.small::<APIService>(None);
-    all.any(|api| service(&api).is_some() && !is_metrics(group_version(&api).0))
+    let mut api_services = cluster.small::<APIService>(None);
+    api_services
+        .any(|api| service(&api).is_some() && !is_metrics(group_version(&api).0))
         .then_some(Action::Extensions(operation))
 }
 

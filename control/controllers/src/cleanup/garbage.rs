@@ -1,8 +1,13 @@
 //! The garbage collector: deletes objects whose owners no longer exist, and carries out foreground and orphan deletion.
 //!
-//! Follows `pkg/controller/garbagecollector`. The name in a work queue key is a UID. An owner is absent only if no
-//! object has its UID, since names are reused. An owner of an unknown kind never counts as absent. Nor does a
-//! namespaced owner of a cluster-scoped object: it cannot be looked up, so the object stays.
+//! Follows `pkg/controller/garbagecollector`. A work queue key holds a UID in place of a name. An
+//! owner is absent only if no object has its UID, since names are reused. As in upstream, an owner
+//! is *solid* if it keeps its dependent alive. An owner of an unknown kind counts as solid. A
+//! cluster-scoped object with a namespaced owner is never deleted, because that owner cannot be
+//! looked up.
+//!
+//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
+//! write that fails stops the rest of the plan, unless it was added as *isolated*.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,7 +30,7 @@ pub const CONTROLLER: Controller = Controller {
     identity: "generic-garbage-collector",
     workers: 8,
     wakes: &[
-        on_any(concerned),
+        on_any(affected_keys),
         on::<CustomResourceDefinition>(dependents_of_new_kind),
     ],
     reconcile,
@@ -35,8 +40,8 @@ const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
 /// The maximum number of dependents that one plan handles.
 const BATCH: usize = 200;
-/// The entry of `Plan::tried` that counts the dependents to skip, because their actions were refused in earlier
-/// batches.
+/// The name of a counter that `Plan::tried` carries to the key's next reconcile. It is the number
+/// of dependents to skip, because the writes to them failed in earlier batches.
 const SKIPPED: &str = "skipped";
 const RETRY_SKIPPED_SECONDS: i64 = 30;
 /// The maximum number of objects that the search for an ownership cycle visits.
@@ -49,13 +54,14 @@ fn key(changed: &Changed<'_>, uid: &str) -> ObjectName {
     ObjectName::new(meta.namespace.clone(), uid)
 }
 
-/// Wakes the changed object and its owners, if the change may require a deletion or unblock one.
-fn concerned(changed: &Changed<'_>) -> Vec<ObjectName> {
+/// Enqueues the changed object and its owners, if the change may require a deletion or unblock one.
+fn affected_keys(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
     if meta.uid.is_empty() {
         return Vec::new();
     }
-    // A dependent whose owners all exist needs no reconcile. The deletion of an owner wakes the owner's key.
+    // A dependent whose owners all exist needs no reconcile. If an owner is deleted later, the
+    // reconcile of the owner's key handles its dependents.
     let is_alive = |owner: &Owner| {
         let found = changed.cluster.by_uid(&owner.uid);
         found.is_some_and(|found| {
@@ -76,7 +82,8 @@ fn concerned(changed: &Changed<'_>) -> Vec<ObjectName> {
     {
         keys.push(key(changed, &meta.uid));
     }
-    // Wake the owners that this object no longer blocks: their foreground deletion may now finish.
+    // Enqueue the owners that this object no longer blocks: their foreground deletion may now
+    // finish.
     let before = changed.previous.map(|previous| &previous.meta.owners);
     let unblocked = before.into_iter().flatten().filter(|old| {
         old.block_owner_deletion
@@ -92,10 +99,11 @@ fn concerned(changed: &Changed<'_>) -> Vec<ObjectName> {
     keys
 }
 
-/// When a CRD changes, wakes the dependents of missing owners of its kind. They were skipped while the kind was
-/// unknown.
+/// When a CRD changes, enqueues the objects that refer to a missing owner of the CRD's kind. They
+/// were not collected while the kind was unknown.
 fn dependents_of_new_kind(changed: &Changed<'_>) -> Vec<ObjectName> {
-    // A CRD is established by an update. When the controllers start, every dependent is woken anyway.
+    // A new kind becomes known through an update of its CRD, so creations are ignored. They include
+    // the initial list when the controller starts, at which every dependent is enqueued anyway.
     if changed.deleted || changed.previous.is_none() {
         return Vec::new();
     }
@@ -116,13 +124,14 @@ fn dependents_of_new_kind(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
-/// Whether the object is an Event. Events do not wake this controller, so no owner may wait for one.
+/// Whether the object is an Event. This controller ignores changes to Events and would miss their
+/// deletion, so an Event must not block the deletion of its owner.
 fn is_event(entry: &Entry) -> bool {
     entry.key.kind_prefix() == Event::resource_type().prefix(None).start.as_str()
 }
 
 fn has_finalizer(entry: &Entry, finalizer: &str) -> bool {
-    entry.meta.finalizers.iter().any(|held| held == finalizer)
+    entry.meta.finalizers.iter().any(|name| name == finalizer)
 }
 
 fn reconcile(
@@ -154,11 +163,11 @@ enum OwnerState {
     Solid,
     Absent,
     /// The owner is in another namespace, so it counts as absent.
-    Elsewhere,
+    InOtherNamespace,
     /// The owner's kind is namespaced, but the dependent is cluster-scoped.
-    Nowhere,
+    Unresolvable,
     /// The owner is being deleted in the foreground, and waits for its dependents.
-    Waits,
+    WaitsForDependents,
 }
 
 fn owner_state(cluster: &Cluster, dependent: &Entry, owner: &Owner) -> OwnerState {
@@ -167,13 +176,15 @@ fn owner_state(cluster: &Cluster, dependent: &Entry, owner: &Owner) -> OwnerStat
         return OwnerState::Solid;
     };
     if kind.is_namespaced() && dependent.meta.namespace.is_empty() {
-        return OwnerState::Nowhere;
+        return OwnerState::Unresolvable;
     }
     match cluster.by_uid(&owner.uid) {
         None => OwnerState::Absent,
-        Some(found) if !OwnerId::of(&found.meta).may_own(&dependent.meta) => OwnerState::Elsewhere,
+        Some(found) if !OwnerId::of(&found.meta).may_own(&dependent.meta) => {
+            OwnerState::InOtherNamespace
+        }
         Some(found) if found.meta.is_terminating() && has_finalizer(&found, FOREGROUND) => {
-            OwnerState::Waits
+            OwnerState::WaitsForDependents
         }
         Some(_) => OwnerState::Solid,
     }
@@ -205,7 +216,8 @@ fn invalid_namespace_event(cluster: &Cluster, entry: &Entry, owner: &Owner) -> O
     )))
 }
 
-/// Runs [`collect`] on one batch of an owner's dependents. The next batch skips those whose actions were refused.
+/// Runs [`collect`] on one batch of an owner's dependents. The next batch skips the dependents
+/// whose writes failed, so that they cannot block the remaining ones.
 fn collect_all<'a>(
     cluster: &Cluster,
     dependents: impl Iterator<Item = &'a Arc<Entry>>,
@@ -227,7 +239,8 @@ fn collect_all<'a>(
             last: context.now,
         };
         plan.tried.insert(SKIPPED.to_owned(), position);
-        // Requeue for the next batch: a dependent that is only terminating does not wake its owner.
+        // Requeue for the next batch. A deleted dependent may remain in the terminating state, and
+        // that change does not enqueue its owner.
         plan.again(time::after(context.now, 1));
     } else if skipped > 0 {
         plan.again(time::after(context.now, RETRY_SKIPPED_SECONDS));
@@ -240,30 +253,30 @@ fn collect(cluster: &Cluster, entry: &Arc<Entry>, plan: &mut Plan) {
     if entry.meta.owners.is_empty() || entry.meta.is_terminating() {
         return;
     }
-    let (mut solid, mut waits, mut nowhere, mut absent) = (0, 0, false, BTreeSet::new());
+    let (mut solid, mut waiting, mut is_unresolvable, mut absent) = (0, 0, false, BTreeSet::new());
     for owner in &entry.meta.owners {
         match owner_state(cluster, entry, owner) {
             OwnerState::Solid => solid += 1,
             OwnerState::Absent => {
                 absent.insert(owner.uid.to_string());
             }
-            OwnerState::Elsewhere => {
+            OwnerState::InOtherNamespace => {
                 plan.actions
                     .extend(invalid_namespace_event(cluster, entry, owner));
                 absent.insert(owner.uid.to_string());
             }
-            OwnerState::Nowhere => {
+            OwnerState::Unresolvable => {
                 plan.actions
                     .extend(invalid_namespace_event(cluster, entry, owner));
-                nowhere = true;
+                is_unresolvable = true;
             }
-            OwnerState::Waits => {
-                waits += 1;
+            OwnerState::WaitsForDependents => {
+                waiting += 1;
                 absent.insert(owner.uid.to_string());
             }
         }
     }
-    if nowhere {
+    if is_unresolvable {
         return;
     }
     let action = match (solid, absent.is_empty()) {
@@ -272,7 +285,7 @@ fn collect(cluster: &Cluster, entry: &Arc<Entry>, plan: &mut Plan) {
             let propagation = if has_finalizer(entry, ORPHAN) {
                 Propagation::Orphan
             } else if has_finalizer(entry, FOREGROUND)
-                || (waits > 0
+                || (waiting > 0
                     && OwnerId::of(&entry.meta)
                         .dependents(cluster)
                         .next()
@@ -285,14 +298,14 @@ fn collect(cluster: &Cluster, entry: &Arc<Entry>, plan: &mut Plan) {
             delete(cluster, entry, propagation)
         }
         _ => edit(cluster, entry, move |metadata| {
-            without_owners(metadata, &absent)
+            remove_owners(metadata, &absent)
         }),
     };
     plan.actions.extend(action);
 }
 
-/// Removes the owner's reference from each dependent, and then its `orphan` finalizer. A refusal before that stops the
-/// plan.
+/// Removes the reference to the owner from each dependent, and then the owner's `orphan` finalizer.
+/// If a write to a dependent fails, the plan stops there, so the finalizer stays.
 fn orphan_dependents(
     cluster: &Cluster,
     owner: &Arc<Entry>,
@@ -304,7 +317,7 @@ fn orphan_dependents(
     plan.actions.extend(dependents.filter_map(|dependent| {
         let uids = BTreeSet::from([uid.to_owned()]);
         edit(cluster, dependent, move |metadata| {
-            without_owners(metadata, &uids)
+            remove_owners(metadata, &uids)
         })
     }));
     if plan.actions.len() < BATCH {
@@ -314,7 +327,7 @@ fn orphan_dependents(
         plan.actions
             .extend(extension_servers::operation(cluster, context, orphan));
         plan.actions.extend(edit(cluster, owner, |metadata| {
-            without_finalizer(metadata, ORPHAN)
+            remove_finalizer(metadata, ORPHAN)
         }));
     } else {
         plan.again(time::after(context.now, 1));
@@ -337,19 +350,19 @@ fn wait_for_dependents(
     let dependents = || OwnerId::of(&owner.meta).dependents(cluster);
     if !dependents().any(blocks) {
         plan.isolate(edit(cluster, owner, |metadata| {
-            without_finalizer(metadata, FOREGROUND)
+            remove_finalizer(metadata, FOREGROUND)
         }));
     } else if waits_for_itself(cluster, owner) {
-        plan.isolate(edit(cluster, owner, without_blocks));
+        plan.isolate(edit(cluster, owner, clear_block_owner_deletion));
     }
     collect_all(cluster, dependents(), context, plan);
 }
 
 /// Whether the owner is in a cycle of foreground deletions that block each other, and so would never finish.
 fn waits_for_itself(cluster: &Cluster, owner: &Entry) -> bool {
-    let mut known = BTreeSet::new();
-    let mut ahead = vec![OwnerId::of(&owner.meta)];
-    while let Some(next) = ahead.pop() {
+    let mut visited = BTreeSet::new();
+    let mut to_visit = vec![OwnerId::of(&owner.meta)];
+    while let Some(next) = to_visit.pop() {
         for dependent in next.dependents(cluster) {
             let meta = &dependent.meta;
             let blocks = meta
@@ -362,8 +375,8 @@ fn waits_for_itself(cluster: &Cluster, owner: &Entry) -> bool {
             if meta.uid == owner.meta.uid {
                 return true;
             }
-            if known.len() < MAX_CYCLE_SEARCH && known.insert(meta.uid.clone()) {
-                ahead.push(OwnerId::of(meta));
+            if visited.len() < MAX_CYCLE_SEARCH && visited.insert(meta.uid.clone()) {
+                to_visit.push(OwnerId::of(meta));
             }
         }
     }
@@ -384,7 +397,8 @@ fn delete(cluster: &Cluster, entry: &Entry, propagation: Propagation) -> Option<
     })
 }
 
-/// A deferred update of the object's metadata, or `None` if its kind is unknown.
+/// Returns an update that applies `change` to the object's metadata, or `None` if its kind is
+/// unknown. To save memory, the updated object is built only when the write is sent.
 fn edit(
     cluster: &Cluster,
     entry: &Arc<Entry>,
@@ -414,14 +428,14 @@ fn edit(
     Some(Action::deferred(batching, build).large_if(is_large))
 }
 
-fn without_owners(metadata: &mut Value, uids: &BTreeSet<String>) {
+fn remove_owners(metadata: &mut Value, uids: &BTreeSet<String>) {
     if let Some(owners) = metadata["ownerReferences"].as_array_mut() {
         owners.retain(|owner| !owner["uid"].as_str().is_some_and(|uid| uids.contains(uid)));
     }
 }
 
 /// Clears `blockOwnerDeletion` in all owner references.
-fn without_blocks(metadata: &mut Value) {
+fn clear_block_owner_deletion(metadata: &mut Value) {
     for owner in metadata["ownerReferences"]
         .as_array_mut()
         .into_iter()
@@ -431,155 +445,11 @@ fn without_blocks(metadata: &mut Value) {
     }
 }
 
-fn without_finalizer(metadata: &mut Value, finalizer: &str) {
+fn remove_finalizer(metadata: &mut Value, finalizer: &str) {
     if let Some(finalizers) = metadata["finalizers"].as_array_mut() {
-        finalizers.retain(|held| held != finalizer);
+        finalizers.retain(|name| name != finalizer);
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use crate::testing::plan;
-
-    fn map(name: &str, owners: &[(&str, bool)], extra: &str) -> String {
-        let owners: Vec<String> = owners.iter().map(|(uid, blocks)| format!("{{apiVersion: v1, kind: ConfigMap, name: {uid}, uid: {uid}, blockOwnerDeletion: {blocks}}}")).collect();
-        format!(
-            "{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}, namespace: a, uid: {name}, ownerReferences: [{}]{extra}}}}}",
-            owners.join(", ")
-        )
-    }
-
-    #[tokio::test]
-    #[expect(clippy::too_many_lines, reason = "a table of cases")]
-    async fn garbage_is_what_nobody_owns() {
-        let dying = |finalizer: &str| {
-            format!(", deletionTimestamp: 2026-01-01T00:00:00Z, finalizers: [{finalizer}]")
-        };
-        for (story, key, objects, expected) in [
-            (
-                "an owner lives",
-                "d",
-                vec![map("o", &[], ""), map("d", &[("o", false)], "")],
-                "",
-            ),
-            (
-                "the owner is gone",
-                "d",
-                vec![map("d", &[("o", false)], "")],
-                "delete configmap a/d background\n",
-            ),
-            (
-                "seen from the gone owner",
-                "o",
-                vec![map("d", &[("o", false)], ""), map("e", &[("o", false)], "")],
-                "delete configmap a/d background\ndelete configmap a/e background\n",
-            ),
-            (
-                "one of two owners is gone",
-                "d",
-                vec![
-                    map("o", &[], ""),
-                    map("d", &[("o", false), ("x", false)], ""),
-                ],
-                "update configmap a/d\n",
-            ),
-            (
-                "a kind that is not known may live",
-                "d",
-                vec![map("d", &[("o", false)], "").replace(
-                    "apiVersion: v1, kind: ConfigMap, name: o",
-                    "apiVersion: e.com/v1, kind: Thing, name: o",
-                )],
-                "",
-            ),
-            (
-                "an owner elsewhere is none",
-                "d",
-                vec![
-                    map("o", &[], "").replace("namespace: a", "namespace: b"),
-                    map("d", &[("o", false)], ""),
-                ],
-                "event Warning OwnerRefInvalidNamespace: ownerRef [v1/ConfigMap, namespace: a, name: o, uid: o] does not exist in namespace \"a\"\ndelete configmap a/d background\n",
-            ),
-            (
-                "what is in no namespace cannot have an owner in one",
-                "d",
-                vec![
-                    map("d", &[("o", false)], "")
-                        .replace("ConfigMap, metadata", "Namespace, metadata")
-                        .replace("namespace: a, ", ""),
-                ],
-                "event Warning OwnerRefInvalidNamespace: ownerRef [v1/ConfigMap, namespace: , name: o, uid: o] does not exist in namespace \"\"\n",
-            ),
-            (
-                "orphans are let go first",
-                "o",
-                vec![
-                    map("o", &[], &dying("orphan")),
-                    map("d", &[("o", false)], ""),
-                ],
-                "update configmap a/d\nupdate configmap a/o\n",
-            ),
-            (
-                "the foreground waits for dependents",
-                "o",
-                vec![
-                    map("o", &[], &dying("foregroundDeletion")),
-                    map("d", &[("o", true)], ""),
-                ],
-                "delete configmap a/d background\n",
-            ),
-            (
-                "which wait for theirs",
-                "d",
-                vec![
-                    map("o", &[], &dying("foregroundDeletion")),
-                    map("d", &[("o", true)], ""),
-                    map("e", &[("d", true)], ""),
-                ],
-                "delete configmap a/d foreground\n",
-            ),
-            (
-                "but not for itself",
-                "o",
-                vec![
-                    map("o", &[("e", true)], &dying("foregroundDeletion")),
-                    map("d", &[("o", true)], &dying("foregroundDeletion")),
-                    map("e", &[("d", true)], &dying("foregroundDeletion")),
-                ],
-                "update configmap a/o\n",
-            ),
-            (
-                "nor for an event",
-                "o",
-                vec![
-                    map("o", &[], &dying("foregroundDeletion")),
-                    map("d", &[("o", true)], &dying("example.com/held"))
-                        .replace("ConfigMap, metadata", "Event, metadata"),
-                ],
-                "update configmap a/o\n",
-            ),
-            (
-                "and ends when none is left",
-                "o",
-                vec![map("o", &[], &dying("foregroundDeletion"))],
-                "update configmap a/o\n",
-            ),
-        ] {
-            assert_eq!(
-                plan(&super::CONTROLLER, key, &objects).await,
-                expected,
-                "{story}"
-            );
-        }
-    }
-
-    #[tokio::test]
-    async fn foreground_deletion_goes_on_after_a_full_batch() {
-        let dying = ", deletionTimestamp: 2026-01-01T00:00:00Z, finalizers: [foregroundDeletion]";
-        let dependents = (0..=super::BATCH).map(|at| map(&format!("d{at}"), &[("o", true)], ""));
-        let objects = Vec::from_iter(dependents.chain([map("o", &[], dying)]));
-        let plan = plan(&super::CONTROLLER, "o", &objects).await;
-        assert!(plan.ends_with("again at 2026-01-01T00:01:01Z\n"), "{plan}");
-    }
-}
+mod tests;

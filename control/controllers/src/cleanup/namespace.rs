@@ -2,6 +2,9 @@
 //!
 //! Follows `pkg/controller/namespace/deletion`: pods first, then everything else, including objects
 //! in extension API servers, and the finalizer `kubernetes` last. Conditions report what remains.
+//!
+//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
+//! write that fails stops the rest of the plan, unless it was added as *isolated*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,18 +36,22 @@ const FINALIZER: &str = "kubernetes";
 const DELETION_FAILED: &str = "ContentDeletionFailed";
 /// The maximum number of objects of each kind that one plan deletes.
 const BATCH: usize = 500;
-/// Upstream's delay before it starts deleting. `kubectl delete -f` relies on it for a manifest that starts with its
-/// Namespace.
+/// How long the controller waits before it deletes a namespace's contents, as upstream does.
+/// `kubectl delete -f` deletes objects in the manifest's order. If the Namespace comes first, then
+/// without this delay kubectl would fail to find the other objects.
 const PAUSE_SECONDS: i64 = 5;
 
+/// The terminating Namespaces. All are indexed under the empty string.
 static TERMINATING: Index<Namespace> =
     Index::of_meta(|meta| meta.deletion.map(|_| String::new()).into_iter().collect());
 
+/// Enqueues all terminating Namespaces.
 fn all_terminating(changed: &Changed<'_>) -> Vec<ObjectName> {
     let terminating = changed.cluster.lookup(&TERMINATING, None, "");
     terminating.map(|entry| entry.key.object()).collect()
 }
 
+/// Enqueues the changed object's Namespace, if that is terminating.
 fn terminating_namespace_of(changed: &Changed<'_>) -> Vec<ObjectName> {
     let namespace = &changed.meta().namespace;
     let terminating = !namespace.is_empty()
@@ -67,17 +74,18 @@ fn reconcile(
     let Some(namespace) = cluster.get::<Namespace>(key)? else {
         return Ok(Plan::nothing());
     };
-    let holds = |finalizer: &String| finalizer == FINALIZER;
+    let is_own_finalizer = |finalizer: &String| finalizer == FINALIZER;
     let finalizers = namespace
         .spec
         .iter()
         .flat_map(|spec| spec.finalizers.iter().flatten());
     let mut plan = Plan::nothing();
     let deleted = namespace.metadata.deletion_timestamp.as_ref();
-    let Some(deleted) = deleted.filter(|_| finalizers.clone().any(holds)) else {
+    let Some(deleted) = deleted.filter(|_| finalizers.clone().any(is_own_finalizer)) else {
         return Ok(plan);
     };
-    // The deletion time is rounded down. A time far in the future, from a wrong clock, causes no delay.
+    // `deletionTimestamp` is rounded down to a second, so one second is added to the delay. If a
+    // wrong clock put the timestamp far in the future, there is no delay.
     if (context.now.as_second() - deleted.0.as_second()).abs() <= PAUSE_SECONDS {
         plan.again(time::after(deleted.0, PAUSE_SECONDS + 1));
         return Ok(plan);
@@ -108,17 +116,19 @@ fn reconcile(
             .refusal(Verb::Delete)
             .filter(|_| !content.is_empty()));
     let conditions = conditions(&namespace, &content, failure, context);
-    let known = namespace
+    let old_conditions = namespace
         .status
         .as_ref()
         .and_then(|status| status.conditions.as_ref());
     let mut others = namespace.metadata.finalizers.iter().flatten();
-    let is_held = others.next().is_some() || !finalizers.clone().all(holds);
-    let stays = !content.is_empty() || failure.is_some() || is_held;
-    // A refusal's message may differ each time. Writing it would wake this key, and so bypass the back-off.
+    let has_other_finalizers = others.next().is_some() || !finalizers.clone().all(is_own_finalizer);
+    // Conditions are written only if the Namespace will still exist after this reconcile.
+    let will_remain = !content.is_empty() || failure.is_some() || has_other_finalizers;
+    // The error message of a failed write may differ each time. Writing each one to the status
+    // would enqueue the Namespace again at once, and so bypass the back-off.
     let repeats_failure =
         failure.is_some() && reported_failure_recently(cluster, &namespace, context);
-    if stays && known != Some(&conditions) && !repeats_failure {
+    if will_remain && old_conditions != Some(&conditions) && !repeats_failure {
         let mut object = (*namespace).clone();
         object.status.get_or_insert_default().conditions = Some(conditions);
         plan.isolate([Action::update_status(&object)]);
@@ -137,14 +147,19 @@ fn reconcile(
         content.retain(|(resource_type, _)| is_pod(resource_type));
     }
     plan.isolate_each(content.iter().flat_map(|(resource_type, entries)| {
-        let living = entries.iter().filter(|entry| !entry.meta.is_terminating());
-        living.take(BATCH).map(|entry| delete(resource_type, entry))
+        let not_terminating = entries.iter().filter(|entry| !entry.meta.is_terminating());
+        not_terminating
+            .take(BATCH)
+            .map(|entry| delete(resource_type, entry))
     }));
-    // Extension API servers are emptied at the same time, since a local finalizer may wait for one of their objects.
+    // The objects in extension API servers are deleted in the same reconcile, and not afterwards,
+    // because the finalizer of an object that is stored here may wait for one of them.
     plan.actions.extend(extensions);
     Ok(plan)
 }
 
+/// Whether the conditions report a failed deletion, and the Namespace was last written less than
+/// `PAUSE_SECONDS` ago.
 fn reported_failure_recently(
     cluster: &Cluster,
     namespace: &Namespace,
@@ -185,6 +200,7 @@ fn delete(resource_type: &ResourceTypeRef, entry: &Entry) -> Action {
     }
 }
 
+/// The objects that remain in a namespace, grouped by resource type.
 type Content<'a> = [(&'a ResourceTypeRef, Vec<&'a Arc<Entry>>)];
 
 /// Describes how many objects of each resource remain.
@@ -224,6 +240,7 @@ fn own_conditions(
     content: &Content<'_>,
     failure: Option<&ApiError>,
 ) -> [(&'static str, bool, &'static str, String); 5] {
+    // Each condition has a type, whether its status is `True`, a reason and a message.
     let remaining = remaining_resources(content);
     let held = remaining_finalizers(content);
     [
@@ -331,21 +348,21 @@ mod tests {
     use crate::{Attempt, Outcomes, Settings};
 
     const NAMESPACE: &str = "{apiVersion: v1, kind: Namespace, metadata: {name: a, uid: n, deletionTimestamp: 2026-01-01T00:00:00Z}, spec: {finalizers: [kubernetes]}, status: {phase: Terminating}}";
-    const MAP: &str =
+    const CONFIG_MAP: &str =
         "{apiVersion: v1, kind: ConfigMap, metadata: {name: m, namespace: a, uid: m}}";
     const POD: &str = "{apiVersion: v1, kind: Pod, metadata: {name: p, namespace: a, uid: p}, spec: {containers: []}}";
-    const ELSEWHERE: &str =
+    const IN_OTHER_NAMESPACE: &str =
         "{apiVersion: v1, kind: ConfigMap, metadata: {name: m, namespace: ab, uid: m2}}";
 
     const EXTENSION: &str = "{apiVersion: apiregistration.k8s.io/v1, kind: APIService, metadata: {name: v1.e.io, uid: e}, spec: {group: e.io, version: v1, groupPriorityMinimum: 1, versionPriority: 1, service: {name: e, namespace: e}}}";
 
     #[tokio::test]
-    async fn a_refused_deletion_is_reported_beside_foreign_conditions() {
+    async fn a_failed_deletion_is_reported_and_other_conditions_are_kept() {
         let namespace = NAMESPACE.replace(
             "phase: Terminating",
             "conditions: [{type: Foreign, status: 'True'}]",
         );
-        let snapshot = cluster(&[&namespace, MAP]).await.0.snapshot();
+        let snapshot = cluster(&[&namespace, CONFIG_MAP]).await.0.snapshot();
         let settings = &Settings::default();
         let deletion = Attempt::of(&decide(&CONTROLLER, &snapshot, "a", settings).actions[1]);
         let last = Outcomes {
@@ -360,8 +377,9 @@ mod tests {
         assert_eq!(conditions[2]["reason"], "ContentDeletionFailed");
         assert_eq!(conditions[5]["type"], "Foreign");
 
+        // A changed error message is written only five seconds after the previous write.
         let reworded = object.to_value().to_string().replace("protected", "denied");
-        let snapshot = cluster(&[&reworded, MAP]).await.0.snapshot();
+        let snapshot = cluster(&[&reworded, CONFIG_MAP]).await.0.snapshot();
         for (seconds, is_written) in [(4, false), (5, true)] {
             let plan = decide_deferred(seconds, &last, &CONTROLLER, &snapshot, "a", settings);
             assert_eq!(plan.to_string().contains("status"), is_written);
@@ -370,34 +388,38 @@ mod tests {
 
     #[tokio::test]
     async fn a_namespace_is_emptied_before_it_is_finalized() {
-        let alive = NAMESPACE.replace(", deletionTimestamp: 2026-01-01T00:00:00Z", "");
+        let active = NAMESPACE.replace(", deletionTimestamp: 2026-01-01T00:00:00Z", "");
         let recent = NAMESPACE.replace("00:00:00Z", "00:00:55Z");
         let future = NAMESPACE.replace("2026", "2027");
-        let held = NAMESPACE.replace("[kubernetes]", "[kubernetes, example.com/other]");
+        let with_other_finalizer =
+            NAMESPACE.replace("[kubernetes]", "[kubernetes, example.com/other]");
         for (objects, expected) in [
             (
-                vec![recent.as_str(), MAP],
+                vec![recent.as_str(), CONFIG_MAP],
                 "again at 2026-01-01T00:01:01Z\n",
             ),
             (vec![future.as_str()], "finalize namespace a\n"),
             (
-                vec![held.as_str()],
+                vec![with_other_finalizer.as_str()],
                 "status namespace a\nfinalize namespace a\n",
             ),
-            (vec![NAMESPACE, ELSEWHERE], "finalize namespace a\n"),
             (
-                vec![NAMESPACE, MAP, POD],
+                vec![NAMESPACE, IN_OTHER_NAMESPACE],
+                "finalize namespace a\n",
+            ),
+            (
+                vec![NAMESPACE, CONFIG_MAP, POD],
                 "status namespace a\ndelete pod a/p background\n",
             ),
             (
-                vec![NAMESPACE, MAP],
+                vec![NAMESPACE, CONFIG_MAP],
                 "status namespace a\ndelete configmap a/m background\n",
             ),
             (
                 vec![NAMESPACE, EXTENSION],
                 "empty extensions of a\nfinalize namespace a\n",
             ),
-            (vec![alive.as_str(), MAP], ""),
+            (vec![active.as_str(), CONFIG_MAP], ""),
         ] {
             assert_eq!(plan(&super::CONTROLLER, "a", &objects).await, expected);
         }

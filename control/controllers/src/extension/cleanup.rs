@@ -1,7 +1,8 @@
 //! Deletes the custom resources of a terminating CRD, and then removes its finalizer.
 //!
-//! Follows `apiextensions-apiserver/pkg/controller/finalizer`. The CRD also waits until the dependents of those
-//! resources are deleted, because the garbage collector never treats an owner of an unknown kind as absent.
+//! Follows `apiextensions-apiserver/pkg/controller/finalizer`. The finalizer also stays until the
+//! dependents of those resources are deleted. Once the CRD is gone, its kind is unknown, and the
+//! garbage collector never deletes an object whose owner has an unknown kind.
 
 use caravel_api::definition::Definition;
 use caravel_api::{Kind, ObjectName, ResourceTypeRef, time};
@@ -26,14 +27,15 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 const FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
-/// The maximum number of objects that one plan deletes.
+/// The maximum number of objects that one reconcile deletes.
 const BATCH: usize = 500;
 
-/// When a custom resource is deleted, wakes its CRD if that is terminating.
+/// When a custom resource is deleted, enqueues its CRD if that is terminating.
 fn terminating_crd_of(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted {
         return Vec::new();
     }
+    // The storage key has the form `/registry/<group>/<plural>/...`.
     let mut parts = changed.entry.key.as_str().split('/').skip(2);
     let (Some(group), Some(plural)) = (parts.next(), parts.next()) else {
         return Vec::new();
@@ -55,34 +57,36 @@ fn reconcile(
     let Some(definition) = catalog.definition(&key.name) else {
         return Ok(Plan::nothing());
     };
-    let held = definition.metadata.finalizers.iter().flatten();
+    let finalizers = definition.metadata.finalizers.iter().flatten();
     if definition.metadata.deletion_timestamp.is_none()
-        || !held.into_iter().any(|name| name == FINALIZER)
+        || !finalizers.into_iter().any(|name| name == FINALIZER)
     {
         return Ok(Plan::nothing());
     }
     let mut plan = Plan::nothing();
+    // This finds a type for the CRD's objects even if none of its versions is served.
     let resource_type = catalog.reaching(&key.name);
     if let Some(resource_type) = resource_type.filter(|_| definition.has("Established")) {
         let range = resource_type.prefix(None);
         if cluster.count_of(&resource_type, None) > 0 {
-            let doing = "CustomResource deletion is in progress";
+            let message = "CustomResource deletion is in progress";
             let condition =
-                CrdCondition::new("Terminating", true, "InstanceDeletionInProgress", doing);
+                CrdCondition::new("Terminating", true, "InstanceDeletionInProgress", message);
             if !condition.is_set_in(definition) {
                 let set_condition = |status: &mut Value| condition.write(status, context.now);
                 plan.actions
                     .extend(with_status(cluster, key, set_condition));
             }
-            let doomed = cluster
+            let to_delete = cluster
                 .contents_to_delete(&range)
                 .filter(|entry| !entry.meta.is_terminating());
             plan.actions.extend(
-                doomed
+                to_delete
                     .take(BATCH)
                     .map(|entry| delete(&resource_type, entry)),
             );
-            // Requeue for the next batch: objects that are only terminating do not wake this key.
+            // Requeue for the next batch. Objects with finalizers remain after their deletion, and
+            // only an object's removal enqueues the CRD.
             if plan.actions.len() >= BATCH {
                 plan.again(time::after(context.now, 1));
             }
@@ -136,7 +140,7 @@ fn remove_finalizer(cluster: &Cluster, name: &ObjectName) -> Option<Action> {
     let entry = cluster.entry(&resource_type.key("", &name.name))?;
     let mut object: Value = serde_json::from_slice(&entry.json).ok()?;
     if let Some(finalizers) = object["metadata"]["finalizers"].as_array_mut() {
-        finalizers.retain(|held| held != FINALIZER);
+        finalizers.retain(|name| name != FINALIZER);
     }
     Some(Action::Update {
         resource_type: resource_type.into(),
@@ -162,10 +166,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_crd_is_deleted_after_its_objects() {
-        let go = "update customresourcedefinition xs.e.com\n";
+        let finalizer_removed = "update customresourcedefinition xs.e.com\n";
         for (objects, expected) in [
-            (vec![definition("False")], go),
-            (vec![definition("True")], go),
+            (vec![definition("False")], finalizer_removed),
+            (vec![definition("True")], finalizer_removed),
             (
                 vec![definition("True"), DEPENDENT.to_owned()],
                 "again at 2026-01-01T00:01:01Z\n",
@@ -179,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn deletion_goes_on_after_a_full_batch() {
+    async fn deletion_continues_after_a_full_batch() {
         use caravel_store::{Change, Expect, Txn};
 
         let (store, _) = crate::testing::cluster(&[definition("True")]).await;

@@ -22,12 +22,12 @@ pub const CONTROLLER: Controller = Controller {
     name: "definition-names",
     identity: "system:apiserver",
     workers: 1,
-    wakes: &[on::<CustomResourceDefinition>(concerned)],
+    wakes: &[on::<CustomResourceDefinition>(affected_crds)],
     reconcile,
 };
 
-/// Wakes the changed CRD, and the CRDs of its group that may be waiting for one of its names.
-fn concerned(changed: &Changed<'_>) -> Vec<ObjectName> {
+/// Enqueues the changed CRD, and the CRDs of its group that may be waiting for one of its names.
+fn affected_crds(changed: &Changed<'_>) -> Vec<ObjectName> {
     let name = changed.name();
     let group = name.name.split_once('.').map_or("", |(_, group)| group);
     let catalog = changed.cluster.catalog();
@@ -53,7 +53,7 @@ fn reconcile(
     let Some(definition) = catalog.definition(&key.name) else {
         return Ok(Plan::nothing());
     };
-    let (names, conditions) = judge(definition, &UsedNames::by_others(&catalog, definition));
+    let (names, conditions) = accept_names(definition, &UsedNames::by_others(&catalog, definition));
     if names == definition.status.accepted_names
         && conditions
             .iter()
@@ -115,11 +115,12 @@ impl UsedNames {
     }
 }
 
-fn judge(definition: &Definition, taken: &UsedNames) -> (Names, Vec<CrdCondition>) {
-    let (asked, had) = (&definition.spec.names, &definition.status.accepted_names);
+/// Returns the CRD's new `status.acceptedNames`, and the conditions that it should have.
+fn accept_names(definition: &Definition, taken: &UsedNames) -> (Names, Vec<CrdCondition>) {
+    let (requested, accepted) = (&definition.spec.names, &definition.status.accepted_names);
     let (resources, kinds) = (&taken.resources, &taken.kinds);
-    let mut names = had.clone();
-    names.categories.clone_from(&asked.categories);
+    let mut names = accepted.clone();
+    names.categories.clone_from(&requested.categories);
     // If several names conflict, the last conflict is reported.
     let mut conflict = None;
     let mut check = |reason, message: Option<String>| {
@@ -127,21 +128,24 @@ fn judge(definition: &Definition, taken: &UsedNames) -> (Names, Vec<CrdCondition
     };
     check(
         "PluralConflict",
-        accept(&asked.plural, &mut names.plural, resources),
+        accept(&requested.plural, &mut names.plural, resources),
     );
     check(
         "SingularConflict",
-        accept(&asked.singular, &mut names.singular, resources),
+        accept(&requested.singular, &mut names.singular, resources),
     );
-    let short = short_conflict(asked, had, resources);
+    let short = short_name_conflict(requested, accepted, resources);
     if short.is_none() {
-        names.short_names.clone_from(&asked.short_names);
+        names.short_names.clone_from(&requested.short_names);
     }
     check("ShortNamesConflict", short);
-    check("KindConflict", accept(&asked.kind, &mut names.kind, kinds));
+    check(
+        "KindConflict",
+        accept(&requested.kind, &mut names.kind, kinds),
+    );
     check(
         "ListKindConflict",
-        accept(&asked.list_kind, &mut names.list_kind, kinds),
+        accept(&requested.list_kind, &mut names.list_kind, kinds),
     );
     let mut conditions = vec![match &conflict {
         None => CrdCondition::new("NamesAccepted", true, "NoConflicts", "no conflicts found"),
@@ -149,8 +153,8 @@ fn judge(definition: &Definition, taken: &UsedNames) -> (Names, Vec<CrdCondition
             CrdCondition::new("NamesAccepted", false, reason, message.as_str())
         }
     }];
-    let known = definition.status.conditions.iter().flatten();
-    let is_known = known
+    let old_conditions = definition.status.conditions.iter().flatten();
+    let has_established_condition = old_conditions
         .into_iter()
         .any(|condition| condition.kind == "Established");
     if !definition.has("Established") && conflict.is_none() {
@@ -161,7 +165,7 @@ fn judge(definition: &Definition, taken: &UsedNames) -> (Names, Vec<CrdCondition
             "InitialNamesAccepted",
             why,
         ));
-    } else if !is_known {
+    } else if !has_established_condition {
         let why = "not all names are accepted";
         conditions.push(CrdCondition::new("Established", false, "NotAccepted", why));
     }
@@ -169,18 +173,23 @@ fn judge(definition: &Definition, taken: &UsedNames) -> (Names, Vec<CrdCondition
     (names, conditions)
 }
 
-/// Accepts the name `asked` by copying it to `had`, or returns a message if another resource uses it.
-fn accept(asked: &String, had: &mut String, taken: &BTreeSet<String>) -> Option<String> {
-    if asked != had && taken.contains(asked) {
-        return Some(format!("{asked:?} is already in use"));
+/// Accepts the name `requested` by copying it to `accepted`, or returns a message if another
+/// resource uses it.
+fn accept(requested: &String, accepted: &mut String, taken: &BTreeSet<String>) -> Option<String> {
+    if requested != accepted && taken.contains(requested) {
+        return Some(format!("{requested:?} is already in use"));
     }
-    had.clone_from(asked);
+    accepted.clone_from(requested);
     None
 }
 
-fn short_conflict(asked: &Names, had: &Names, taken: &BTreeSet<String>) -> Option<String> {
-    let own = had.short_names.as_deref().unwrap_or_default();
-    let short = asked.short_names.iter().flatten();
+fn short_name_conflict(
+    requested: &Names,
+    accepted: &Names,
+    taken: &BTreeSet<String>,
+) -> Option<String> {
+    let own = accepted.short_names.as_deref().unwrap_or_default();
+    let short = requested.short_names.iter().flatten();
     let in_use: Vec<String> = short
         .filter(|name| !own.contains(name) && taken.contains(*name))
         .map(|name| format!("{name:?} is already in use"))
@@ -192,6 +201,8 @@ fn short_conflict(asked: &Names, had: &Names, taken: &BTreeSet<String>) -> Optio
     }
 }
 
+/// The condition that reports on the `api-approved.kubernetes.io` annotation, which a CRD in one of
+/// Kubernetes' own API groups needs.
 fn approval(definition: &Definition) -> Option<CrdCondition> {
     if !is_protected(&definition.spec.group) {
         return None;
@@ -220,78 +231,90 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// A CRD with the names `asked` in its spec, and the accepted names `had`.
-    fn definition(plural: &str, asked: [&str; 3], had: [&str; 3], established: bool) -> Definition {
+    /// A CRD with the `requested` names in its spec, and the `accepted` names in its status if it
+    /// is established. Each array has the singular, a short name and the kind.
+    fn definition(
+        plural: &str,
+        requested: [&str; 3],
+        accepted: [&str; 3],
+        established: bool,
+    ) -> Definition {
         let names = |[singular, short, kind]: [&str; 3], plural: &str| json!({"plural": plural, "singular": singular, "shortNames": [short], "kind": kind, "listKind": format!("{kind}List")});
         let status = if established {
-            json!({"acceptedNames": names(had, plural), "conditions": [{"type": "Established", "status": "True"}]})
+            json!({"acceptedNames": names(accepted, plural), "conditions": [{"type": "Established", "status": "True"}]})
         } else {
             json!({})
         };
         let object = json!({
             "metadata": {"name": format!("{plural}.e.com")},
-            "spec": {"group": "e.com", "names": names(asked, plural)},
+            "spec": {"group": "e.com", "names": names(requested, plural)},
             "status": status,
         });
         Definition::read(object.to_string().as_bytes()).unwrap()
     }
 
     #[test]
-    fn names_are_taken_once() {
+    fn a_name_that_another_crd_uses_is_not_accepted() {
         let taken = UsedNames {
             resources: ["as", "a", "x"].map(str::to_owned).into(),
             kinds: ["A", "AList"].map(str::to_owned).into(),
         };
-        let new = |plural, asked| definition(plural, asked, [""; 3], false);
-        let old = |plural, asked, had| definition(plural, asked, had, true);
-        for (story, definition, accepted, reason, established) in [
+        let new = |plural, requested| definition(plural, requested, [""; 3], false);
+        let old = |plural, requested, accepted| definition(plural, requested, accepted, true);
+        // Each case has a description, the CRD, the kind that is accepted, the reason of
+        // `NamesAccepted`, and the new status of `Established` if that is written.
+        for (case, definition, accepted_kind, reason, established) in [
             (
-                "free",
+                "all names are unused",
                 new("bs", ["b", "y", "B"]),
                 "B",
                 "NoConflicts",
                 Some(true),
             ),
             (
-                "the plural",
+                "the plural is in use",
                 new("as", ["b", "y", "B"]),
                 "B",
                 "PluralConflict",
                 Some(false),
             ),
             (
-                "a short name",
+                "a short name is in use",
                 new("bs", ["b", "x", "B"]),
                 "B",
                 "ShortNamesConflict",
                 Some(false),
             ),
             (
-                "the kind, said last",
+                "of several conflicts, the last is reported",
                 new("bs", ["a", "x", "A"]),
                 "",
                 "ListKindConflict",
                 Some(false),
             ),
             (
-                "another's later",
+                "an established CRD requests a short name that is in use",
                 old("bs", ["b", "x", "B"], ["b", "y", "B"]),
                 "B",
                 "ShortNamesConflict",
                 None,
             ),
             (
-                "its own",
+                "an established CRD keeps its names",
                 old("bs", ["b", "y", "B"], ["b", "y", "B"]),
                 "B",
                 "NoConflicts",
                 None,
             ),
         ] {
-            let (names, said) = judge(&definition, &taken);
-            assert_eq!(names.kind, accepted, "{story}");
-            assert_eq!(said[0].reason, reason, "{story}");
-            assert_eq!(said.get(1).map(|said| said.holds), established, "{story}");
+            let (names, conditions) = accept_names(&definition, &taken);
+            assert_eq!(names.kind, accepted_kind, "{case}");
+            assert_eq!(conditions[0].reason, reason, "{case}");
+            assert_eq!(
+                conditions.get(1).map(|condition| condition.is_true),
+                established,
+                "{case}"
+            );
         }
     }
 }

@@ -28,9 +28,9 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-const TYPE: &str = "kubernetes.io/service-account-token";
-const ACCOUNT: &str = "kubernetes.io/service-account.name";
-const UID: &str = "kubernetes.io/service-account.uid";
+const TOKEN_TYPE: &str = "kubernetes.io/service-account-token";
+const NAME_ANNOTATION: &str = "kubernetes.io/service-account.name";
+const UID_ANNOTATION: &str = "kubernetes.io/service-account.uid";
 /// The delay after signing has failed.
 const RETRY_SECONDS: i64 = 10;
 
@@ -48,13 +48,13 @@ impl fmt::Debug for Signer {
 
 /// The part of a Secret that is parsed to tell whether it holds a token. Other Secrets can be large, and are never decoded.
 #[derive(Deserialize)]
-struct Outline {
+struct SecretHeader {
     r#type: String,
-    metadata: Annotated,
+    metadata: SecretMetadata,
 }
 
 #[derive(Deserialize)]
-struct Annotated {
+struct SecretMetadata {
     annotations: BTreeMap<String, String>,
 }
 
@@ -62,15 +62,17 @@ static BY_ACCOUNT: Index<Secret> = Index::of_entry(|secret| Vec::from_iter(accou
 
 /// The name of the ServiceAccount that a token Secret is for. `None` for any other Secret.
 fn account_of(secret: &Entry) -> Option<String> {
-    let mut outline: Outline = serde_json::from_slice(&secret.json).ok()?;
-    let account = outline.metadata.annotations.remove(ACCOUNT);
-    account.filter(|_| outline.r#type == TYPE)
+    let mut header: SecretHeader = serde_json::from_slice(&secret.json).ok()?;
+    let account = header.metadata.annotations.remove(NAME_ANNOTATION);
+    account.filter(|_| header.r#type == TOKEN_TYPE)
 }
 
+/// Enqueues the changed Secret if it is a token Secret.
 fn if_token(changed: &Changed<'_>) -> Vec<ObjectName> {
     account_of(changed.entry).map_or_else(Vec::new, |_| itself(changed))
 }
 
+/// Enqueues the token Secrets of the changed ServiceAccount.
 fn its_tokens(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
     let secrets = changed
@@ -95,15 +97,17 @@ fn reconcile(
     let account = cluster.entry(&ServiceAccount::resource_type().key(&key.namespace, name));
     let account = account.map(|entry| entry.meta.uid.to_string());
     let annotations = secret.metadata.annotations.as_ref();
-    let known = annotations.and_then(|annotations| annotations.get(UID));
-    let Some(uid) =
-        account.filter(|uid| known.is_none_or(|known| known.is_empty() || known == uid))
-    else {
+    let annotated_uid = annotations.and_then(|annotations| annotations.get(UID_ANNOTATION));
+    // The Secret is deleted if its ServiceAccount does not exist, or was recreated with another
+    // UID.
+    let Some(uid) = account.filter(|uid| {
+        annotated_uid.is_none_or(|annotated_uid| annotated_uid.is_empty() || annotated_uid == uid)
+    }) else {
         return Ok(Plan::of(vec![Action::delete(&*secret)]));
     };
     let mut new = (*secret).clone();
     let annotations = new.metadata.annotations.get_or_insert_default();
-    annotations.insert(UID.to_owned(), uid.clone());
+    annotations.insert(UID_ANNOTATION.to_owned(), uid.clone());
     let data = new.data.get_or_insert_default();
     let mut put = |name: &str, value: &str| {
         data.insert(name.to_owned(), ByteString(value.as_bytes().to_vec()));
@@ -165,31 +169,43 @@ mod tests {
         };
         let account =
             "{apiVersion: v1, kind: ServiceAccount, metadata: {name: ci, namespace: a, uid: u1}}";
-        let of_ci = "kubernetes.io/service-account.name: ci";
-        let filled = format!("{of_ci}, kubernetes.io/service-account.uid: u1");
+        let with_name = "kubernetes.io/service-account.name: ci";
+        let with_name_and_uid = format!("{with_name}, kubernetes.io/service-account.uid: u1");
         let data = "ca.crt: Q0E=, namespace: YQ==, token: dA==";
         for (objects, expected) in [
             (
-                vec![secret(TYPE, of_ci, ""), account.into()],
+                vec![secret(TOKEN_TYPE, with_name, ""), account.into()],
                 "update secret a/s\n",
             ),
-            (vec![secret(TYPE, &filled, data), account.into()], ""),
             (
-                vec![secret(TYPE, &filled, "token: dA=="), account.into()],
+                vec![secret(TOKEN_TYPE, &with_name_and_uid, data), account.into()],
+                "",
+            ),
+            (
+                vec![
+                    secret(TOKEN_TYPE, &with_name_and_uid, "token: dA=="),
+                    account.into(),
+                ],
                 "update secret a/s\n",
             ),
-            (vec![secret(TYPE, &filled, data)], "delete secret a/s\n"),
             (
-                vec![secret(TYPE, &filled, data), account.replace("u1", "u2")],
+                vec![secret(TOKEN_TYPE, &with_name_and_uid, data)],
                 "delete secret a/s\n",
             ),
-            (vec![secret("Opaque", of_ci, "")], ""),
+            (
+                vec![
+                    secret(TOKEN_TYPE, &with_name_and_uid, data),
+                    account.replace("u1", "u2"),
+                ],
+                "delete secret a/s\n",
+            ),
+            (vec![secret("Opaque", with_name, "")], ""),
         ] {
             let (store, _) = cluster(&objects).await;
             let plan = decide(&CONTROLLER, &store.snapshot(), "a/s", &settings);
             assert_eq!(plan.to_string(), expected, "{objects:?}");
         }
-        let (store, _) = cluster(&[secret(TYPE, of_ci, ""), account.into()]).await;
+        let (store, _) = cluster(&[secret(TOKEN_TYPE, with_name, ""), account.into()]).await;
         let plan = decide(&CONTROLLER, &store.snapshot(), "a/s", &settings);
         let Action::Update { object, .. } = &plan.actions[0] else {
             panic!("{plan}");

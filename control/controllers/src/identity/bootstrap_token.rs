@@ -20,7 +20,7 @@ pub const SIGNER: Controller = Controller {
     workers: 1,
     wakes: &[
         on::<Secret>(of_token),
-        on::<ConfigMap>(|changed| wake(changed.name() == cluster_info())),
+        on::<ConfigMap>(|changed| cluster_info_if(changed.name() == cluster_info())),
     ],
     reconcile: sign,
 };
@@ -35,6 +35,7 @@ pub const CLEANER: Controller = Controller {
     reconcile: expire,
 };
 
+/// The Secrets that may be bootstrap tokens. All are indexed under the empty string.
 static TOKENS: Index<Secret> =
     Index::of_meta(|meta| Vec::from_iter(may_be_token(meta).then(String::new)));
 
@@ -46,12 +47,14 @@ pub(super) fn cluster_info() -> ObjectName {
     ObjectName::new(CLUSTER_INFO.0, CLUSTER_INFO.1)
 }
 
-pub(super) fn wake(wanted: bool) -> Vec<ObjectName> {
+/// Returns the work queue key of `cluster-info` if `wanted`, and otherwise no key.
+pub(super) fn cluster_info_if(wanted: bool) -> Vec<ObjectName> {
     Vec::from_iter(wanted.then(cluster_info))
 }
 
+/// Enqueues `cluster-info` when a bootstrap token changes.
 pub(super) fn of_token(changed: &Changed<'_>) -> Vec<ObjectName> {
-    wake(may_be_token(changed.meta()))
+    cluster_info_if(may_be_token(changed.meta()))
 }
 
 pub(super) fn tokens(cluster: &Cluster) -> Vec<BootstrapToken> {
@@ -134,6 +137,8 @@ pub(crate) mod tests {
             data: {kubeconfig: text, jws-kubeconfig-former: stale}}";
         let signature =
             "eyJhbGciOiJIUzI1NiIsImtpZCI6ImFiY2RlZiJ9..v28Ea_KqmHOtFWksJ_4tbV6AFRNzMkrRUG_jsuLJz-4";
+        // Each case has the token's expiration, the data of `cluster-info` after signing, and what
+        // the token cleaner does. The time is 00:01 on 1 January.
         for (expiration, data, cleaned) in [
             (
                 "2026-01-02T00:00:00Z",

@@ -23,17 +23,18 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
+/// The ClusterRoles that have an aggregation rule. All are indexed under the empty string.
 static AGGREGATING: Index<ClusterRole> =
     Index::new(|role| Vec::from_iter(role.aggregation_rule.as_ref().map(|_| String::new())));
 
 fn selectors(role: &ClusterRole) -> impl Iterator<Item = Selector> {
     let rule = role.aggregation_rule.iter();
-    let written = rule.flat_map(|rule| &rule.cluster_role_selectors).flatten();
-    written.filter_map(|selector| Selector::from_label_selector(Some(selector)).ok())
+    let label_selectors = rule.flat_map(|rule| &rule.cluster_role_selectors).flatten();
+    label_selectors.filter_map(|selector| Selector::from_label_selector(Some(selector)).ok())
 }
 
-/// Wakes the changed role if it aggregates, and the aggregated roles that select it now or selected
-/// it before.
+/// Enqueues the changed role if it has an aggregation rule, and the aggregated roles that select it
+/// now or selected it before.
 fn aggregating(changed: &Changed<'_>) -> Vec<ObjectName> {
     let selects = |selector: Selector| {
         let mut versions = entries(changed).into_iter().flatten();

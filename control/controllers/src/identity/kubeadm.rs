@@ -1,10 +1,15 @@
-//! Creates the objects that `kubeadm join` reads, once a bootstrap token of kubeadm's group exists (ADR 107).
+//! Creates the objects that `kubeadm join` reads, once a bootstrap token of kubeadm's group exists
+//! (ADR 107). There are three steps:
 //!
 //! ```text
 //! 1. the roles, their bindings, and the ConfigMap kubelet-config
-//! 2. the ConfigMap kubeadm-config. While it exists, the objects of step 1 may be changed or deleted.
-//! 3. the ConfigMap cluster-info, whose address and CA are kept current while it has our label
+//! 2. the ConfigMap kubeadm-config
+//! 3. the ConfigMap cluster-info, with the API's address and the CA
 //! ```
+//!
+//! `kubeadm-config` marks step 1 as done. While it exists, an administrator may change or delete
+//! the objects of step 1, and they are not restored. `cluster-info` is kept up to date while it has
+//! the label `app.kubernetes.io/managed-by: caravel`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -16,7 +21,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Secret};
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use super::bootstrap_token::{cluster_info, of_token, tokens, wake};
+use super::bootstrap_token::{cluster_info, cluster_info_if, of_token, tokens};
 use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
@@ -24,12 +29,13 @@ use crate::settings::Settings;
 
 pub const CONTROLLER: Controller = Controller {
     name: "kubeadm-objects",
-    // No controller's role may grant these roles.
+    // RBAC lets a user grant only the permissions that it has, and no controller's service account
+    // has those of kubeadm's roles.
     identity: "system:apiserver",
     workers: 1,
     wakes: &[
         on::<Secret>(of_token),
-        on::<Endpoints>(|changed| wake(changed.name() == api_service())),
+        on::<Endpoints>(|changed| cluster_info_if(changed.name() == api_service())),
         on::<ConfigMap>(of_object),
         on::<ClusterRole>(of_object),
         on::<ClusterRoleBinding>(of_object),
@@ -47,10 +53,13 @@ fn api_service() -> ObjectName {
     ObjectName::new("default", "kubernetes")
 }
 
+/// Enqueues this controller's only key when one of the objects that it creates changes.
 fn of_object(changed: &Changed<'_>) -> Vec<ObjectName> {
     let name = changed.meta().name.as_str();
     let is_configuration = [KUBEADM_CONFIG, KUBELET_CONFIG].contains(&name);
-    wake(is_configuration || name.starts_with("kubeadm:") || changed.name() == cluster_info())
+    cluster_info_if(
+        is_configuration || name.starts_with("kubeadm:") || changed.name() == cluster_info(),
+    )
 }
 
 fn reconcile(
@@ -67,7 +76,7 @@ fn reconcile(
         user.is_some_and(|user| user.in_group(KUBEADM_GROUP))
     });
     let [kubeadm, kubelet] = configurations(settings, address);
-    if is_requested && let Some(last) = create(cluster, &kubeadm) {
+    if is_requested && let Some(create_kubeadm_config) = create(cluster, &kubeadm) {
         let policy = caravel_auth::policy::kubeadm::policy();
         let mut missing = Vec::from_iter(create(cluster, &kubelet));
         missing.extend(create_policy(cluster, policy.cluster_roles));
@@ -75,13 +84,14 @@ fn reconcile(
         missing.extend(create_policy(cluster, policy.roles));
         missing.extend(create_policy(cluster, policy.role_bindings));
         if missing.is_empty() {
-            plan.push(last);
+            plan.push(create_kubeadm_config);
         } else {
             plan.isolate_each(missing);
         }
         return Ok(plan);
     }
-    // Only the signing CA is published, so that a kubelet that joins during a rotation never trusts the old one.
+    // During a CA rotation, `root_ca` has two certificates. Only the first, which signs new
+    // certificates, is published, so that a joining kubelet never trusts the old CA.
     let mut cas = settings
         .root_ca
         .split_inclusive("-----END CERTIFICATE-----\n");
@@ -93,8 +103,10 @@ fn reconcile(
             wanted.metadata.labels = Some([label].into());
             plan.push(Action::create(&wanted));
         }
-        Some(old) if is_ours(&old) && kubeconfig(&old) != kubeconfig(&wanted) => {
-            // The signatures are dropped: kubeadm waits for one that is missing, and fails on one that is wrong.
+        Some(old) if is_managed(&old) && kubeconfig(&old) != kubeconfig(&wanted) => {
+            // The update drops the bootstrap tokens' signatures of the old kubeconfig, and another
+            // controller signs the new one. kubeadm waits for a missing signature, but fails on a
+            // wrong one.
             wanted.metadata = old.metadata.clone();
             plan.push(Action::update(&wanted));
         }
@@ -103,7 +115,8 @@ fn reconcile(
     Ok(plan)
 }
 
-/// The address that a kubelet keeps using: `api-address`, or else that of a live server.
+/// The API address that a joined kubelet will use from then on: the setting `api-address`, or else
+/// the address of a live server.
 fn address(cluster: &Cluster, settings: &Settings) -> Result<Option<SocketAddr>, Undecodable> {
     let endpoints = cluster.get::<Endpoints>(&api_service())?;
     Ok(endpoints.and_then(|endpoints| {
@@ -117,7 +130,7 @@ fn address(cluster: &Cluster, settings: &Settings) -> Result<Option<SocketAddr>,
     }))
 }
 
-fn is_ours(info: &ConfigMap) -> bool {
+fn is_managed(info: &ConfigMap) -> bool {
     let labels = info.metadata.labels.as_ref();
     let manager = labels.and_then(|labels| labels.get(MANAGED_BY.0));
     manager.is_some_and(|manager| manager == MANAGED_BY.1)
@@ -127,7 +140,8 @@ fn kubeconfig(info: &ConfigMap) -> Option<&String> {
     info.data.as_ref()?.get(KUBECONFIG_KEY)
 }
 
-/// kubeadm adds its defaults to both, such as the DNS server's address and the kubelet's authentication.
+/// Builds the ConfigMaps `kubeadm-config` and `kubelet-config`. They are minimal, because kubeadm
+/// adds its defaults, such as the DNS server's address and the kubelet's authentication.
 fn configurations(settings: &Settings, address: SocketAddr) -> [ConfigMap; 2] {
     let kubeadm = format!(
         "apiVersion: kubeadm.k8s.io/v1beta4\nkind: ClusterConfiguration\nkubernetesVersion: v{}.{}.0\ncontrolPlaneEndpoint: \"{address}\"\n\
@@ -168,7 +182,8 @@ fn create<K: Kind>(cluster: &Cluster, object: &K) -> Option<Action> {
         .then(|| Action::create(object))
 }
 
-/// As [`create`], without the label and the annotation of the default policy.
+/// As [`create`], for RBAC objects. It first removes the label and the annotation that mark an
+/// object as part of the default RBAC policy.
 fn create_policy<K: Kind>(cluster: &Cluster, objects: Vec<K>) -> Vec<Action> {
     let create_one = |mut object: K| {
         let metadata = object.metadata_mut();
@@ -197,6 +212,9 @@ mod tests {
             )
         };
         let imported = "{apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, metadata: {name: 'kubeadm:get-nodes'}}";
+        // Each case has the existing objects, the expected number of writes, and the start of the
+        // first write. `token` takes an expiration time. The second token has expired, and the
+        // third is not enabled.
         for (mut objects, writes, first) in [
             (vec![], 0, ""),
             (vec![token("2026-01-01T00:00:00Z")], 0, ""),

@@ -27,6 +27,7 @@ const NAME: &str = "kube-root-ca.crt";
 const ANNOTATION: &str = "kubernetes.io/description";
 const DESCRIPTION: &str = "Contains a CA bundle that can be used to verify the kube-apiserver when using internal endpoints such as the internal service IP or kubernetes.default.svc. No other usage is guaranteed across distributions of Kubernetes clusters.";
 
+/// Enqueues the namespace whose `kube-root-ca.crt` has changed.
 fn changed_copy(changed: &Changed<'_>) -> Vec<ObjectName> {
     if changed.meta().name == NAME {
         vec![ObjectName::cluster(changed.meta().namespace.clone())]

@@ -14,15 +14,19 @@ pub const CONTROLLER: Controller = Controller {
     name: "serviceaccount",
     identity: "service-account-controller",
     workers: 2,
-    wakes: &[on::<Namespace>(itself), on::<ServiceAccount>(lost)],
+    wakes: &[
+        on::<Namespace>(itself),
+        on::<ServiceAccount>(if_default_deleted),
+    ],
     reconcile,
 };
 
 const NAME: &str = "default";
 
-fn lost(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let lost = changed.deleted && changed.meta().name == NAME;
-    if lost {
+/// Enqueues the namespace whose default ServiceAccount was deleted.
+fn if_default_deleted(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let is_deleted = changed.deleted && changed.meta().name == NAME;
+    if is_deleted {
         vec![ObjectName::cluster(changed.meta().namespace.clone())]
     } else {
         Vec::new()

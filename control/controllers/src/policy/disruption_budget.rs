@@ -1,8 +1,9 @@
 //! Computes how many disruptions each PodDisruptionBudget allows. Follows
 //! `pkg/controller/disruption`.
 //!
-//! An eviction deletes its pod and decrements the budget in one transaction, so only other clients
-//! write `status.disruptedPods`.
+//! Unlike upstream, Caravel's API server evicts a pod and decrements its budget in one transaction,
+//! and so never adds the pod to `status.disruptedPods`. Entries that other clients write there are
+//! still honoured.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,8 +34,8 @@ pub const CONTROLLER: Controller = Controller {
     workers: 2,
     wakes: &[
         on::<PodDisruptionBudget>(itself),
-        on::<Pod>(selecting_pod).if_any::<PodDisruptionBudget>(),
-        on_any(scaled).if_any::<PodDisruptionBudget>(),
+        on::<Pod>(budgets_of_pod).if_any::<PodDisruptionBudget>(),
+        on_any(budgets_of_workload).if_any::<PodDisruptionBudget>(),
     ],
     reconcile,
 };
@@ -44,8 +45,8 @@ const ALLOWED: &str = "DisruptionAllowed";
 /// Seconds for which a pod listed in `status.disruptedPods` is expected to be deleted.
 const DELETION_TIMEOUT: i64 = 120;
 
-/// The budgets that select a pod, now or before.
-fn selecting_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
+/// Enqueues the budgets that select the changed pod, or selected it before the change.
+fn budgets_of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut budgets = selecting::<PodDisruptionBudget>(changed.cluster, changed.meta());
     if let Some(old) = changed
         .previous
@@ -56,9 +57,9 @@ fn selecting_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     budgets
 }
 
-/// When a workload's spec or owners change, wakes the budgets of its pods, whose expected number
+/// When a workload's spec or owners change, enqueues the budgets of its pods, whose expected number
 /// may have changed.
-fn scaled(changed: &Changed<'_>) -> Vec<ObjectName> {
+fn budgets_of_workload(changed: &Changed<'_>) -> Vec<ObjectName> {
     let (cluster, meta) = (changed.cluster, changed.meta());
     let same =
         |old: &Arc<Entry>| old.meta.generation == meta.generation && old.meta.owners == meta.owners;
@@ -107,14 +108,14 @@ fn reconcile(
             } else {
                 "InsufficientPods"
             };
-            allow(&mut status, allowed, reason, "", context.now);
+            set_allowed(&mut status, allowed, reason, "", context.now);
             for since in status.disrupted_pods.iter().flat_map(BTreeMap::values) {
                 plan.again(time::after(since.0, DELETION_TIMEOUT));
             }
         }
         // The previous counts are kept, because they decide whether an unready pod may be evicted.
         Err(why) => {
-            allow(&mut status, 0, "SyncFailed", &why, context.now);
+            set_allowed(&mut status, 0, "SyncFailed", &why, context.now);
             let message = format!("Failed to calculate the number of expected pods: {why}");
             events.push(warning(
                 &*budget,
@@ -143,7 +144,7 @@ fn reconcile(
         let message = "Pods without a controller count only where minAvailable is a number";
         events.push(warning(&*budget, "UnmanagedPods", message.to_owned()));
     }
-    events.extend(overlap(cluster, &pods));
+    events.extend(overlap_warning(cluster, &pods));
     plan.actions.extend(events.into_iter().map(Action::Emit));
     Ok(plan)
 }
@@ -152,8 +153,8 @@ fn warning(about: &impl Kind, reason: &'static str, message: String) -> EventRec
     EventRecord::warning(reference(about), CONTROLLER.identity, reason, message)
 }
 
-/// Counts the healthy pods. Also removes from `disruptedPods` those that were deleted, or were not
-/// deleted in time.
+/// Counts the healthy pods. Also removes from `disruptedPods` each pod that has been deleted, or
+/// that still exists after `DELETION_TIMEOUT`.
 fn count_healthy(
     budget: &ObjectName,
     pods: &[&Arc<Entry>],
@@ -189,7 +190,7 @@ fn count_healthy(
 }
 
 /// Sets the allowed disruptions and their condition.
-fn allow(
+fn set_allowed(
     status: &mut PodDisruptionBudgetStatus,
     allowed: i32,
     reason: &str,
@@ -206,17 +207,20 @@ fn allow(
         last_transition_time: time::time(now),
     };
     let conditions = status.conditions.get_or_insert_default();
-    let Some(known) = conditions.iter_mut().find(|known| known.type_ == ALLOWED) else {
+    let Some(existing) = conditions
+        .iter_mut()
+        .find(|existing| existing.type_ == ALLOWED)
+    else {
         return conditions.push(condition);
     };
-    if known.status == condition.status {
-        condition.last_transition_time = known.last_transition_time.clone();
+    if existing.status == condition.status {
+        condition.last_transition_time = existing.last_transition_time.clone();
     }
-    *known = condition;
+    *existing = condition;
 }
 
 /// A warning for the first pod that more than one budget selects.
-fn overlap(cluster: &Cluster, pods: &[&Arc<Entry>]) -> Option<EventRecord> {
+fn overlap_warning(cluster: &Cluster, pods: &[&Arc<Entry>]) -> Option<EventRecord> {
     let mut seen = BTreeSet::new();
     let pod = pods
         .iter()

@@ -1,7 +1,8 @@
 //! Computes each ResourceQuota's `status.used`. Follows `pkg/controller/resourcequota`.
 //!
-//! Admission raises `status.used` in the same transaction that writes an object, so an update that was computed without
-//! that object is refused as stale.
+//! Admission raises `status.used` in the same transaction that writes an object. If this controller
+//! computed the usage before that object existed, its own update of the quota therefore fails with
+//! a conflict.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -41,14 +42,14 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// Terminating pods, by namespace and the time at which they stop counting.
+/// Terminating pods, by namespace and the time at which they stop counting against quota.
 static BY_EXPIRY: Index<Pod> = Index::of_entry(|entry| {
     let expiry = entry.meta.deletion.and_then(|_| expiry(entry));
     let term = expiry.map(|at| time_index::term(&entry.meta.namespace, at));
     term.into_iter().collect()
 });
 
-/// The ResourceClaims that request devices.
+/// The ResourceClaims that request devices. All are indexed under the empty string.
 static WITH_REQUESTS: Index<ResourceClaim> = Index::new(|claim| {
     let devices = claim.spec.as_ref().and_then(|spec| spec.devices.as_ref());
     let requests = devices.and_then(|devices| devices.requests.as_ref());
@@ -95,14 +96,15 @@ fn reconcile(
     let namespace = key.namespace.as_str();
     let scopes = usage::scopes(&quota);
     let mut plan = Plan::nothing();
-    let mut all = pod_totals(cluster, namespace, context.now, &mut plan).of(namespace, &scopes);
-    all.extend(cluster.view::<Totals<Service>>().of(namespace, &scopes));
-    all.extend(
+    let mut totals_by_resource =
+        pod_totals(cluster, namespace, context.now, &mut plan).of(namespace, &scopes);
+    totals_by_resource.extend(cluster.view::<Totals<Service>>().of(namespace, &scopes));
+    totals_by_resource.extend(
         cluster
             .view::<Totals<PersistentVolumeClaim>>()
             .of(namespace, &scopes),
     );
-    all.extend(
+    totals_by_resource.extend(
         cluster
             .view::<Totals<ResourceClaim>>()
             .of(namespace, &scopes),
@@ -118,7 +120,10 @@ fn reconcile(
             .keys()
             .any(|name| name.starts_with("requests.") && name.contains('/'))
         {
-            resources::add(&mut all, &as_extended(cluster, namespace, context.now));
+            resources::add(
+                &mut totals_by_resource,
+                &extended_resource_usage(cluster, namespace, context.now),
+            );
         }
         for resource_type in cluster.catalog().stored().filter(|resource_type| {
             resource_type.is_namespaced()
@@ -127,11 +132,11 @@ fn reconcile(
                     .any(|name| used.contains_key(name))
         }) {
             let count = cluster.count_of(resource_type, Some(namespace));
-            all.extend(usage::of_count(resource_type, count as i64));
+            totals_by_resource.extend(usage::of_count(resource_type, count as i64));
         }
     }
-    all.retain(|name, _| used.contains_key(name));
-    used.extend(all);
+    totals_by_resource.retain(|name, _| used.contains_key(name));
+    used.extend(totals_by_resource);
     let old = quota.status.clone().unwrap_or_default();
     if old.hard != hard || resources::read(old.used.as_ref()) != used {
         plan.push(Action::update_status(&ResourceQuota {
@@ -145,7 +150,8 @@ fn reconcile(
     Ok(plan)
 }
 
-/// The totals without the pods whose grace period has expired. Requeues for the next one.
+/// The total usage of pods, less that of this namespace's terminating pods whose grace period has
+/// expired. Requeues for the time at which the next grace period expires.
 fn pod_totals(cluster: &Cluster, namespace: &str, now: Timestamp, plan: &mut Plan) -> Totals<Pod> {
     let mut totals = Arc::unwrap_or_clone(cluster.view::<Totals<Pod>>());
     let terms = time_index::until(namespace, Timestamp::MAX);
@@ -159,13 +165,17 @@ fn pod_totals(cluster: &Cluster, namespace: &str, now: Timestamp, plan: &mut Pla
     totals
 }
 
-/// The usage of the namespace's ResourceClaims as extended resources. Anyone can mark a claim as created for a pod, so
-/// at most one claim is attributed to each pod.
-fn as_extended(cluster: &Cluster, namespace: &str, now: Timestamp) -> ResourceList {
-    let (mut used, mut paid) = (ResourceList::new(), HashSet::new());
+/// The usage of the namespace's ResourceClaims, expressed as extended resources.
+///
+/// The scheduler creates a claim for a pod that requests a device as an extended resource. The pod
+/// is already charged for that device, so its claim is not charged again. Any user can annotate a
+/// claim in the same way, so only one claim for each pod gets this treatment.
+fn extended_resource_usage(cluster: &Cluster, namespace: &str, now: Timestamp) -> ResourceList {
+    let (mut used, mut seen_pods) = (ResourceList::new(), HashSet::new());
     let class = |name: &str| cluster.get(&ObjectName::cluster(name)).ok().flatten();
     for claim in decoded::<ResourceClaim, _>(cluster.lookup(&WITH_REQUESTS, Some(namespace), "")) {
-        let uid = extended_usage::made_for(&claim).filter(|uid| paid.insert((*uid).to_owned()));
+        let uid =
+            extended_usage::made_for(&claim).filter(|uid| seen_pods.insert((*uid).to_owned()));
         let pod = uid.and_then(|uid| {
             cluster
                 .by_uid(uid)

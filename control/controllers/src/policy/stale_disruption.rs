@@ -1,5 +1,7 @@
-//! Resets the condition `DisruptionTarget` of a pod that was not deleted after all, for example because the leader
-//! failed between the two writes. A Job that ignores disruptions would otherwise ignore that pod's own failure.
+//! Resets the condition `DisruptionTarget` of a pod that was not deleted after all, for example
+//! because the leader failed between setting the condition and deleting the pod. If that pod later
+//! failed by itself, a Job whose `podFailurePolicy` ignores disruptions would wrongly ignore the
+//! failure.
 //!
 //! Follows `syncStalePodDisruption` of `pkg/controller/disruption`.
 
@@ -24,6 +26,8 @@ pub const CONTROLLER: Controller = Controller {
 const TARGET: &str = "DisruptionTarget";
 const STALE_SECONDS: i64 = 120;
 
+/// Enqueues the changed pod if it has the condition. A search of its JSON rules out most pods
+/// without decoding them.
 fn if_targeted(changed: &Changed<'_>) -> Vec<ObjectName> {
     if mentions::word(changed.entry, TARGET)
         && changed
@@ -52,6 +56,8 @@ fn reconcile(
     }) {
         return Ok(plan);
     }
+    // For each name in `plan.waits`, the next reconcile finds the time since it was first added in
+    // `context.last.waited`.
     let uid = pod.metadata.uid().to_owned();
     let waited = context
         .last
@@ -90,6 +96,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_condition_of_a_surviving_pod_is_reset_after_two_minutes() {
+        // Each case has the seconds since the controller first saw the condition, a text
+        // replacement in `POD`, and the expected write or requeue.
         for (seconds, (from, to), expected) in [
             (119, ("", ""), "again at 2026-01-01T00:01:01Z\n"),
             (120, ("", ""), "status pod a/p\n"),

@@ -1,6 +1,9 @@
-//! Rules out a rare feature of a pod by a search of its stored JSON, which is about a hundred times cheaper than decoding it.
+//! Cheap tests of whether a pod may use a rare feature. They search the pod's stored JSON for a
+//! word, which is about a hundred times cheaper than decoding it.
 //!
-//! Stored JSON never escapes a letter. A match proves nothing, since the word may be a label's: the caller then decodes the pod.
+//! If the word is absent, the pod does not use the feature, because stored JSON never writes a
+//! letter as an escape sequence. If the word is present, it may be only part of a label or another
+//! string, so the caller must decode the pod to be sure.
 
 use caravel_store::Entry;
 

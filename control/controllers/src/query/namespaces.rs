@@ -1,4 +1,4 @@
-//! Tells whether a namespace accepts new objects, and wakes the controllers that read this when it changes.
+//! Tells whether a namespace accepts new objects, and enqueues its objects when that changes.
 
 use caravel_api::{Kind, ObjectName};
 use k8s_openapi::api::core::v1::Namespace;
@@ -6,20 +6,21 @@ use k8s_openapi::api::core::v1::Namespace;
 use crate::cluster::Cluster;
 use crate::engine::controller::{Changed, Wake, on};
 
-/// Whether the namespace exists and is not terminating. A controller of a namespaced kind that calls this needs the
-/// wake [`on_activity`].
+/// Whether the namespace exists and is not terminating. A controller of a namespaced kind that
+/// calls this must also register the event handler [`on_activity`].
 pub fn is_active(cluster: &Cluster, namespace: &str) -> bool {
     cluster
         .entry(&Namespace::resource_type().key("", namespace))
         .is_some_and(|entry| !entry.meta.is_terminating())
 }
 
-/// Wakes every `K` of a namespace when [`is_active`] changes for it.
+/// An event handler (a `Wake`) that enqueues every `K` of a namespace when the result of
+/// [`is_active`] changes for it.
 pub const fn on_activity<K: Kind>() -> Wake {
-    on::<Namespace>(contents::<K>)
+    on::<Namespace>(objects_if_activity_changed::<K>)
 }
 
-fn contents<K: Kind>(changed: &Changed<'_>) -> Vec<ObjectName> {
+fn objects_if_activity_changed<K: Kind>(changed: &Changed<'_>) -> Vec<ObjectName> {
     let before = changed
         .previous
         .or(changed.deleted.then_some(changed.entry));
@@ -39,7 +40,7 @@ mod tests {
     use crate::testing::cluster;
 
     #[tokio::test]
-    async fn only_a_change_of_activity_wakes_the_contents() {
+    async fn objects_are_enqueued_only_when_their_namespace_becomes_active_or_inactive() {
         let (store, _) = cluster(&[
             "{apiVersion: v1, kind: Namespace, metadata: {name: a, uid: a}}",
             "{apiVersion: v1, kind: ConfigMap, metadata: {name: inside, namespace: a, uid: i}}",
@@ -54,7 +55,7 @@ mod tests {
         let cluster = Cluster::from(store.snapshot());
         let active = cluster.entry(&key).unwrap();
         let terminating = later.snapshot().entry(&key).unwrap();
-        for (case, previous, entry, deleted, wakes) in [
+        for (case, previous, entry, deleted, enqueues) in [
             ("created", None, &active, false, true),
             ("edited", Some(&active), &active, false, false),
             ("terminating", Some(&active), &terminating, false, true),
@@ -74,8 +75,12 @@ mod tests {
                 deleted,
                 cluster: &cluster,
             };
-            let expected = Vec::from_iter(wakes.then(|| ObjectName::new("a", "inside")));
-            assert_eq!(contents::<ConfigMap>(&changed), expected, "{case}");
+            let expected = Vec::from_iter(enqueues.then(|| ObjectName::new("a", "inside")));
+            assert_eq!(
+                objects_if_activity_changed::<ConfigMap>(&changed),
+                expected,
+                "{case}"
+            );
         }
     }
 }

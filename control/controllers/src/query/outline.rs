@@ -1,8 +1,9 @@
 //! Outlines: copies of objects that omit the fields that can be arbitrarily large, such as containers and templates.
 //! They are for code that holds many objects at once (ADR 96).
 //!
-//! A decoded pod can take 250 times the memory of its JSON. Its outline takes about as much as the datastore quota
-//! counts for it.
+//! A decoded pod can take 250 times as much memory as its JSON. Its outline takes about as many
+//! bytes as the pod is charged against the datastore's size quota, so that quota also bounds the
+//! memory of outlines.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::query::annotations::{
     DELETION_COST, DESIRED, DISMISSED, DUE, FAILURES, IGNORED_FAILURES, INDEX, MAX, REVISION,
 };
 
-/// A kind that has outlines. A field that is read from an outline must be copied here.
+/// A kind that has outlines. `outline` must copy every field that any code reads from an outline.
 pub trait Outlined: Kind {
     fn outline(&self) -> Self;
 }
@@ -29,7 +30,8 @@ pub trait Outlined: Kind {
 #[derive(Debug)]
 pub struct Outline<K> {
     object: Arc<K>,
-    /// `None` for an object that is not stored, and is therefore not reduced.
+    /// The stored object. It is `None` for an object that was built in memory, in which case
+    /// `object` has all its fields.
     entry: Option<Arc<Entry>>,
 }
 
@@ -41,19 +43,20 @@ impl<K: Outlined> Outline<K> {
         })
     }
 
-    /// The object with all its fields. Hold only a few at a time.
+    /// The object with all its fields. It may be large, so keep only a few in memory at a time.
     pub fn whole(&self) -> Arc<K> {
         // Decoding cannot fail, because the outline was built from this entry.
         let decoded = self.entry.as_ref().and_then(|entry| entry.decode().ok());
         decoded.unwrap_or_else(|| self.object.clone())
     }
 
-    /// See [`Entry::is_large`].
+    /// Whether the whole object takes much memory once it is decoded. See [`Entry::is_large`].
     pub fn is_large(&self) -> bool {
         self.entry.as_ref().is_some_and(|entry| entry.is_large())
     }
 
-    /// A deferred update, with `change` applied to a copy of the whole object.
+    /// Returns an update that applies `change` to a copy of the whole object. The copy is made only
+    /// when the write is sent.
     pub fn update(&self, change: impl Fn(&mut K) + Send + Sync + 'static) -> Action {
         match &self.entry {
             Some(entry) => Action::update_stored(entry.clone(), change),

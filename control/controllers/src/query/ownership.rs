@@ -1,4 +1,6 @@
-//! Looks up owners and dependents. An owner reference never crosses a namespace: anybody can write any UID into one.
+//! Looks up owners and dependents. A reference to an owner in another namespace is ignored. Anybody
+//! can write any UID into an owner reference, so a tenant could otherwise attach its objects to
+//! another tenant's workload.
 //!
 //! Controllers use these functions in place of `Cluster::owned_by` and `Cluster::by_uid`, which know only the UID.
 
@@ -44,13 +46,13 @@ impl<'a> OwnerId<'a> {
         self.namespace.is_empty() || self.namespace == dependent.namespace
     }
 
-    /// Its dependents, of every kind.
+    /// This owner's dependents, of every kind.
     pub fn dependents(self, cluster: &'a Cluster) -> impl Iterator<Item = &'a Arc<Entry>> {
-        let named = cluster.owned_by(self.uid);
-        named.filter(move |entry| self.may_own(&entry.meta))
+        let referring = cluster.owned_by(self.uid);
+        referring.filter(move |entry| self.may_own(&entry.meta))
     }
 
-    /// Its dependents of one kind, not decoded.
+    /// This owner's dependents of kind `K`, not decoded.
     pub fn entries<K: Kind>(self, cluster: &'a Cluster) -> impl Iterator<Item = &'a Arc<Entry>> {
         let kind = K::resource_type().prefix(None);
         self.dependents(cluster)

@@ -1,8 +1,9 @@
 //! The few fields of a pod that the ReplicaSet, Service and node health controllers read again whenever a related pod
 //! changes.
 //!
-//! A summary is cached on its store entry, so each revision of a pod is decoded once for them, however small the cache
-//! of typed objects is.
+//! A summary is cached with the pod's stored entry. Each revision of a pod is therefore decoded
+//! only once for these controllers, even if the cache of decoded objects is too small to keep the
+//! pod.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -22,6 +23,7 @@ pub struct PodSummary {
     pub(crate) endpoint: Option<Endpoint>,
 }
 
+/// The fields of a pod that its Services' endpoints are built from.
 #[derive(PartialEq)]
 pub(crate) struct Endpoint {
     pub ips: Box<[IpAddr]>,
@@ -50,7 +52,8 @@ impl PodSummary {
         }
     }
 
-    /// As [`status::available_at`].
+    /// When a ready pod becomes available, or `None` if it is not ready. It agrees with
+    /// [`status::available_at`].
     pub fn available_at(&self, min_ready_seconds: i32) -> Option<Timestamp> {
         match min_ready_seconds {
             0 => self.is_ready.then_some(Timestamp::MIN),
@@ -80,6 +83,7 @@ impl Endpoint {
 #[derive(Default, PartialEq)]
 pub(crate) struct NamedPorts(Box<[NamedPort]>);
 
+/// A port's name, protocol and number.
 type NamedPort = (Box<str>, Box<str>, i32);
 
 impl NamedPorts {

@@ -1,8 +1,9 @@
 //! The reverse of a label query: finds the Services, ReplicaSets or PodDisruptionBudgets that select an object.
 //!
-//! Selectors are kept in a trie. A selector's *path* is its namespace, followed by the labels that it requires, in
-//! sorted order. A search follows only the branches for labels that the object has, so a label that all selectors share
-//! costs nothing.
+//! Selectors are kept in a trie. A selector's *path* is its namespace, followed by the labels that
+//! it requires, in sorted order. Each label is one string, called a *term*. A search follows only
+//! the branches for labels that the object has. It therefore stays cheap even if all selectors
+//! share one label.
 //!
 //! ```text
 //! shop -> app=db                   Service db
@@ -76,7 +77,8 @@ pub fn selecting<K: Selects>(cluster: &Cluster, object: &Meta) -> Vec<ObjectName
     view.0.matching(&object.namespace, &object.labels)
 }
 
-/// Named selectors, searchable by the labels that they match.
+/// Named selectors, searchable by the labels that they match. The trie is stored as a sorted map
+/// from a path and a name to the selector.
 #[derive(Clone, Debug, Default)]
 pub struct SelectorTrie(OrdMap<(Vec<String>, String), Arc<Selector>>);
 
@@ -118,7 +120,9 @@ impl SelectorTrie {
         names.into_iter().map(named).collect()
     }
 
-    /// The children of `path` that are among `terms`. Both are sorted, so the search skips ahead in each in turn.
+    /// The children of `path` whose last term is in `terms`. Children and terms are both sorted, so
+    /// the search alternates between the two, and skips ahead to the next value that could be in
+    /// both.
     fn branches(&self, path: &[String], terms: &BTreeSet<String>) -> Vec<Vec<String>> {
         let mut branches = Vec::new();
         let mut next = terms.first();
@@ -138,8 +142,9 @@ impl SelectorTrie {
     }
 }
 
-/// The paths of a selector in the trie: its namespace, then the labels that it requires. A selector that requires no
-/// single label has one path for each value of its first `in` expression.
+/// The paths of a selector in the trie. Normally there is one: the namespace, then the labels that
+/// must have one exact value. If there is no such label, the selector has one path for each value
+/// of its first `in` expression.
 fn paths(namespace: &str, selector: &Selector) -> Vec<Vec<String>> {
     if *selector == Selector::nothing() {
         return Vec::new();
@@ -159,6 +164,8 @@ fn paths(namespace: &str, selector: &Selector) -> Vec<Vec<String>> {
     }
 }
 
+/// The trie of the selectors of all objects of kind `K`. As a `View`, the store keeps it up to
+/// date.
 #[derive(Clone)]
 struct OfKind<K>(SelectorTrie, PhantomData<K>);
 
@@ -206,7 +213,7 @@ mod tests {
     ];
 
     #[test]
-    fn the_trie_finds_what_trying_every_selector_finds() {
+    fn the_trie_agrees_with_a_linear_search() {
         let random = &mut StdRng::seed_from_u64(1);
         let mut trie = SelectorTrie::default();
         let mut all: BTreeMap<ObjectName, Selector> = BTreeMap::new();

@@ -1,6 +1,9 @@
-//! Summaries: the few fields of each object of a kind that a controller reads, kept in a view so that nothing is decoded twice.
+//! Summaries: the few fields of an object that a controller reads. The summaries of all objects of
+//! a kind are kept in a `View`, a value that the store updates at each change, so that no object is
+//! decoded twice.
 //!
-//! A controller that reads a summary is woken exactly when [`Summary::has_changed`].
+//! A controller that reads summaries should enqueue its keys whenever [`Summary::has_changed`] is
+//! true. It can ignore all other changes.
 
 use std::sync::Arc;
 
@@ -22,12 +25,13 @@ pub trait Summary: PartialEq + Send + Sync + Sized + 'static {
     }
 }
 
-/// The object before and after a change. `None` where it does not exist or cannot be decoded.
+/// The object before and after a change. Each is `None` if the object did not exist then, or cannot
+/// be decoded.
 pub fn versions<K: Kind>(changed: &Changed<'_>) -> [Option<Arc<K>>; 2] {
     entries(changed).map(|entry| entry?.decode().ok())
 }
 
-/// As [`versions`], not decoded.
+/// The stored object before and after a change, without decoding it.
 pub fn entries<'a>(changed: &Changed<'a>) -> [Option<&'a Arc<Entry>>; 2] {
     if changed.deleted {
         [changed.previous.or(Some(changed.entry)), None]

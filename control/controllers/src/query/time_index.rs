@@ -1,10 +1,12 @@
-//! Index terms that sort by time, for controllers that act on whatever has expired.
+//! Builds index keys (*terms*) that sort by time, so that a controller can find all expired objects
+//! with one range lookup.
 
 use std::ops::Range;
 
 use jiff::Timestamp;
 
-/// Sorts by `group`, then by whole seconds.
+/// The term for the time `at`. Terms sort by `group`, such as a namespace, and then by whole
+/// seconds.
 pub fn term(group: &str, at: Timestamp) -> String {
     of_second(group, at.as_second())
 }

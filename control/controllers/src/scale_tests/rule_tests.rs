@@ -1,4 +1,11 @@
-//! Rules that every controller keeps in every reconcile, while users and nodes change the cluster at random.
+//! Tests three rules that every controller must keep in every reconcile, while users and nodes
+//! change the cluster at random. A reconcile returns a *plan*: a list of writes, and an optional
+//! time to reconcile again (its *timer*). A refused write stops the rest of the plan, unless it is
+//! in an *isolated* group.
+//!
+//! - If time alone would make a controller write, its plan sets a timer.
+//! - A refused write blocks only the writes that depend on it.
+//! - In a list that several parties write, a controller changes only its own entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,23 +27,24 @@ use crate::engine::outcomes::{Attempt, Verb};
 use crate::testing::{NOW, now};
 use crate::{Action, ApiService, CONTROLLERS, Outcomes, Plan, Server};
 
-/// Writes that later ones of their plan depend on, or that upstream also stops at, and why.
+/// The writes whose refusal may stop the rest of their plan, each with the reason: later writes
+/// depend on them, or upstream stops there too.
 const MAY_BLOCK: &[(&str, &str)] = &[
     (
         "deployment: Update replicasets",
-        "the status counts the sets as they are planned",
+        "the Deployment's status assumes that its ReplicaSets were updated",
     ),
     (
         "endpointslice: Create endpointslices",
-        "an old slice serves until its successor exists",
+        "an old slice must remain until its replacement exists",
     ),
     (
         "job: UpdateStatus jobs",
-        "a pod keeps its finalizer until the status names it",
+        "a pod keeps its finalizer until the status lists it",
     ),
     (
         "node-health: UpdateStatus nodes",
-        "the conflict may be the heartbeat of a node that is back",
+        "a conflict may mean that the node has recovered and sent a heartbeat",
     ),
     (
         "persistentvolumeclaim-binder: Update persistentvolumes",
@@ -63,7 +71,7 @@ const SHARED_LISTS: [(&str, &str); 4] = [
 ];
 
 /// Makes a change that a user or a node would make.
-async fn operate(harness: &Harness, random: &mut StdRng) {
+async fn make_random_change(harness: &Harness, random: &mut StdRng) {
     let kinds = [
         "pods",
         "pods",
@@ -111,7 +119,7 @@ async fn operate(harness: &Harness, random: &mut StdRng) {
 }
 
 /// Adds another party's entry to each shared list of an object.
-async fn share(harness: &Harness, key: &Key) {
+async fn add_foreign_entries(harness: &Harness, key: &Key) {
     let owner = json!({"apiVersion": "example.com/v1", "kind": "Foreign", "name": "foreign", "uid": FOREIGN});
     let condition = json!({"type": FOREIGN, "status": "True", "reason": "", "message": "", "lastTransitionTime": NOW});
     let change = |object: &mut Value| {
@@ -152,7 +160,8 @@ impl Issuer for FakeIssuer {
     }
 }
 
-/// Checks `rule` while all objects are created, expire and terminate. Every controller must write in that time.
+/// Checks `rule` while all objects are created, expire and terminate. Returns each violation with
+/// an example. Fails if a controller never writes in that time.
 pub async fn lifecycle(rule: Rule) -> BTreeMap<String, String> {
     let mut harness = Harness::new().await;
     harness.rule = Some(rule);
@@ -171,7 +180,7 @@ pub async fn lifecycle(rule: Rule) -> BTreeMap<String, String> {
     }
     for seconds in [0, 2 * DAY] {
         for key in harness.keys() {
-            share(&harness, &key).await;
+            add_foreign_entries(&harness, &key).await;
         }
         harness.advance(seconds);
         harness.settle().await;
@@ -203,8 +212,8 @@ async fn violations(rule: Rule) -> BTreeMap<String, String> {
         }
         for _ in 0..100 {
             harness.settle().await;
-            share(&harness, harness.keys().choose(random).unwrap()).await;
-            operate(&harness, random).await;
+            add_foreign_entries(&harness, harness.keys().choose(random).unwrap()).await;
+            make_random_change(&harness, random).await;
             if random.random_bool(0.3) {
                 mutate(&mut harness, &originals, random).await;
             }
@@ -214,15 +223,17 @@ async fn violations(rule: Rule) -> BTreeMap<String, String> {
     found
 }
 
-/// Such as `Delete pods`.
+/// Describes a write by its verb and resource, such as `Delete pods`.
 fn summary(attempt: &Attempt) -> String {
     let kind = attempt.object.as_ref().map(|(kind, _)| &*kind.plural);
     format!("{:?} {}", attempt.verb, kind.unwrap_or("objects"))
 }
 
-fn sets_its_timer(reconcile: &Reconcile<'_>) -> Vec<String> {
+/// Returns the writes that an idle reconcile would plan one second before its timer, or after a day
+/// if it has none. There must be none.
+fn writes_before_the_timer(reconcile: &Reconcile<'_>) -> Vec<String> {
     let first = reconcile.plan(0, &Outcomes::default());
-    // A plan that writes is followed by another reconcile.
+    // A plan with writes needs no timer, because it is followed by another reconcile.
     let Some(first) = first.filter(|plan| writes(plan.clone()).is_empty()) else {
         return Vec::new();
     };
@@ -243,11 +254,11 @@ fn sets_its_timer(reconcile: &Reconcile<'_>) -> Vec<String> {
 
 #[tokio::test]
 async fn a_plan_that_time_would_change_sets_a_timer() {
-    let found = violations(sets_its_timer).await;
+    let found = violations(writes_before_the_timer).await;
     assert!(found.is_empty(), "planned before the timer: {found:#?}");
 }
 
-/// Whether a refusal of `refused` would keep `plan` from a write to another object.
+/// Whether the failure of the write `refused` would stop `plan` before it writes to another object.
 fn blocks(plan: Plan, refused: &Attempt) -> bool {
     let mut sequence = flattened(plan.actions.clone());
     for action in plan.actions {
@@ -263,11 +274,14 @@ fn blocks(plan: Plan, refused: &Attempt) -> bool {
     let Some(batching) = rest.next().map(|action| action.batching()) else {
         return false;
     };
+    // Writes of the same batch are sent concurrently, so the failure does not stop them.
     rest.skip_while(|action| batching != Batching::Alone && action.batching() == batching)
         .map(|action| Attempt::of(&action))
         .any(|later| later.verb != Verb::Emit && later.object != refused.object)
 }
 
+/// Returns the writes that would still block others in the next plan, after they have been refused
+/// once.
 fn blocking_writes(reconcile: &Reconcile<'_>) -> Vec<String> {
     let first = reconcile.plan(0, &Outcomes::default()).map(writes);
     let attempts = Vec::from_iter(first.iter().flatten().map(Attempt::of));
@@ -294,6 +308,8 @@ async fn a_refused_write_stops_only_what_depends_on_it() {
     );
 }
 
+/// Returns the shared lists in which a planned update would drop the foreign entry or duplicate an
+/// entry.
 fn damaged_lists(reconcile: &Reconcile<'_>) -> Vec<String> {
     let actions = reconcile.plan(0, &Outcomes::default()).map(writes);
     let mut damaged = Vec::new();

@@ -1,7 +1,9 @@
-//! No deletion rests on a status that is older than the controller's last write.
+//! Tests that no controller deletes or scales down anything because of a stale status.
 //!
-//! A status is stale if its `observedGeneration` is behind. It is also stale while it counts pods that its controller has just deleted,
-//! which shows only when controllers run together.
+//! A status is stale if its `observedGeneration` is behind the object's generation. The first test
+//! fakes that. A status is also stale while it still counts pods that its controller has just
+//! deleted. That happens only when several controllers interleave, which the second test does at
+//! random.
 
 use std::collections::BTreeSet;
 
@@ -43,7 +45,8 @@ fn removals(reconcile: &Reconcile<'_>, cluster: &Cluster) -> BTreeSet<String> {
     actions.filter_map(removal).collect()
 }
 
-/// The cluster in which the `observedGeneration` of `only`, or of every object, is behind. Such a status reports either full health or none.
+/// A copy of the cluster with stale statuses: that of the object `only`, or else all. A stale
+/// status reports all replicas as available if `is_healthy`, and otherwise none.
 fn outdated(snapshot: &Snapshot, only: Option<&Key>, is_healthy: bool) -> Cluster {
     let objects = snapshot.list(&KeyRange::all()).map(|entry| {
         let mut object: Value = serde_json::from_slice(&entry.json).unwrap();
@@ -53,7 +56,7 @@ fn outdated(snapshot: &Snapshot, only: Option<&Key>, is_healthy: bool) -> Cluste
             let replicas = object["spec"]["replicas"].as_i64().unwrap_or(1);
             let count = json!(if is_healthy { replicas } else { 0 });
             let status = object["status"].as_object_mut().unwrap();
-            // A count of zero is omitted.
+            // A status omits counts of zero, so these fields may be missing.
             for field in ["readyReplicas", "availableReplicas", "updatedReplicas"] {
                 status.insert(field.to_owned(), count.clone());
             }
@@ -70,11 +73,13 @@ fn outdated(snapshot: &Snapshot, only: Option<&Key>, is_healthy: bool) -> Cluste
     Snapshot::detached(objects).into()
 }
 
-fn trusts_a_stale_status(reconcile: &Reconcile<'_>) -> Vec<String> {
+/// Returns the deletions and scale-downs that depend on the contents of a stale status.
+fn removals_based_on_stale_status(reconcile: &Reconcile<'_>) -> Vec<String> {
     if removals(reconcile, reconcile.cluster).is_empty() {
         return Vec::new();
     }
-    // Dependents are also outdated one by one, because a check of one status can hide a missing check of another.
+    // Besides making all statuses stale at once, try each dependent alone. A controller that checks
+    // one status may stop there, which would hide that it does not check another.
     let mut choices = vec![None];
     for entry in reconcile.snapshot.list(&KeyRange::all()) {
         let owner = entry.meta.controller();
@@ -96,9 +101,9 @@ fn trusts_a_stale_status(reconcile: &Reconcile<'_>) -> Vec<String> {
 
 #[tokio::test]
 async fn no_deletion_rests_on_a_stale_status() {
-    let mut found = lifecycle(trusts_a_stale_status).await;
+    let mut found = lifecycle(removals_based_on_stale_status).await;
     let mut harness = Harness::new().await;
-    harness.rule = Some(trusts_a_stale_status);
+    harness.rule = Some(removals_based_on_stale_status);
     start_workloads(&mut harness).await;
     for workload in workloads() {
         set_image(&harness, &workload, "v2").await;
@@ -190,7 +195,8 @@ async fn rollouts_stay_available_in_any_order_of_controllers() {
             {
                 start_pod(&harness, pod).await;
             }
-            // No write of a controller makes a pod ready, so the count is lowest at the end of a plan.
+            // One step applies one reconcile's writes. They never make a pod ready, so the number
+            // of ready pods is lowest after the last write, and checking it then is enough.
             harness.step(random).await;
             let pods = pods(&harness);
             for workload in &workloads {

@@ -1,4 +1,9 @@
 //! Runs all controllers step by step on one thread, on a clock that only the test advances, and counts what they read.
+//!
+//! A *wake* is a controller's event handler, which maps a changed object to the keys to reconcile.
+//! Those keys are then *woken* (queued). A *plan* is the list of writes that a reconcile returns,
+//! with an optional time to reconcile again (its *timer*). A *rule* is a property that a test
+//! checks for every reconcile.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,10 +25,12 @@ use crate::{
     Action, CONTROLLERS, Cluster, Controller, Executor, Outcomes, Plan, ReconcileContext, Settings,
 };
 
-/// Without the API server's defaults and validation, a damaged object may keep a controller busy for ever.
+/// The limit on the rounds in [`Harness::settle`]. The fake store has no defaults or validation, so
+/// an object that a test has damaged may keep a controller busy for ever.
 const MAX_ROUNDS: usize = 25;
 
-/// A timer that is further away than this is no substitute for a wake.
+/// A controller that misses a change is excused if its timer requeues the key within this many
+/// seconds.
 const SOON_SECONDS: i64 = 60;
 
 /// A controller's index in `CONTROLLERS`, and one of its keys.
@@ -41,12 +48,12 @@ pub struct Harness {
     /// Every key that was ever reconciled, and whether a timer or a retry would requeue it soon.
     requeued: BTreeMap<Item, bool>,
     /// Whether the keys of a round are all planned on one snapshot, as concurrent workers may.
-    pub races: bool,
+    pub plans_concurrently: bool,
     /// By controller, the most entries visited in one wake or reconcile.
     pub peak_visits: BTreeMap<&'static str, u64>,
-    /// Checks every reconcile.
+    /// The rule that every reconcile is checked against.
     pub rule: Option<Rule>,
-    /// What `rule` found, each with the first example.
+    /// The violations of `rule`, each with the first plan that showed it.
     pub violations: BTreeMap<String, String>,
     /// The controllers that have planned a write.
     pub writers: BTreeSet<&'static str>,
@@ -135,7 +142,7 @@ impl Harness {
             },
             woken: BTreeSet::new(),
             requeued: BTreeMap::new(),
-            races: false,
+            plans_concurrently: false,
             peak_visits: BTreeMap::new(),
             rule: None,
             violations: BTreeMap::new(),
@@ -193,7 +200,8 @@ impl Harness {
             .any(|(at, _)| CONTROLLERS[*at].name == name)
     }
 
-    /// Advances the clock and wakes every key. Whatever a controller waits for, it has waited since the start.
+    /// Advances the clock and wakes every key. Any condition that a controller waits for counts as
+    /// having held since the start of the test.
     pub fn advance(&mut self, seconds: i64) {
         self.elapsed += seconds;
         self.woken.extend(self.requeued.keys().cloned());
@@ -207,29 +215,31 @@ impl Harness {
             && let Some(item) = self.woken.iter().choose(random).cloned()
         {
             self.woken.remove(&item);
-            self.work(&cluster, item).await;
+            self.reconcile_and_apply(&cluster, item).await;
         }
     }
 
-    /// Reconciles whatever is woken, until nothing is.
+    /// Reconciles the woken keys until none is left, or for at most [`MAX_ROUNDS`] rounds.
     pub async fn settle(&mut self) {
         self.dispatch();
         for _ in 0..MAX_ROUNDS {
-            if self.races {
+            if self.plans_concurrently {
                 let cluster = Cluster::from(self.store.snapshot());
                 for item in std::mem::take(&mut self.woken) {
-                    self.work(&cluster, item).await;
+                    self.reconcile_and_apply(&cluster, item).await;
                 }
                 continue;
             }
             for item in self.woken.clone() {
                 self.woken.remove(&item);
-                self.work(&Cluster::from(self.store.snapshot()), item).await;
+                self.reconcile_and_apply(&Cluster::from(self.store.snapshot()), item)
+                    .await;
             }
         }
     }
 
-    /// The writes that are due for keys that no wake, timer or retry would reconcile. Those keys are then woken.
+    /// Finds missed changes: returns the plans that have writes, of keys that no wake, timer or
+    /// retry would reconcile. Those keys are then woken.
     pub fn plans_without_a_wake(&mut self) -> Vec<(&'static str, String)> {
         let cluster = Cluster::from(self.store.snapshot());
         let mut plans = Vec::new();
@@ -278,11 +288,13 @@ impl Harness {
         }
     }
 
-    async fn work(&mut self, cluster: &Cluster, item: Item) {
+    /// Reconciles one key, applies the plan's writes, and passes the resulting changes to the
+    /// wakes.
+    async fn reconcile_and_apply(&mut self, cluster: &Cluster, item: Item) {
         self.check_rule(cluster, &item);
         let before = self.store.snapshot().revision();
         let (plan, visited) = measured(|| self.reconcile(cluster, &item));
-        self.note(item.0, visited);
+        self.record_visits(item.0, visited);
         let soon = time::after(now(), self.elapsed + SOON_SECONDS);
         let mut requeued = plan
             .as_ref()
@@ -303,17 +315,19 @@ impl Harness {
                 break;
             }
         }
-        // An action outside the store, such as one on a node's disk, leaves the plan as it was.
+        // A write outside the store, such as one to a node's disk, changes no object, so the next
+        // reconcile plans it again. That is not a missed change.
         requeued |= wrote && self.store.snapshot().revision() == before;
         self.requeued.insert(item, requeued);
         self.dispatch();
     }
 
-    fn note(&mut self, at: usize, visited: u64) {
+    fn record_visits(&mut self, at: usize, visited: u64) {
         let peak = self.peak_visits.entry(CONTROLLERS[at].name).or_default();
         *peak = visited.max(*peak);
     }
 
+    /// Passes the changes since the last call to the wakes of all controllers.
     fn dispatch(&mut self) {
         let after = self.store.snapshot();
         if after.revision() == self.dispatched.revision() {
@@ -351,8 +365,8 @@ impl Harness {
             for wake in controller.wakes.iter().filter(|wake| wake.applies(cluster)) {
                 if (wake.kind)().is_none_or(|kind| kind.prefix(None).contains(&entry.key)) {
                     let (keys, visited) = measured(|| (wake.keys)(&changed));
-                    // Each woken key is work, too.
-                    self.note(at, visited.max(keys.len() as u64));
+                    // A wake that returns many keys is as expensive as one that reads many entries.
+                    self.record_visits(at, visited.max(keys.len() as u64));
                     self.woken.extend(keys.into_iter().map(|key| (at, key)));
                 }
             }
@@ -360,7 +374,8 @@ impl Harness {
     }
 }
 
-/// Generates a name by the revision, not at random, so that a seed repeats its run.
+/// Resolves `generateName` with the store's revision instead of a random suffix, so that a seed
+/// always gives the same run.
 fn with_name(mut action: Action, revision: Revision) -> Action {
     if let Action::Create { object, .. } = &mut action
         && object.name().is_none()
@@ -371,8 +386,9 @@ fn with_name(mut action: Action, revision: Revision) -> Action {
     action
 }
 
-fn measured<T>(work: impl FnOnce() -> T) -> (T, u64) {
+/// Calls `run`, and also returns the number of stored objects and index entries that it read.
+fn measured<T>(run: impl FnOnce() -> T) -> (T, u64) {
     let before = visits();
-    let result = work();
+    let result = run();
     (result, visits() - before)
 }

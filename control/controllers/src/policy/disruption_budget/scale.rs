@@ -20,12 +20,16 @@ pub fn expected(
     pods: &[&Arc<Entry>],
 ) -> Result<(i32, i32), String> {
     match (&spec.min_available, &spec.max_unavailable) {
-        (Some(IntOrString::Int(least)), _) => Ok((pods.len() as i32, *least)),
+        (Some(IntOrString::Int(min_available)), _) => Ok((pods.len() as i32, *min_available)),
         (None, None) => Ok((0, 0)),
-        (Some(least), _) => scale(cluster, pods).map(|all| (all, resolve(Some(least), all, true))),
-        (_, most) => {
-            scale(cluster, pods).map(|all| (all, (all - resolve(most.as_ref(), all, true)).max(0)))
-        }
+        (Some(min_available), _) => total_replicas(cluster, pods)
+            .map(|total| (total, resolve(Some(min_available), total, true))),
+        (_, max_unavailable) => total_replicas(cluster, pods).map(|total| {
+            (
+                total,
+                (total - resolve(max_unavailable.as_ref(), total, true)).max(0),
+            )
+        }),
     }
 }
 
@@ -36,8 +40,10 @@ pub fn needs_controllers(spec: &PodDisruptionBudgetSpec) -> bool {
 
 /// The total desired replicas of the pods' controllers. A ReplicaSet of a Deployment is represented
 /// by that Deployment.
-fn scale(cluster: &Cluster, pods: &[&Arc<Entry>]) -> Result<i32, String> {
+fn total_replicas(cluster: &Cluster, pods: &[&Arc<Entry>]) -> Result<i32, String> {
     let mut owners = BTreeMap::new();
+    // Neighbouring pods usually have the same controller, so only the first of each such run is
+    // examined.
     let siblings = pods.chunk_by(|a, b| a.meta.controller() == b.meta.controller());
     for pod in siblings
         .map(|pods| pods[0])
@@ -59,7 +65,8 @@ fn scale(cluster: &Cluster, pods: &[&Arc<Entry>]) -> Result<i32, String> {
     })
 }
 
-/// The controller, if it is of the group and kind that the reference names.
+/// The dependent's controller, if it exists and has the group and kind that the owner reference
+/// names.
 fn controller(cluster: &Cluster, dependent: &Meta) -> Option<Arc<Entry>> {
     let reference = dependent.controller()?;
     let owner = ownership::controller(cluster, dependent)?;

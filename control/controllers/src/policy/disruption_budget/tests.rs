@@ -1,4 +1,5 @@
-//! A budget's status and events for each combination of pods and controllers.
+//! Tests the status and the Events of a PodDisruptionBudget for each combination of pods and their
+//! controllers.
 
 use serde_json::{Value, json};
 
@@ -21,7 +22,9 @@ fn controlled_by(api_version: &str, kind: &str, uid: &str) -> Value {
     json!([{"apiVersion": api_version, "kind": kind, "name": uid, "uid": uid, "controller": true}])
 }
 
-/// A pod of the owner that `word` names. It is unready with a `?` at the end, and terminating with a `!`.
+/// Builds a pod from a word that names its controller: an object in `OWNERS`, a ReplicaSet from
+/// `plan`, or one of the special cases below. A `bare` pod has no controller. A trailing `?` makes
+/// the pod unready, and a `!` makes it terminating.
 fn pod(number: usize, word: &str) -> String {
     let owners = match word.trim_end_matches(['?', '!']) {
         "bare" => Value::Null,
@@ -45,6 +48,8 @@ fn budget(name: &str, spec: &str, status: &str) -> String {
     )
 }
 
+/// Reconciles the budget `b` and returns the writes that it plans. `pods` has one word for each
+/// pod, as [`pod`] reads them.
 async fn plan(budgets: &[String], pods: &str) -> Plan {
     let sets = [
         ("web-1", controlled_by("apps/v1", "Deployment", "web")),
@@ -56,7 +61,10 @@ async fn plan(budgets: &[String], pods: &str) -> Plan {
             "web-3",
             controlled_by("example.com/v1", "Deployment", "web"),
         ),
-        ("left", controlled_by("apps/v1", "Deployment", "deleted")),
+        (
+            "orphaned",
+            controlled_by("apps/v1", "Deployment", "deleted"),
+        ),
     ];
     let mut objects = Vec::from(sets.map(|(name, owners)| {
         let metadata = json!({"namespace": "a", "name": name, "uid": name, "ownerReferences": owners});
@@ -91,6 +99,7 @@ fn counts(plan: &Plan) -> [i64; 4] {
     .map(|field| status(plan)[field].as_i64().unwrap_or(0))
 }
 
+/// The reasons of the planned Events.
 fn reasons(plan: &Plan) -> String {
     let text = plan.to_string();
     let events = text
@@ -102,6 +111,8 @@ fn reasons(plan: &Plan) -> String {
 #[tokio::test]
 async fn counts_follow_the_pods_and_their_controllers() {
     const FAILED: &str = "CalculateExpectedPodCountFailed";
+    // The columns are the budget's spec, the pods, the expected result of `counts`, and the reasons
+    // of the expected Events.
     #[rustfmt::skip]
     let cases = [
         ("minAvailable: 2", "", [0, 2, 0, 0], "NoPods"),
@@ -125,7 +136,7 @@ async fn counts_follow_the_pods_and_their_controllers() {
         ("maxUnavailable: 1", "old-group", [4, 3, 1, 0], ""),
         ("maxUnavailable: 1", "web-1 web-2", [6, 5, 2, 0], ""),
         ("maxUnavailable: 1", "web-3", [2, 1, 1, 0], ""),
-        ("maxUnavailable: 1", "left left", [2, 1, 2, 1], ""),
+        ("maxUnavailable: 1", "orphaned orphaned", [2, 1, 2, 1], ""),
         ("maxUnavailable: 1", "deleted", [0; 4], FAILED),
         ("maxUnavailable: 1", "job", [0; 4], FAILED),
         ("maxUnavailable: 1", "wrong-group", [0; 4], FAILED),

@@ -1,4 +1,6 @@
-//! Running totals of what each namespace's objects use, so that a quota's reconcile reads no pod.
+//! Running totals of the resources that each namespace's objects use, so that the ResourceQuota
+//! controller does not have to read every pod. The totals are a `View`: the store updates them at
+//! each change to an object.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -18,24 +20,27 @@ const NANO: i128 = 1_000_000_000;
 /// The usage of all objects of kind `K`, by namespace, by the properties that a quota's scopes select on, and by
 /// resource name.
 ///
-/// Terminating pods count in full, since a view does not know the time.
+/// Terminating pods count in full, because a view cannot depend on the time. The reader calls
+/// [`Totals::release`] for those whose grace period has expired.
 #[derive(Clone)]
 pub struct Totals<K>(OrdMap<(String, ScopeFacts, String), Sum>, PhantomData<K>);
 
-/// An exact sum. A sum of quantities would saturate, and its terms could then not be subtracted again.
+/// An exact sum of quantities. `Quantity` itself saturates on overflow, after which a summand could
+/// not be subtracted correctly.
 #[derive(Clone, Copy, Default)]
 struct Sum {
     nanos: i128,
-    terms: i128,
-    /// The number of terms with a binary suffix, such as `1Gi`.
-    binary_terms: i128,
+    summands: i128,
+    /// The number of summands with a binary suffix, such as `1Gi`. If there are any, the sum is
+    /// formatted with one too.
+    binary_summands: i128,
 }
 
 impl Sum {
     fn quantity(self) -> Quantity {
         let whole = i64::try_from(self.nanos / NANO).unwrap_or(i64::MAX);
         let fraction = self.nanos % NANO;
-        if self.binary_terms > 0 && fraction == 0 {
+        if self.binary_summands > 0 && fraction == 0 {
             return Quantity::from_bytes(whole);
         }
         let fraction = Quantity::parse(&format!("{fraction}n")).unwrap_or(Quantity::ZERO);
@@ -69,20 +74,20 @@ impl<K: Kind> Totals<K> {
     /// Adds an object's usage to the totals, or subtracts it if `sign` is -1.
     fn charge(&mut self, entry: &Arc<Entry>, sign: i128) {
         let (facts, used) = match entry.decode::<K>() {
-            Ok(object) => (ScopeFacts::of(&*object), in_full(&*object)),
+            Ok(object) => (ScopeFacts::of(&*object), full_usage(&*object)),
             Err(_) => (ScopeFacts::Other, usage::of_count(K::resource_type(), 1)),
         };
-        self.book(&entry.meta.namespace, &facts, used, sign);
+        self.add_usage(&entry.meta.namespace, &facts, used, sign);
     }
 
-    fn book(&mut self, namespace: &str, facts: &ScopeFacts, used: ResourceList, sign: i128) {
+    fn add_usage(&mut self, namespace: &str, facts: &ScopeFacts, used: ResourceList, sign: i128) {
         for (name, amount) in used {
             let key = (namespace.to_owned(), facts.clone(), name);
             let mut sum = self.0.get(&key).copied().unwrap_or_default();
             sum.nanos += sign * amount.nanos();
-            sum.terms += sign;
-            sum.binary_terms += sign * i128::from(amount.canonical().ends_with('i'));
-            if sum.terms == 0 {
+            sum.summands += sign;
+            sum.binary_summands += sign * i128::from(amount.canonical().ends_with('i'));
+            if sum.summands == 0 {
                 self.0.remove(&key);
             } else {
                 self.0.insert(key, sum);
@@ -92,12 +97,13 @@ impl<K: Kind> Totals<K> {
 }
 
 /// What an object uses before any grace period has expired.
-fn in_full<K: Kind>(object: &K) -> ResourceList {
+fn full_usage<K: Kind>(object: &K) -> ResourceList {
     usage::of_object(K::resource_type(), object, Timestamp::MIN)
 }
 
-/// Whether two revisions of a pod certainly have the same usage, judged without decoding them. In its first generation,
-/// a pod's spec has not changed and it is not being resized.
+/// Whether two revisions of a pod certainly have the same usage, judged without decoding them. That
+/// holds if both are in generation 1, so that the pod was never resized, and if neither is
+/// terminating, has terminated, or has ResourceClaims.
 pub fn is_same_usage(old: &Entry, new: &Entry) -> bool {
     let is_plain = |pod: &Entry| {
         pod.meta.generation == 1
@@ -135,6 +141,6 @@ impl Totals<Pod> {
         };
         self.remove(entry);
         let count = usage::of_count(Pod::resource_type(), 1);
-        self.book(&entry.meta.namespace, &ScopeFacts::of(&*pod), count, 1);
+        self.add_usage(&entry.meta.namespace, &ScopeFacts::of(&*pod), count, 1);
     }
 }
