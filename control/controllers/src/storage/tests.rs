@@ -203,21 +203,21 @@ async fn local_path_sizes_and_free_space() {
 #[tokio::test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn a_volume_is_bound_released_or_reclaimed() {
-    let of = |uid: &str| format!(", claimRef: {{namespace: a, name: c, uid: {uid}}}");
+    let claim_ref = |uid: &str| format!(", claimRef: {{namespace: a, name: c, uid: {uid}}}");
     // A Released volume that the local-path provisioner created.
-    let made = |policy: &str| {
-        a_volume("", &of("gone"), "Released")
+    let provisioned = |policy: &str| {
+        a_volume("", &claim_ref("gone"), "Released")
             .replace("Retain", policy)
             .replace("hostPath", "local")
             .replace("uid: v}", "uid: v, annotations: {pv.kubernetes.io/provisioned-by: rancher.io/local-path, local.path.provisioner/selected-node: n1}}")
     };
     // A second volume, whose `claimRef` has this UID.
     let other = |uid: &str| {
-        a_volume("", &of(uid), "Available").replace("name: v, uid: v", "name: w, uid: w")
+        a_volume("", &claim_ref(uid), "Available").replace("name: v, uid: v", "name: w, uid: w")
     };
     // A provisioned volume whose claim is bound to another volume.
     let spare = |annotation: &str| {
-        let volume = made("Delete")
+        let volume = provisioned("Delete")
             .replace("gone", "c")
             .replace("Released", "Available");
         vec![
@@ -228,7 +228,7 @@ async fn a_volume_is_bound_released_or_reclaimed() {
     // A Released volume, and a succeeded recycler pod with this claim UID and owner UID.
     let recycled = |claim: &str, owner: &str| {
         vec![
-            a_volume("", &of("gone"), "Released").replace("Retain", "Recycle"),
+            a_volume("", &claim_ref("gone"), "Released").replace("Retain", "Recycle"),
             format!(
                 "{{apiVersion: v1, kind: Pod, metadata: {{name: recycler-for-v, namespace: default, uid: p, annotations: {{caravel.io/recycled-claim: {claim}}}, ownerReferences: [{{apiVersion: v1, kind: PersistentVolume, name: v, uid: {owner}}}]}}, spec: {{containers: []}}, status: {{phase: Succeeded}}}}"
             ),
@@ -236,17 +236,17 @@ async fn a_volume_is_bound_released_or_reclaimed() {
     };
     for (story, objects, expected) in [
         (
-            "free",
+            "an unclaimed volume becomes Available",
             vec![a_volume("", "", "Pending")],
             "status persistentvolume v\n",
         ),
         (
-            "a claim waits for it",
+            "the volume is bound to a pending claim",
             vec![a_volume("", "", "Available"), a_claim("", "", "")],
             "update persistentvolume v\n",
         ),
         (
-            "another volume has chosen the claim",
+            "another volume is already reserved for the claim",
             vec![
                 a_volume("", "", "Available"),
                 a_claim("", "", ""),
@@ -273,43 +273,46 @@ async fn a_volume_is_bound_released_or_reclaimed() {
             "update persistentvolume v\n",
         ),
         (
-            "it was provisioned for a claim that took another, and is released",
+            "a provisioned volume is released if its claim is bound to another",
             spare(""),
             "status persistentvolume v\n",
         ),
         (
-            "it was only matched with that claim, and is unbound",
+            "a matched volume is unbound if its claim is bound to another",
             spare("pv.kubernetes.io/bound-by-controller: 'yes', "),
             "update persistentvolume v\n",
         ),
         (
-            "its claim is gone",
-            vec![a_volume("", &of("gone"), "Bound"), a_claim("", "", "")],
+            "a volume whose claim was deleted becomes Released",
+            vec![
+                a_volume("", &claim_ref("gone"), "Bound"),
+                a_claim("", "", ""),
+            ],
             "status persistentvolume v\n",
         ),
         (
-            "it is kept",
-            vec![a_volume("", &of("gone"), "Released")],
+            "Retain keeps a released volume",
+            vec![a_volume("", &claim_ref("gone"), "Released")],
             "",
         ),
         (
-            "it is deleted with its directory",
-            vec![made("Delete"), NODE.to_owned()],
+            "Delete removes the volume and its directory",
+            vec![provisioned("Delete"), NODE.to_owned()],
             "discard /v on n1\ndelete persistentvolume v\n",
         ),
         (
-            "its node is gone",
-            vec![made("Delete")],
+            "Delete removes only the volume if its node was deleted",
+            vec![provisioned("Delete")],
             "delete persistentvolume v\n",
         ),
         (
-            "nobody can delete it",
-            vec![a_volume("", &of("gone"), "Released").replace("Retain", "Delete")],
+            "Delete fails for a volume without a provisioner",
+            vec![a_volume("", &claim_ref("gone"), "Released").replace("Retain", "Delete")],
             "status persistentvolume v\nevent Warning VolumeFailedDelete: error getting deleter volume plugin for volume \"v\": no deletable volume plugin matched\n",
         ),
         (
-            "it is emptied",
-            vec![a_volume("", &of("gone"), "Released").replace("Retain", "Recycle")],
+            "Recycle creates a recycler pod",
+            vec![a_volume("", &claim_ref("gone"), "Released").replace("Retain", "Recycle")],
             "create pod default/recycler-for-v\n",
         ),
         (
@@ -318,7 +321,7 @@ async fn a_volume_is_bound_released_or_reclaimed() {
             "update persistentvolume v\nevent Normal VolumeRecycled: Volume recycled\ndelete pod default/recycler-for-v\n",
         ),
         (
-            "a recycler pod of an earlier claim is left",
+            "a recycler pod of an earlier claim is deleted",
             recycled("earlier", "v"),
             "delete pod default/recycler-for-v\n",
         ),
@@ -328,9 +331,9 @@ async fn a_volume_is_bound_released_or_reclaimed() {
             "delete pod default/recycler-for-v\n",
         ),
         (
-            "its claim took another",
+            "a reserved volume is unbound if its claim names another",
             vec![
-                a_volume("", &of("c"), "Available"),
+                a_volume("", &claim_ref("c"), "Available"),
                 a_claim("", "", ", volumeName: w"),
             ],
             "update persistentvolume v\n",

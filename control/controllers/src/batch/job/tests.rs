@@ -77,7 +77,7 @@ async fn a_job_goes_step_by_step() {
             "create pod a/j-*\ncreate pod a/j-*\nstatus job a/j\n",
         ),
         (
-            "a success is named, then let go, then replaced",
+            "a succeeded pod is replaced, listed in the status, and loses its finalizer",
             vec![
                 job(three, "active: 2, ready: 0, terminating: 0"),
                 pod("p", "Succeeded", ""),
@@ -86,7 +86,7 @@ async fn a_job_goes_step_by_step() {
             "create pod a/j-*\nstatus job a/j\nupdate pod a/p\n",
         ),
         (
-            "and counted when nothing holds it",
+            "a listed pod is counted once its finalizer is removed",
             vec![
                 job(
                     three,
@@ -99,7 +99,7 @@ async fn a_job_goes_step_by_step() {
             "status job a/j\n",
         ),
         (
-            "the last one ends it, when it is counted",
+            "the Job completes once its last pod is counted",
             vec![
                 job("completions: 1\n  parallelism: 1", met),
                 pod("p", "Succeeded", "finalizers: [],"),
@@ -107,7 +107,7 @@ async fn a_job_goes_step_by_step() {
             "status job a/j\nevent Normal Completed: Job completed\n",
         ),
         (
-            "a failed pod is replaced after a while",
+            "a failed pod is replaced after the back-off",
             vec![
                 job("completions: 1\n  parallelism: 1", ""),
                 pod("p", "Failed", ""),
@@ -115,7 +115,7 @@ async fn a_job_goes_step_by_step() {
             "status job a/j\nupdate pod a/p\nagain at 2026-01-01T00:01:05Z\n",
         ),
         (
-            "one that the Job stopped itself, at once",
+            "a pod that the Job itself deleted is replaced without back-off",
             vec![
                 job("completions: 1\n  parallelism: 1", ""),
                 pod(
@@ -127,12 +127,12 @@ async fn a_job_goes_step_by_step() {
             "create pod a/j-*\nstatus job a/j\n",
         ),
         (
-            "an empty selector makes no pod",
+            "a Job with an empty selector creates no pod",
             vec![job(three, "").replace("{matchLabels: {job: j}}", "{}")],
             "event Warning InvalidSelector: the selector is empty: create the Job again with one\n",
         ),
         (
-            "too many failures stop all",
+            "all pods are deleted when the backoff limit is exceeded",
             vec![
                 job("completions: 2\n  parallelism: 2", "failed: 6"),
                 pod("p", "Failed", ""),
@@ -141,7 +141,7 @@ async fn a_job_goes_step_by_step() {
             "delete pod a/q\nstatus job a/j\nupdate pod a/p\n",
         ),
         (
-            "a deadline stops all",
+            "all pods are deleted when the deadline has passed",
             vec![
                 job("completions: 1\n  activeDeadlineSeconds: 60", ""),
                 pod("q", "Running", ""),
@@ -149,7 +149,7 @@ async fn a_job_goes_step_by_step() {
             "delete pod a/q\nstatus job a/j\n",
         ),
         (
-            "a deadline is waited for",
+            "the Job is requeued at its deadline",
             vec![
                 job(
                     "completions: 1\n  parallelism: 1\n  activeDeadlineSeconds: 90",
@@ -160,7 +160,7 @@ async fn a_job_goes_step_by_step() {
             "again at 2026-01-01T00:01:30Z\n",
         ),
         (
-            "suspended pods are no failures",
+            "the pods of a suspended Job are deleted without counting as failures",
             vec![
                 job("completions: 1\n  suspend: true", ""),
                 pod("q", "Running", ""),
@@ -168,7 +168,7 @@ async fn a_job_goes_step_by_step() {
             "update pod a/q\ndelete pod a/q\nstatus job a/j\nevent Normal Suspended: Job suspended\n",
         ),
         (
-            "a queue starts none after a success",
+            "a work queue Job creates no pod after a success",
             vec![
                 job(queue, ""),
                 pod("p", "Succeeded", ""),
@@ -182,7 +182,7 @@ async fn a_job_goes_step_by_step() {
             "create pod a/j-0-*\ncreate pod a/j-2-*\nstatus job a/j\n",
         ),
         (
-            "of two with one index, one goes",
+            "one of two pods with the same index is deleted",
             vec![
                 job(indexed, ""),
                 pod("p", "Running", &index(1)),
@@ -191,7 +191,7 @@ async fn a_job_goes_step_by_step() {
             "update pod a/q\ndelete pod a/q\nstatus job a/j\n",
         ),
         (
-            "a failed pod stays until another one has its index",
+            "a failed pod keeps its finalizer until its index has a new pod",
             vec![
                 job(per_index, ""),
                 pod("p", "Failed", &index(1)),
@@ -200,7 +200,7 @@ async fn a_job_goes_step_by_step() {
             "status job a/j\nagain at 2026-01-01T00:01:05Z\n",
         ),
         (
-            "an index that failed too often is lost, the others go on",
+            "an index fails at its backoff limit, and the other indexes continue",
             vec![
                 job(per_index, ""),
                 pod(
@@ -227,7 +227,7 @@ async fn a_job_goes_step_by_step() {
             "update pod a/p\n",
         ),
         (
-            "a deleted Job only lets go",
+            "a terminating Job only removes the finalizers of its pods",
             vec![
                 job(three, "").replace(
                     "uid: j,",

@@ -14,33 +14,34 @@ fn map(name: &str, owners: &[(&str, bool)], extra: &str) -> String {
 }
 
 #[tokio::test]
-async fn garbage_is_what_nobody_owns() {
-    let dying = |finalizer: &str| {
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
+async fn objects_without_an_owner_are_deleted() {
+    let terminating = |finalizer: &str| {
         format!(", deletionTimestamp: 2026-01-01T00:00:00Z, finalizers: [{finalizer}]")
     };
     // Each case has a description, the UID to reconcile, the objects, and the expected writes.
     // `o` is the owner, and `d` and `e` are dependents.
     for (story, key, objects, expected) in [
         (
-            "an owner lives",
+            "an object whose owner exists is kept",
             "d",
             vec![map("o", &[], ""), map("d", &[("o", false)], "")],
             "",
         ),
         (
-            "the owner is gone",
+            "an object whose owner is absent is deleted",
             "d",
             vec![map("d", &[("o", false)], "")],
             "delete configmap a/d background\n",
         ),
         (
-            "seen from the gone owner",
+            "the reconcile of an absent owner deletes its dependents",
             "o",
             vec![map("d", &[("o", false)], ""), map("e", &[("o", false)], "")],
             "delete configmap a/d background\ndelete configmap a/e background\n",
         ),
         (
-            "one of two owners is gone",
+            "only the reference is removed if one of two owners is absent",
             "d",
             vec![
                 map("o", &[], ""),
@@ -49,7 +50,7 @@ async fn garbage_is_what_nobody_owns() {
             "update configmap a/d\n",
         ),
         (
-            "a kind that is not known may live",
+            "an object whose owner has an unknown kind is kept",
             "d",
             vec![map("d", &[("o", false)], "").replace(
                 "apiVersion: v1, kind: ConfigMap, name: o",
@@ -58,7 +59,7 @@ async fn garbage_is_what_nobody_owns() {
             "",
         ),
         (
-            "an owner elsewhere is none",
+            "an owner in another namespace counts as absent",
             "d",
             vec![
                 map("o", &[], "").replace("namespace: a", "namespace: b"),
@@ -67,7 +68,7 @@ async fn garbage_is_what_nobody_owns() {
             "event Warning OwnerRefInvalidNamespace: ownerRef [v1/ConfigMap, namespace: a, name: o, uid: o] does not exist in namespace \"a\"\ndelete configmap a/d background\n",
         ),
         (
-            "what is in no namespace cannot have an owner in one",
+            "a cluster-scoped object with a namespaced owner is reported and kept",
             "d",
             vec![
                 map("d", &[("o", false)], "")
@@ -77,57 +78,57 @@ async fn garbage_is_what_nobody_owns() {
             "event Warning OwnerRefInvalidNamespace: ownerRef [v1/ConfigMap, namespace: , name: o, uid: o] does not exist in namespace \"\"\n",
         ),
         (
-            "orphans are let go first",
+            "orphan deletion updates the dependents before the owner",
             "o",
             vec![
-                map("o", &[], &dying("orphan")),
+                map("o", &[], &terminating("orphan")),
                 map("d", &[("o", false)], ""),
             ],
             "update configmap a/d\nupdate configmap a/o\n",
         ),
         (
-            "the foreground waits for dependents",
+            "foreground deletion deletes the dependents first",
             "o",
             vec![
-                map("o", &[], &dying("foregroundDeletion")),
+                map("o", &[], &terminating("foregroundDeletion")),
                 map("d", &[("o", true)], ""),
             ],
             "delete configmap a/d background\n",
         ),
         (
-            "which wait for theirs",
+            "a dependent with its own dependents is deleted in the foreground too",
             "d",
             vec![
-                map("o", &[], &dying("foregroundDeletion")),
+                map("o", &[], &terminating("foregroundDeletion")),
                 map("d", &[("o", true)], ""),
                 map("e", &[("d", true)], ""),
             ],
             "delete configmap a/d foreground\n",
         ),
         (
-            "but not for itself",
+            "a cycle of foreground deletions is broken",
             "o",
             vec![
-                map("o", &[("e", true)], &dying("foregroundDeletion")),
-                map("d", &[("o", true)], &dying("foregroundDeletion")),
-                map("e", &[("d", true)], &dying("foregroundDeletion")),
+                map("o", &[("e", true)], &terminating("foregroundDeletion")),
+                map("d", &[("o", true)], &terminating("foregroundDeletion")),
+                map("e", &[("d", true)], &terminating("foregroundDeletion")),
             ],
             "update configmap a/o\n",
         ),
         (
-            "nor for an event",
+            "foreground deletion does not wait for an Event",
             "o",
             vec![
-                map("o", &[], &dying("foregroundDeletion")),
-                map("d", &[("o", true)], &dying("example.com/held"))
+                map("o", &[], &terminating("foregroundDeletion")),
+                map("d", &[("o", true)], &terminating("example.com/held"))
                     .replace("ConfigMap, metadata", "Event, metadata"),
             ],
             "update configmap a/o\n",
         ),
         (
-            "and ends when none is left",
+            "foreground deletion finishes when no dependent is left",
             "o",
-            vec![map("o", &[], &dying("foregroundDeletion"))],
+            vec![map("o", &[], &terminating("foregroundDeletion"))],
             "update configmap a/o\n",
         ),
     ] {

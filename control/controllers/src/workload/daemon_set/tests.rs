@@ -175,7 +175,7 @@ async fn a_rollout_keeps_its_limits() {
                 && all_pods(cluster).len() == nodes as usize
         };
         for step in 0.. {
-            assert!(step < 3000, "seed {seed}: no end");
+            assert!(step < 3000, "seed {seed}: the rollout never finished");
             let snapshot = store.snapshot();
             if done(&snapshot) {
                 break;
@@ -194,11 +194,11 @@ async fn a_rollout_keeps_its_limits() {
             let (lacking, allowed) = (nodes - serving, if surges { 0 } else { limit });
             assert!(
                 lacking <= allowed,
-                "seed {seed}: {lacking} nodes without a pod that serves"
+                "seed {seed}: {lacking} nodes without a ready pod"
             );
             assert!(
                 doubled <= if surges { limit } else { 0 },
-                "seed {seed}: {doubled} nodes with two"
+                "seed {seed}: {doubled} nodes with two pods"
             );
 
             if random.random_range(0..2) == 0 {

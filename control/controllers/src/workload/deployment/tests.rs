@@ -57,12 +57,12 @@ fn web(image: &str, edit: &[(&str, &str)]) -> String {
 async fn a_rollout_goes_step_by_step() {
     for (story, objects, expected) in [
         (
-            "a new template asks for a set",
+            "a new template gets a new ReplicaSet",
             vec![web("v2", &[]), set("one", "v1", 4, 4, 1)],
             "create replicaset a/web-*\nstatus deployment a/web\n",
         ),
         (
-            "the new set's revision comes first",
+            "the Deployment's revision is updated before any scaling",
             vec![
                 web("v2", &[]),
                 set("one", "v1", 4, 4, 1),
@@ -71,7 +71,7 @@ async fn a_rollout_goes_step_by_step() {
             "status deployment a/web\n",
         ),
         (
-            "old ones go while enough are available",
+            "the old set is scaled down while enough pods are available",
             vec![
                 web("v2", &[("'1'", "'2'")]),
                 set("one", "v1", 4, 4, 1),
@@ -89,7 +89,7 @@ async fn a_rollout_goes_step_by_step() {
             "update replicaset a/two\nevent Normal ScalingReplicaSet: Scaled up replica set two from 2 to 3\nstatus deployment a/web\nagain at 2026-01-01T00:11:01Z\n",
         ),
         (
-            "an undo takes the old set up again under a new revision",
+            "a rollback reuses the old set with a new revision number",
             vec![
                 web("v1", &[]),
                 set("one", "v1", 0, 0, 1),
@@ -122,7 +122,7 @@ async fn a_rollout_goes_step_by_step() {
             "status deployment a/web\n",
         ),
         (
-            "Recreate stops the old first",
+            "Recreate scales the old set to zero first",
             vec![
                 web("v2", &[("type: RollingUpdate", "type: Recreate")]),
                 set("one", "v1", 4, 4, 1),
@@ -130,7 +130,7 @@ async fn a_rollout_goes_step_by_step() {
             "update replicaset a/one\nevent Normal ScalingReplicaSet: Scaled down replica set one from 4 to 0\nstatus deployment a/web\n",
         ),
         (
-            "a pause stops it",
+            "a paused Deployment starts no rollout",
             vec![
                 web(
                     "v2",
