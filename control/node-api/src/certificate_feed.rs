@@ -1,7 +1,13 @@
-//! Streams to a node the certificates, keys and password hashes of the built-in Ingresses, over one connection however many there are.
+//! Streams to a node the certificates, keys and password hashes that its built-in Ingress proxy
+//! needs. All Secrets share one connection.
 //!
-//! Only to nodes: a role for all non-resource URLs, as monitoring often has, must not yield private keys.
-//! And only while the node is among those that serve Ingresses.
+//! A Secret is *wanted* if an Ingress or a Gateway of that proxy refers to it. A stream sends a
+//! wanted Secret when its watch reports a change. It also *scans* at intervals: it compares the
+//! revisions of all wanted Secrets with those that it has sent, and sends the differences.
+//!
+//! The caller must be a node, whatever RBAC allows: monitoring often has a role for all
+//! non-resource URLs, which must not yield private keys. The node must also be one of those that
+//! are selected to serve Ingresses, and its stream ends when it no longer is.
 
 mod recipient;
 mod wanted;
@@ -30,9 +36,11 @@ pub use wanted::proxy_secrets;
 const BATCH: usize = 64 * 1024;
 /// A stream lasts one to two times this many seconds; then the node is authorized again.
 const LIFETIME: u64 = 1800;
-/// After comparing all Secrets, a stream waits this many times as long before it does so again. Changed Secrets do not wait.
+/// After a scan, a stream waits this many times the scan's duration before it scans again. Changes
+/// that the watch reports are still sent at once.
 const PAUSE: u32 = 20;
-/// Of checking that a Secret is unchanged, as [`offload`] counts.
+/// The cost of checking one Secret. By the total cost, [`offload`] decides whether the work moves
+/// off the async worker threads.
 const COST_PER_SECRET: usize = 32;
 
 struct Stream {
@@ -41,8 +49,9 @@ struct Stream {
     secrets: Watch,
     subscription: wanted::Subscription,
     wanted: wanted::Names,
-    /// When all Secrets are compared next, and the earliest time for that.
+    /// The time of the next scan.
     scan_at: Instant,
+    /// The earliest time to which a change of `wanted` can bring the next scan forward.
     paused_until: Instant,
     /// The Secrets that may differ from what was sent.
     pending: Vec<ObjectName>,
@@ -169,7 +178,8 @@ impl Stream {
 
     fn batch(&mut self) -> Option<Bytes> {
         let (snapshot, mut out) = (self.store.snapshot(), Vec::new());
-        // In the snapshot that the Secrets are read from, so none that was written after a label's removal is sent.
+        // Check the node in the same snapshot that the Secrets are read from. A Secret that was
+        // written after the node lost its selecting label is then never sent.
         self.recipient.check(&snapshot).ok()?;
         while out.len() < BATCH
             && let Some(name) = self.pending.pop()
@@ -195,13 +205,16 @@ impl Stream {
     }
 }
 
+/// The store key of the Secret behind a name in the feed. The password hashes of a Secret are sent
+/// under a name that is derived from the Secret's.
 fn key(name: &ObjectName) -> Key {
     let of_users = Layout::of_feed_name(name);
     let secret = of_users.as_ref().map_or(name, |(_, secret)| secret);
     Secret::resource_type().key(&secret.namespace, &secret.name)
 }
 
-/// Any other change of a wanted Secret is sent with the next heartbeat.
+/// Whether the changed Secret has or had a certificate or password hashes. The watch reports only
+/// these events. Any other change of a wanted Secret is found by the next scan.
 fn is_urgent(event: &Event) -> bool {
     let mut versions = std::iter::once(&event.entry).chain(&event.previous);
     let has = |json: &[u8], key| splice::find(json, &["data", key]).is_some();

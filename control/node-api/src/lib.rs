@@ -1,4 +1,7 @@
-//! The endpoints that Caravel adds to the Kubernetes API for its nodes: three feeds that nodes read, and the search of their logs.
+//! The endpoints that Caravel adds to the Kubernetes API for its nodes. Three are *feeds*, streams
+//! that keep a node up to date: one with Services, EndpointSlices and Nodes, one with
+//! NetworkPolicies, and one with the certificates of Ingresses. The fourth searches the nodes'
+//! logs.
 //!
 //! They are [extra routes](caravel_apiserver::extra) of the API server, which authenticates, authorizes and limits their requests.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]

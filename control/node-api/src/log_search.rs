@@ -1,6 +1,10 @@
 //! `pods/NAME/log?report=search`: searches the logs of running and deleted pods on all nodes, and merges them by time (ADR 68).
 //!
-//! It is authorized and audited as `get pods/log`. If the client disconnects, the connections to the nodes close, which stops them.
+//! A search is authorized and audited as `get pods/log`. If the client disconnects, the connections
+//! to the nodes close, and the nodes stop searching.
+//!
+//! A search counts against the limits of the request's *holder*: its user, or its namespace if the
+//! user is a service account.
 
 mod node_response;
 mod searches;
@@ -26,12 +30,13 @@ use parking_lot::Mutex;
 use searches::{Searches, busy};
 
 const NODES_AT_ONCE: usize = 64;
-/// A node searches for 10 seconds at most.
+/// The timeout of the request to one node. The node itself searches for 10 seconds at most.
 const NODE_DEADLINE: Duration = Duration::from_secs(25);
+/// The timeout of the whole search.
 const DEADLINE: Duration = Duration::from_secs(45);
 const MAX_JOBS: usize = 1000;
 
-/// A node's address, or why it is not asked.
+/// A node's address, or the reason why the node is skipped.
 type Target = Result<caravel_tunnel::Node, String>;
 
 pub struct LogSearch {
@@ -60,7 +65,8 @@ impl Handler for LogSearch {
             request.authorize_for_all_names()?;
         }
         let permit = self.searches.admit(request.holder())?;
-        // A server that lags could name a namespace that has been replaced.
+        // The nodes are told the namespace's identity. A stale replica could still have that of a
+        // deleted namespace with the same name, so read the current state.
         let snapshot = request.current_snapshot().await?;
         let request = &request;
         let prepare = move || {
@@ -88,7 +94,11 @@ fn node_request(request: &Request<'_>, snapshot: &Snapshot) -> Result<wire::Requ
         .map_err(ApiError::internal)?
         .and_then(|namespace| wire::Namespace::of(&namespace.metadata))
         .ok_or_else(|| ApiError::not_found(Namespace::resource_type(), name))?;
-    if let Some(workload) = query.workload.as_mut().filter(|it| it.kind == "CronJob") {
+    if let Some(workload) = query
+        .workload
+        .as_mut()
+        .filter(|workload| workload.kind == "CronJob")
+    {
         workload.jobs = jobs_of(snapshot, &ObjectName::new(name, &workload.name));
     }
     Ok(wire::Request { namespace, query })
@@ -105,7 +115,7 @@ fn jobs_of(snapshot: &Snapshot, cron_job: &ObjectName) -> BTreeSet<String> {
     names.take(MAX_JOBS).collect()
 }
 
-/// Any node may have had a pod of the namespace.
+/// Returns all nodes, or the one named `only`. Any node may still have the logs of a deleted pod.
 fn nodes(snapshot: &Snapshot, only: Option<&str>) -> Result<BTreeMap<String, Target>, ApiError> {
     let mut targets = BTreeMap::new();
     for node in snapshot.all::<Node>(None).flatten() {
@@ -120,10 +130,14 @@ fn nodes(snapshot: &Snapshot, only: Option<&str>) -> Result<BTreeMap<String, Tar
     }
 }
 
-/// A node that is down would delay every search by the time that a connection may take.
+/// Skips a node that is down, because it would delay every search by the connection timeout.
 fn target(node: &Node) -> Target {
-    let mut conditions = node.status.iter().flat_map(|it| &it.conditions).flatten();
-    if conditions.any(|it| it.type_ == "Ready" && it.status == "Unknown") {
+    let mut conditions = node
+        .status
+        .iter()
+        .flat_map(|status| &status.conditions)
+        .flatten();
+    if conditions.any(|condition| condition.type_ == "Ready" && condition.status == "Unknown") {
         return Err("the node has stopped reporting its status".to_owned());
     }
     if !caravel_net::node::is_caravel(node) {
@@ -140,18 +154,18 @@ async fn gather(
     let json = Bytes::from(serde_json::to_vec(request).map_err(ApiError::internal)?);
     let newest = Mutex::new(Newest::new(request.query.lines));
     let end = tokio::time::Instant::now() + DEADLINE;
-    let mut asked = Vec::new();
+    let mut node_searches = Vec::new();
     for (node, target) in nodes {
         let (json, newest) = (json.clone(), &newest);
-        asked.push(async move {
+        node_searches.push(async move {
             let deadline = end.min(tokio::time::Instant::now() + NODE_DEADLINE);
-            let asking = Box::pin(ask(dialer, target, request, json, newest));
-            let result = tokio::time::timeout_at(deadline, asking).await;
+            let searching = Box::pin(search_node(dialer, target, request, json, newest));
+            let result = tokio::time::timeout_at(deadline, searching).await;
             let late = |_| Err("the node did not respond in time".to_owned());
             (node, result.unwrap_or_else(late))
         });
     }
-    let responses = futures::stream::iter(asked).buffer_unordered(NODES_AT_ONCE);
+    let responses = futures::stream::iter(node_searches).buffer_unordered(NODES_AT_ONCE);
     let mut results = Results::default();
     for (node, response) in responses.collect::<BTreeMap<_, _>>().await {
         match response {
@@ -168,7 +182,7 @@ async fn gather(
     Ok(results)
 }
 
-async fn ask(
+async fn search_node(
     dialer: &Dialer,
     target: Target,
     request: &wire::Request,
@@ -185,7 +199,7 @@ async fn ask(
         .map_err(|_| "the node's address is not valid")?;
     let response = send_to_node(dialer, &node, post).await;
     let response = response.map_err(|error| {
-        // It names the node's address, which a tenant need not know.
+        // The error contains the node's address, so it is logged and not shown to the client.
         tracing::debug!(%error, node = node.name, "a log search did not reach a node");
         "the node cannot be reached"
     })?;

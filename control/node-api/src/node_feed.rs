@@ -1,4 +1,11 @@
-//! Serves the node feed (ADR 87). A stream only passes on the bytes that the dispatcher gives it.
+//! Serves the *node feed*: one HTTP stream for each node, with the Services, EndpointSlices and
+//! Nodes that the node routes by (ADR 87).
+//!
+//! A stream is a series of *batches*. The first has all objects, or the changes after the revision
+//! `since`, and each later one has the next changes. The [`Dispatcher`] encodes the batches once
+//! for all nodes, so a stream only copies bytes.
+//!
+//! A large first batch needs a *slot*, which is a permit that limits how many are sent at a time.
 
 use bytes::Bytes;
 use caravel_api::ApiError;
@@ -23,17 +30,20 @@ mod view;
 use dispatcher::{Dispatcher, Position};
 use slots::Slot;
 
-/// A first batch of more bytes needs a slot.
+/// The size in bytes above which a first batch needs a slot.
 const LARGE: usize = 256 << 10;
-/// A request that has waited this long for its first batch gets 429. Nodes wait longer.
+/// A request that has waited this long for its first batch gets 429. A node's own timeout is
+/// longer, so the node receives that response.
 const MAX_WAIT: Duration = Duration::from_secs(20);
 /// As for a watch, a stream lasts one to two times this many seconds. The node is then authorized again.
 const LIFETIME: u64 = 1800;
 
 struct Stream {
     dispatcher: Arc<Dispatcher>,
+    /// The batch that is being sent.
     delivery: Delivery,
     slot: Option<Slot>,
+    /// Keeps this stream counted by the dispatcher until it is dropped.
     _subscription: Arc<CancellationToken>,
 }
 
@@ -82,8 +92,11 @@ impl Handler for NodeFeed {
         let since = request.parameter(SINCE).map_or(Ok(0), str::parse);
         let since = since.map_err(|_| ApiError::bad_request("since must be a revision"))?;
         let abort = request.take_abort();
+        // The dispatcher limits the streams of each holder, which is the user that makes the
+        // request.
         let subscription = self.dispatcher.subscribe(request.holder(), abort);
-        // The node may have seen any acknowledged write, on another server or through a watch.
+        // Wait until this replica has every committed write. The node may already have seen one on
+        // another server or through a watch, and must not be sent an older state.
         request.current_snapshot().await?;
         let opened = timeout(
             MAX_WAIT,
@@ -100,7 +113,10 @@ impl Handler for NodeFeed {
 }
 
 impl Stream {
-    /// It runs before the response starts, so a client cannot stall the queue for slots by not reading.
+    /// Waits for the first batch, and for a slot if the batch is large.
+    ///
+    /// This happens before the response starts. A response's body is polled only while the client
+    /// reads it, so a client that waited for a slot there could block the queue by not reading.
     async fn open(
         dispatcher: Arc<Dispatcher>,
         since: u64,

@@ -1,7 +1,11 @@
 //! Streams to a node what it needs to enforce NetworkPolicies: the policies, the labels of namespaces, and the labels, IP and
 //! named ports of pods. Nodes may not watch other nodes' pods, and do not need to.
 //!
-//! While the cluster has no policy, only revisions are sent. The stream ends when that changes, and the node requests a new one.
+//! The stream has one JSON line for each object or change. A `Synced(revision)` line says that all
+//! changes up to that revision have been sent, and also serves as the heartbeat.
+//!
+//! While the cluster has no policy, only `Synced` lines are sent. The stream ends when the first
+//! policy is created or the last one is deleted, and the node then requests a new stream.
 
 use bytes::Bytes;
 use caravel_api::{ApiError, Kind, Revision};
@@ -23,7 +27,7 @@ use lines::Initial;
 
 /// Lines are sent together up to this many bytes.
 const BATCH: usize = 64 * 1024;
-/// Before `Synced` is repeated because one watch was ahead of the others.
+/// The delay before `Synced` is sent again, if its revision was still lower than `Stream::awaited`.
 const CATCH_UP: Duration = Duration::from_millis(5);
 /// A stream lasts one to two times this many seconds; then the node is authorized again.
 const LIFETIME: u64 = 1800;
@@ -32,21 +36,26 @@ const LIFETIME: u64 = 1800;
 enum Source {
     Policies,
     Namespaces,
-    /// The changes of any pod that a policy can see.
+    /// All pods, but only the changes that matter to policies: those of labels, IPs and named
+    /// ports.
     Peers,
-    /// Nothing is sent for these, but the node waits for their revision before it starts them.
+    /// The pods on the requesting node. Their changes only trigger a `Synced`, because the node
+    /// does not start a pod until the stream has reached that pod's revision.
     OwnPods,
 }
 
 struct Stream {
     store: Store,
     has_policies: bool,
+    /// The lines of the existing objects, until all of them have been sent.
     initial: Option<Initial>,
-    /// Own pods come last, so that `Stream::fill` takes every earlier change before one of theirs.
+    /// `OwnPods` comes last, so that `Stream::fill` writes the pending changes of the other watches
+    /// before it handles a change of one of the node's pods.
     watches: Vec<(Source, Watch)>,
     /// When `Synced` is sent at the latest.
     due: Instant,
-    /// The revision that a `Synced` has to reach soon.
+    /// The revision of the latest change that the node is waiting for. `Synced` is repeated quickly
+    /// until it reaches this revision.
     awaited: Revision,
     ended: BoxFuture<'static, ()>,
     out: Vec<u8>,
@@ -142,7 +151,7 @@ impl Stream {
                 first = select_all(waits).map(|(first, ..)| first) => first,
             };
             if let WatchItem::Event(event) = item.ok()? {
-                self.changed(source, &event)?;
+                self.handle_event(source, &event)?;
             }
         }
     }
@@ -157,7 +166,7 @@ impl Stream {
         self.initial = None;
         for index in 0..self.watches.len() {
             while let Some(event) = self.watches[index].1.try_next().ok()? {
-                self.changed(self.watches[index].0, &event)?;
+                self.handle_event(self.watches[index].0, &event)?;
                 if self.out.len() >= BATCH {
                     return Some(());
                 }
@@ -170,14 +179,15 @@ impl Stream {
                 .map(|(_, watch)| watch.progress())
                 .min()?;
             self.out.extend(lines::encode(&Update::Synced(revision.0))?);
-            // An event may have been taken that is newer than what the other watches have read.
+            // `Synced` can only name the revision of the slowest watch, and another watch may
+            // already have delivered a newer event.
             let is_behind = revision < self.awaited;
             self.due = Instant::now() + if is_behind { CATCH_UP } else { HEARTBEAT };
         }
         Some(())
     }
 
-    fn changed(&mut self, source: Source, event: &Event) -> Option<()> {
+    fn handle_event(&mut self, source: Source, event: &Event) -> Option<()> {
         let line = match source {
             Source::Policies => {
                 let count = self

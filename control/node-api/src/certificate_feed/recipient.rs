@@ -1,4 +1,4 @@
-//! Whether a node gets the keys of Ingresses.
+//! Decides whether a node may receive the TLS keys of Ingresses.
 
 use caravel_api::{ApiError, Kind, ObjectName, Selector};
 use caravel_ingress_rules::{CLASS, is_built_in, node_selector};
@@ -18,7 +18,9 @@ impl Recipient {
         Self { node, selector }
     }
 
-    /// The node must also match the leader's selector, which is on the class: this server may have been started without the flag.
+    /// Checks that the node is registered and matches two selectors: this server's, and the one
+    /// that the leader has published on the built-in IngressClass. The second is needed because
+    /// this server may have been started without the flag.
     pub(super) fn check(&self, snapshot: &Snapshot) -> Result<(), ApiError> {
         let class = snapshot.get::<IngressClass>(&ObjectName::cluster(CLASS));
         let Some(class) = class.ok().flatten().filter(|class| is_built_in(class)) else {

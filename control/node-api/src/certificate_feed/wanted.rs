@@ -1,6 +1,9 @@
-//! The Secrets that the built-in Ingresses and Gateways use. One task works them out for all streams, so no stream waits for an Ingress to be decoded.
+//! Computes the *wanted* Secrets: those that the Ingresses and Gateways of the built-in proxy refer
+//! to. Each node has a stream on which it receives these Secrets. One task computes the names for
+//! all streams, so that no stream has to decode Ingresses.
 //!
-//! The task starts with the first stream. It ends with the last one, or when its watch expires, which ends the streams.
+//! The task starts when the first stream subscribes, and exits when the last one is closed. It also
+//! exits if one of its watches expires, which closes all streams.
 
 use caravel_api::{Kind, ObjectName};
 use caravel_host::spawn_blocking;
@@ -32,14 +35,14 @@ impl WantedSecrets {
         caravel_host::spawn(async move {
             tokio::select! {
                 () = sender.closed() => {}
-                _ = follow(&store, &sender) => {}
+                _ = publish_names(&store, &sender) => {}
             }
         });
         subscription
     }
 }
 
-async fn follow(store: &Store, sender: &watch::Sender<Option<Names>>) -> Option<()> {
+async fn publish_names(store: &Store, sender: &watch::Sender<Option<Names>>) -> Option<()> {
     let start = store.snapshot().revision();
     let ingresses = Ingress::resource_type().prefix(None);
     let ingresses = store.watch_where(ingresses, WatchFilter::default(), start);
@@ -70,12 +73,16 @@ async fn follow(store: &Store, sender: &watch::Sender<Option<Names>>) -> Option<
     }
 }
 
-/// The Secrets that the proxies get. It decodes every Gateway's configuration, so call it off the async workers.
+/// Returns the names of the wanted Secrets. It decodes the ConfigMap that holds each Gateway's
+/// configuration, so call it off the async worker threads.
 pub fn proxy_secrets(snapshot: &Snapshot) -> Names {
     static GATEWAYS: Index<ConfigMap> =
         Index::of_meta(|meta| Vec::from_iter(gateways::is_gateway_config(meta).then(String::new)));
-    let view = snapshot.view::<Named>();
-    let mut names = view.used.get_or_init(|| view.named.used().into()).clone();
+    let view = snapshot.view::<IngressSecrets>();
+    let mut names = view
+        .used
+        .get_or_init(|| view.by_ingress.used().into())
+        .clone();
     let mut of_gateways = SecretNames::default();
     for entry in snapshot.lookup(&GATEWAYS, Some(gateways::NAMESPACE), "") {
         let config = entry.decode::<ConfigMap>().unwrap_or_default();
@@ -95,22 +102,23 @@ pub fn proxy_secrets(snapshot: &Snapshot) -> Names {
     names
 }
 
+/// The Secrets that Ingresses refer to. The store updates this view whenever an Ingress changes.
 #[derive(Clone, Default)]
-struct Named {
-    named: SecretNames,
-    /// Kept until an Ingress names other Secrets.
+struct IngressSecrets {
+    by_ingress: SecretNames,
+    /// The cached result of `by_ingress.used()`. It is cleared when an Ingress's Secrets change.
     used: OnceLock<Names>,
 }
 
-impl Named {
+impl IngressSecrets {
     fn set(&mut self, entry: &Entry, rules: Option<&Rules>) {
-        if self.named.set(&entry.key.object(), rules) {
+        if self.by_ingress.set(&entry.key.object(), rules) {
             self.used.take();
         }
     }
 }
 
-impl View for Named {
+impl View for IngressSecrets {
     type Kind = Ingress;
 
     fn add(&mut self, entry: &Arc<Entry>) {

@@ -1,4 +1,5 @@
-//! Reads one node's response to a log search. A node is not trusted: it is held to the limits that it should have kept.
+//! Reads one node's response to a log search. The node is not trusted, so the search's limits are
+//! enforced again here.
 
 use caravel_apiserver::Body;
 use caravel_log_search::wire::{Record, Summary};
@@ -7,7 +8,8 @@ use http::{Response, StatusCode};
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 
-/// A line of 16 KiB, all of it escaped.
+/// The maximum bytes of one JSON record. It fits a log line of 16 KiB in which every byte is
+/// escaped.
 const MAX_RECORD: usize = 128 << 10;
 const MAX_NAME: usize = 253;
 const INVALID: &str = "the node sent an invalid response";
@@ -82,12 +84,13 @@ mod tests {
         format!("{line}\n")
     }
 
-    /// The body is `chunks`, for ever if `is_endless`.
+    /// Reads a response whose body is `chunks`, repeated for ever if `is_endless`. Returns its
+    /// first line or the error.
     async fn outcome(status: u16, chunks: &[&str], is_endless: bool) -> String {
         let get = |name: &str| (name == "tailLines").then_some("100");
         let query = Query::parse("web", &get, jiff::Timestamp::UNIX_EPOCH).unwrap();
         let count = if is_endless { usize::MAX } else { chunks.len() };
-        let chunks = Vec::from_iter(chunks.iter().map(|it| Bytes::from((*it).to_owned())));
+        let chunks = Vec::from_iter(chunks.iter().map(|chunk| Bytes::from((*chunk).to_owned())));
         let frames = futures::stream::iter(chunks.into_iter().cycle().take(count));
         let body = StreamBody::new(frames.map(|data| Ok(Frame::data(data)))).boxed_unsync();
         let response = Response::builder().status(status).body(body).unwrap();

@@ -1,4 +1,7 @@
-//! The pool of log searches that this server is running, with a share for each holder.
+//! Limits the log searches that this server runs at once, in total and for each holder.
+//!
+//! A *holder* is the user, or the namespace of the service account, that a request is charged to.
+//! When the total is reached, a new holder's search revokes one of the holder that has the most.
 
 use caravel_api::ApiError;
 use caravel_apiserver::extra::Holder;
@@ -44,6 +47,6 @@ mod tests {
             held.extend(permits);
         }
         assert!(admit("another").is_some());
-        assert_eq!(held.iter().filter(|it| it.is_revoked()).count(), 1);
+        assert_eq!(held.iter().filter(|permit| permit.is_revoked()).count(), 1);
     }
 }

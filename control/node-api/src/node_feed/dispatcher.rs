@@ -1,6 +1,11 @@
-//! Publishes the store's changes in rounds, and gives a batch to each stream that is ready for one.
+//! Encodes the *node feed*, the stream of Services, EndpointSlices and Nodes that each node routes
+//! by.
 //!
-//! All encoding happens here. A stream that is still sending takes no part in a round, and gets one batch for all that it missed.
+//! The dispatcher works in rounds. Each round encodes the store's changes once, and gives them as a
+//! *batch* to every stream that is waiting. A stream that is still sending its last batch skips the
+//! round, and later gets one batch with everything that it missed.
+//!
+//! Streams are limited for each *holder*: the user that a request is charged to, normally a node.
 
 use super::slots::Slots;
 use super::view;
@@ -16,16 +21,20 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-/// A node needs one. The others may be on connections that it has given up.
+/// A node needs only one stream. The limit is higher because its earlier streams may still be open
+/// on connections that it has abandoned.
 const STREAMS_PER_HOLDER: usize = 4;
-/// The pause after a change grows with the nodes, so that a server sends about 2,500 batches a second at most.
+/// After a round with changes, the dispatcher pauses this long for each node, so that a server
+/// sends at most about 2,500 batches a second.
 const PAUSE_PER_NODE: Duration = Duration::from_micros(400);
 const MIN_PAUSE: Duration = Duration::from_millis(10);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 
+/// The point after which a stream needs its next batch.
 pub(super) enum Position {
-    /// Of a new stream.
+    /// The revision that the node of a new stream already has, or 0 if it has nothing.
     Revision(u64),
+    /// The end of the batch that the stream sent last.
     Cursor(Cursor),
 }
 
@@ -60,7 +69,8 @@ impl Dispatcher {
         subscription
     }
 
-    /// Waits for the batch after `position`. It is at least as new as the store was at the call.
+    /// Waits for the batch after `position`. The batch is at least as new as the store was at the
+    /// call.
     pub(super) async fn next(&self, position: Position) -> Option<Delivery> {
         let (sender, delivery) = oneshot::channel();
         {
@@ -74,7 +84,8 @@ impl Dispatcher {
         delivery.await.ok()
     }
 
-    /// Never returns. Without streams, it reads and keeps nothing.
+    /// Runs rounds, and never returns. While there are no streams, it does not read the store and
+    /// keeps no encoded data.
     pub(crate) async fn run(&self, store: &Store, bytes: &IntCounterVec) {
         loop {
             self.run_while_subscribed(store, bytes).await;

@@ -1,4 +1,8 @@
-//! Limits how many snapshots are sent at a time, so that some nodes finish early rather than all of them late.
+//! Limits how many nodes are sent a snapshot of all Services, EndpointSlices and Nodes at a time,
+//! so that some nodes finish early rather than all of them late.
+//!
+//! A *slot* is a semaphore permit with a lease: it becomes free when it is dropped or when the
+//! lease expires.
 
 use futures::future::select_all;
 use std::convert::Infallible;
@@ -7,13 +11,16 @@ use tokio::sync::{Mutex, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 const SLOTS: usize = 64;
-/// After this long, the client's link is the bottleneck. Its snapshot continues without a slot.
+/// The duration of a lease. A transfer that takes longer is limited by the client's link and not by
+/// this server, so it continues without a slot.
 const LEASE: Duration = Duration::from_secs(1);
 
 /// Dropping it frees the slot.
 pub(super) type Slot = oneshot::Sender<Infallible>;
 
-/// The expiry and the release of each lease, oldest first. The mutex is the queue.
+/// The slots in use, oldest first. Each has its expiry, and a receiver that resolves when the slot
+/// is dropped. Callers wait for the mutex, which is fair, so they get slots in their order of
+/// arrival.
 #[derive(Default)]
 pub(super) struct Slots(Mutex<Vec<(Instant, oneshot::Receiver<Infallible>)>>);
 

@@ -1,4 +1,8 @@
-//! Derives the feed's table from the store. Each changed object is projected once.
+//! Builds the table of Nodes, EndpointSlices and Services that the server streams to every node.
+//!
+//! The table has one *section* for each kind. Its objects are *projected*: reduced to the fields
+//! that nodes need. The store keeps each section as an incrementally updated [`View`], so an object
+//! is projected only when it changes.
 
 use caravel_api::{Kind as _, Revision};
 use caravel_feed::{Kind, Section, Table, project};
@@ -8,6 +12,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+/// A kind that has a section in the table.
 trait Carried: caravel_api::Kind + Clone + Default {
     const SECTION: Kind;
 }
@@ -45,13 +50,15 @@ impl<K: Carried> View for Projected<K> {
         self.0.remove(&key(entry));
     }
 
-    /// Without a removal, the section sees whether the projection has changed.
+    /// Does not remove the old object first, so that the section can compare the two projections
+    /// and ignore an update that changes nothing for nodes.
     fn replace(&mut self, _: &Arc<Entry>, new: &Arc<Entry>) {
         self.add(new);
     }
 }
 
-/// It may take long.
+/// Returns the table at `snapshot`. This can take long, because it may have to project every
+/// object.
 pub(super) fn table(snapshot: &Snapshot) -> Table {
     fn fill<K: Carried>(table: &mut Table, snapshot: &Snapshot) {
         *table.section_mut(K::SECTION) = snapshot.view::<Projected<K>>().0.clone();

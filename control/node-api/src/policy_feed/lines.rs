@@ -1,4 +1,5 @@
-//! The lines of the NetworkPolicy feed. Each is encoded once and shared by the streams of all nodes.
+//! Encodes the JSON lines of the stream from which nodes learn what they need to enforce
+//! NetworkPolicies. Each line is encoded once and shared by the streams of all nodes.
 
 use bytes::Bytes;
 use caravel_api::{Key, Kind};
@@ -13,11 +14,13 @@ use std::marker::PhantomData;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// A kind that the feed reports.
+/// A kind that the stream reports.
 pub(super) trait Reported: Kind + Clone + Default {
-    /// `None` if policies cannot see the object.
+    /// The update that adds or replaces the object. `None` if no policy can match the object, such
+    /// as a pod without an IP.
     fn present(entry: &Entry) -> Option<Update>;
 
+    /// The update that removes the object.
     fn absent(entry: &Entry) -> Update;
 }
 
@@ -49,9 +52,11 @@ impl Reported for Namespace {
 }
 
 impl Reported for Pod {
-    /// A pod that cannot be decoded is nobody's peer, which allows less and never more.
+    /// A pod that cannot be decoded is left out. That is safe: no rule matches it, so policies
+    /// allow less traffic and never more.
     fn present(entry: &Entry) -> Option<Update> {
-        // Not through the cache of decoded objects, which all pods together would flush.
+        // Bypass the store's cache of decoded objects. Decoding every pod would evict everything
+        // else.
         let json = caravel_codec::splice::without_managed_fields(&entry.json);
         let peer = Peer::of(&caravel_codec::from_slice(&json).ok()?)?;
         Some(Update::Pod(namespaced_name(entry), Some(peer)))
@@ -72,7 +77,7 @@ fn of_entry<K: Reported>(entry: &Entry) -> Option<Bytes> {
     offload::run_now(entry.json.len(), || encode(&K::present(entry)?))
 }
 
-/// `None` if the event changes nothing that policies can see.
+/// Returns the line for an event, or `None` if the event changes nothing that policies can match.
 pub(super) fn of_event<K: Reported>(event: &Event) -> Option<&Bytes> {
     event.feed_line(|| {
         let line = of_entry::<K>(&event.entry);
@@ -105,7 +110,7 @@ impl<K: Reported> View for Lines<K> {
     }
 }
 
-/// A stream's position in the lines that it begins with.
+/// The lines of all existing objects, which a new stream sends first, and its position in them.
 pub(super) struct Initial {
     kinds: VecDeque<OrdMap<Key, Bytes>>,
     from: Bound<Key>,
