@@ -1,5 +1,6 @@
-//! Accepts TLS connections on the peer port. It follows a CA rotation, and closes the connections whose client
-//! certificate was signed by a CA that is no longer trusted.
+//! Accepts TLS connections on the peer port, where a cluster's servers call each other. When a CA
+//! rotation changes the trusted CAs, it closes the connections whose client certificate was signed
+//! by a CA that is no longer trusted.
 
 use crate::tls::{PeerTls, server_of};
 use caravel_auth::certificate::parse_pem;
@@ -106,6 +107,7 @@ async fn handshake(
     let chain = stream.get_ref().1.peer_certificates();
     let chain = chain.unwrap_or_default().to_vec();
     let is_server = chain.first().and_then(|leaf| server_of(leaf)).is_some();
+    // A server's connection leaves the pool now. Any other stays in it, and can still be evicted.
     let permit = (!is_server).then_some(permit);
     let distrusted = async move {
         while acceptor.changed().await.is_ok() {

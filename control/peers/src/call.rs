@@ -32,6 +32,8 @@ fn is_persistent(status: &Status) -> bool {
     refuses(status) || status.code() == Code::Unavailable
 }
 
+/// Converts a status to openraft's error. After `Unreachable`, openraft backs off before it
+/// retries.
 pub(crate) fn rpc(status: Status) -> RPCError<TypeConfig> {
     if unreached(&status) || is_persistent(&status) {
         Unreachable::new(&status).into()
@@ -53,17 +55,22 @@ pub(crate) fn malformed(error: &caravel_store::RecordError) -> Status {
     Status::internal(format!("the message cannot be read: {error}"))
 }
 
+/// The status for a call that timed out.
 pub(crate) fn late() -> Status {
     Status::deadline_exceeded("the server did not respond in time")
 }
 
-/// Decides whether a forwarded write may have taken effect. Only a response from the peer proves that it did not: tonic
-/// also reports a connection that went silent as `Unavailable`, and a request on that may have been processed.
+/// Decides whether a write that was forwarded to the leader may have taken effect.
+/// `ForwardError::Nothing` means that it certainly did not.
+///
+/// `Unavailable` proves this only if the peer itself sent that status. tonic reports the same code
+/// for a connection that went silent, where the peer may have processed the request.
 pub(crate) fn forwarded(status: &Status) -> ForwardError {
-    let answered = status.source().is_none();
-    if unreached(status) || (answered && status.code() == Code::Unavailable) {
+    // Only a status that tonic created locally has a source error.
+    let is_from_peer = status.source().is_none();
+    if unreached(status) || (is_from_peer && status.code() == Code::Unavailable) {
         ForwardError::Nothing
-    } else if answered && status.code() == Code::ResourceExhausted {
+    } else if is_from_peer && status.code() == Code::ResourceExhausted {
         ForwardError::Full(status.message().to_owned())
     } else {
         ForwardError::Unknown

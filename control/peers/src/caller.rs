@@ -1,5 +1,6 @@
-//! Authenticates calls between servers. Each call names its sender in gRPC metadata, which is checked against the
-//! client certificate, the cluster ID and the roster.
+//! Authenticates calls between servers. Each call names its sender in gRPC metadata, which is
+//! checked against the client certificate, the cluster ID and the *roster*. The roster records
+//! every server that has joined, the ID of its data directory, and whether it was removed.
 
 use crate::reports::REMOVED;
 use crate::{roster, tls};
@@ -63,7 +64,7 @@ impl Caller {
                 caller.from
             )));
         }
-        caller.fits(store.identity())?;
+        caller.check_receiver(store.identity())?;
         match roster::admits(&store.snapshot(), caller.from, caller.incarnation) {
             Ok(()) => Ok(caller),
             // A joining server has no disk yet.
@@ -75,7 +76,7 @@ impl Caller {
         }
     }
 
-    fn fits(&self, me: Identity) -> Result<(), Status> {
+    fn check_receiver(&self, me: Identity) -> Result<(), Status> {
         if self.cluster != me.cluster {
             return Err(Status::failed_precondition(format!(
                 "this server belongs to another cluster ({:032x})",
@@ -130,10 +131,10 @@ mod tests {
             node,
             incarnation: 1,
         };
-        assert!(caller.fits(me(7 << 100, 3)).is_ok());
-        assert!(caller.fits(me(7 << 100, 4)).is_err());
-        assert!(caller.fits(me(8, 3)).is_err());
+        assert!(caller.check_receiver(me(7 << 100, 3)).is_ok());
+        assert!(caller.check_receiver(me(7 << 100, 4)).is_err());
+        assert!(caller.check_receiver(me(8, 3)).is_err());
         let joining = Caller { to: 0, ..caller };
-        assert!(joining.fits(me(7 << 100, 4)).is_ok());
+        assert!(joining.check_receiver(me(7 << 100, 4)).is_ok());
     }
 }

@@ -1,5 +1,6 @@
-//! The client side of the peer protocol: gRPC over mutual TLS. There are two connections to each server, so that a
-//! heartbeat never waits behind log entries or a snapshot.
+//! The client side of the protocol between servers: gRPC over mutual TLS. There are two connections
+//! to each server, called *lanes*. `Lane::Bulk` carries log entries and snapshots, and
+//! `Lane::Prompt` carries everything else, so that a heartbeat never waits behind bulk data.
 //!
 //! Until [`GrpcTransport::speak_as`] is called, this server has no certificate, and every call fails.
 
@@ -47,7 +48,7 @@ const FORWARD_WITHIN: Duration = Duration::from_secs(10);
 const OBSERVE_WITHIN: Duration = Duration::from_secs(2);
 /// The timeout of a membership change, which may wait until a learner has caught up.
 const CHANGE_WITHIN: Duration = Duration::from_secs(90);
-/// The maximum size of a gRPC message: the bytes that may wait to be proposed, plus framing.
+/// The maximum size of a gRPC message. It fits the largest batch of writes, plus framing.
 pub(crate) const MAX_MESSAGE: usize = 72 << 20;
 const _: () = assert!(caravel_store::MAX_TRANSACTION + (8 << 20) <= MAX_MESSAGE);
 /// How often one snapshot transfer is resumed after its connection broke.
@@ -65,7 +66,8 @@ pub struct GrpcTransport {
     me: Mutex<Option<Arc<LocalIdentity>>>,
     pub(crate) connections: Connections,
     reports: Arc<PeerReports>,
-    /// Runs the connections to and from peers. Without one, each runs where it is first used.
+    /// The runtime for the connections to and from peers. If it is `None`, each connection runs on
+    /// the runtime of its first caller.
     runtime: Option<Handle>,
 }
 
@@ -145,7 +147,8 @@ impl GrpcTransport {
         Ok((client, caller, connection))
     }
 
-    fn late(&self, connection: &Connection) -> Status {
+    /// Records that a call on `connection` timed out, and returns the status for that call.
+    fn timed_out(&self, connection: &Connection) -> Status {
         self.connections.record_timeout(connection);
         late()
     }
@@ -156,7 +159,7 @@ impl GrpcTransport {
         lane: Lane,
         within: Duration,
         request: Q,
-        ask: impl FnOnce(PeerClient<Channel>, Request<Q>) -> F,
+        invoke: impl FnOnce(PeerClient<Channel>, Request<Q>) -> F,
     ) -> Result<A, Status>
     where
         F: Future<Output = Result<Response<A>, Status>>,
@@ -164,7 +167,7 @@ impl GrpcTransport {
         let (client, caller, connection) = self.client(to, lane)?;
         let mut request = Request::new(request);
         caller.sign(&mut request);
-        match timeout(within, ask(client, request)).await {
+        match timeout(within, invoke(client, request)).await {
             Ok(Ok(response)) => {
                 connection.record_response();
                 Ok(response.into_inner())
@@ -173,16 +176,17 @@ impl GrpcTransport {
                 self.reports.failure(&status);
                 Err(status)
             }
-            Err(_) => Err(self.late(&connection)),
+            Err(_) => Err(self.timed_out(&connection)),
         }
     }
 
-    async fn ask<Q: Wire, A: Wire, F>(
+    /// Makes a call whose request and response are Raft messages, each encoded in a `Frame`.
+    async fn call_raft<Q: Wire, A: Wire, F>(
         &self,
         to: &Target,
         within: Duration,
         request: &Q,
-        ask: impl FnOnce(PeerClient<Channel>, Request<Frame>) -> F,
+        invoke: impl FnOnce(PeerClient<Channel>, Request<Frame>) -> F,
     ) -> Result<A, Status>
     where
         F: Future<Output = Result<Response<Frame>, Status>>,
@@ -192,7 +196,7 @@ impl GrpcTransport {
             full: false,
         };
         let response = self
-            .call(to, Lane::Prompt, within, frame, ask)
+            .call(to, Lane::Prompt, within, frame, invoke)
             .await
             .inspect_err(|status| self.reports.refusal(to.id, status))?;
         self.reports.record_response(to.id, response.full);
@@ -299,14 +303,14 @@ impl GrpcTransport {
         caller.sign(&mut request);
         let started = timeout(CHANGE_WITHIN, client.state(request).boxed()).await;
         let mut parts = started
-            .unwrap_or_else(|_| Err(self.late(&connection)))?
+            .unwrap_or_else(|_| Err(self.timed_out(&connection)))?
             .into_inner();
         let mut meta = None;
         let mut assembly = Assembly::new();
         let damaged = |error: TransferError| Status::data_loss(error.to_string());
         loop {
             let part = timeout(CHANGE_WITHIN, parts.message()).await;
-            let part = part.unwrap_or_else(|_| Err(self.late(&connection)))?;
+            let part = part.unwrap_or_else(|_| Err(self.timed_out(&connection)))?;
             match part.and_then(|part| part.part) {
                 Some(snapshot_part::Part::Begin(begin)) => {
                     let head: SnapshotHead =
@@ -325,7 +329,8 @@ impl GrpcTransport {
         Ok(Received { meta, image })
     }
 
-    async fn arrived(&self, to: &Target, transfer: &[u8]) -> Result<u64, Status> {
+    /// Returns the number of frames that `to` has received of the snapshot with this transfer ID.
+    async fn frames_received(&self, to: &Target, transfer: &[u8]) -> Result<u64, Status> {
         let request = SnapshotProgressRequest {
             transfer: transfer.to_vec(),
         };
@@ -358,7 +363,7 @@ impl GrpcTransport {
             caller.sign(&mut request);
             let sent = timeout(within, client.snapshot(request).boxed()).await;
             match sent
-                .unwrap_or_else(|_| Err(self.late(&connection)))
+                .unwrap_or_else(|_| Err(self.timed_out(&connection)))
                 .map(Response::into_inner)
             {
                 Ok(frame) => return wire::decode(&frame.body).map_err(|error| malformed(&error)),
@@ -367,7 +372,7 @@ impl GrpcTransport {
                     breaks += 1;
                     tokio::time::sleep(PING).await;
                     from = self
-                        .arrived(to, &transfer)
+                        .frames_received(to, &transfer)
                         .await
                         .map_err(|_| status.clone())?;
                     tracing::info!(to = to.id, from, %status, "resuming an interrupted snapshot transfer");
@@ -385,6 +390,8 @@ fn is_rejected(status: &Status) -> bool {
 
 type Parts = BoxStream<'static, SnapshotPart>;
 
+/// Returns the messages of a snapshot transfer: a header, the frames after the first `from`, and
+/// the total number of frames.
 pub(crate) fn parts(
     transfer: &[u8],
     head: &SnapshotHead,
@@ -428,7 +435,7 @@ impl Transport for GrpcTransport {
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendResponse, RPCError<TypeConfig>> {
-        self.ask(
+        self.call_raft(
             to,
             option.hard_ttl(),
             &request,
@@ -461,7 +468,7 @@ impl Transport for GrpcTransport {
         caller.sign(&mut request);
         let begun = timeout(option.hard_ttl(), client.appends(request).boxed()).await;
         let responses = begun
-            .unwrap_or_else(|_| Err(self.late(&connection)))
+            .unwrap_or_else(|_| Err(self.timed_out(&connection)))
             .map_err(|status| {
                 self.reports.failure(&status);
                 self.reports.refusal(to.id, &status);
@@ -485,7 +492,7 @@ impl Transport for GrpcTransport {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask(
+        self.call_raft(
             to,
             option.hard_ttl(),
             &request,
@@ -501,7 +508,7 @@ impl Transport for GrpcTransport {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask(
+        self.call_raft(
             to,
             option.hard_ttl(),
             &request,
@@ -534,7 +541,7 @@ impl Transport for GrpcTransport {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask(
+        self.call_raft(
             to,
             option.hard_ttl(),
             &request,
@@ -545,7 +552,7 @@ impl Transport for GrpcTransport {
     }
 
     async fn propose(&self, to: &Target, batch: Batch) -> Result<Outcomes, ForwardError> {
-        self.ask(
+        self.call_raft(
             to,
             FORWARD_WITHIN,
             &batch,

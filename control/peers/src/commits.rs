@@ -1,9 +1,9 @@
 //! Piggybacks the leader's commit index on its next append, to save a message for each commit.
 //!
-//! Every append carries the commit index. When there are no new entries, openraft sends an empty append only to
-//! announce it. Under load the next entries follow within a millisecond, so an empty append is held back briefly, and
-//! dropped if another request arrives. In return, a follower's watchers may see the last write of a burst that much
-//! later.
+//! Every append carries the commit index. When there are no new entries, openraft sends an empty
+//! append only to announce it. Under load the next entries follow within a millisecond, so an empty
+//! append is held back briefly, and dropped if another request arrives. The cost is that a
+//! follower's watchers may see the last write of a burst later, by that delay.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_commit_goes_with_the_next_entries_or_alone_if_none_come() {
+    async fn a_commit_index_is_sent_with_the_next_entries_or_alone_if_none_follow() {
         let (sender, requests) = mpsc::unbounded();
         let mut sent = Box::pin(coalesce_commits(requests).map(|request| {
             let commit = request.leader_commit.map(|id| id.index);

@@ -1,9 +1,10 @@
 //! Pools the connections to other servers. Each server gets one for each *lane*: small, urgent calls or bulk data. A
 //! connection is opened on first use, and is checked by HTTP/2 pings, since a stopped process keeps its sockets open.
 //!
-//! Pings begin once a connection is established. One that lost packets before that waits for TCP's retransmission, over
-//! a minute, and tonic limits only the part before TLS. So when a call times out on a connection that has been silent
-//! for a while, the connection is dropped, and the next call opens a new one.
+//! Nothing checks a connection during its TLS handshake: the connect timeout covers only TCP's
+//! handshake, and pings begin afterwards. If packets are lost in between, the connection can wait
+//! over a minute for a retransmission. So when a call times out on a connection that has been
+//! silent for a while, the connection is dropped, and the next call opens a new one.
 
 use crate::PeerTls;
 use crate::failure::NotConnected;
@@ -40,6 +41,7 @@ pub(crate) enum Lane {
 
 #[derive(Clone)]
 pub(crate) struct Connection {
+    /// The server's ID and the lane.
     to: (u64, Lane),
     address: String,
     pub channel: Channel,
@@ -56,6 +58,7 @@ impl Connection {
 #[derive(Default)]
 pub(crate) struct Connections {
     open: Mutex<BTreeMap<(u64, Lane), Connection>>,
+    /// The new addresses of servers that have moved, until the Raft membership has them.
     pub redirects: Redirects,
 }
 
@@ -131,7 +134,8 @@ mod tests {
     use tokio::io::AsyncWriteExt as _;
     use tokio::net::{TcpSocket, TcpStream};
 
-    /// Calls a port on which `serve` handles the connection, or on which nothing listens. It is given an expired certificate.
+    /// Calls a local port, and classifies the failure. If `is_listening`, `serve` handles the
+    /// connection, and gets an expired certificate that it can present.
     async fn failure(
         is_listening: bool,
         serve: impl AsyncFnOnce(&mut TcpStream, &Issued),
@@ -188,6 +192,7 @@ mod tests {
             ),
             (rustls::AlertDescription::UnknownCA, CallFailure::Other),
         ] {
+            // A TLS record with a fatal alert.
             let record = [21, 3, 3, 0, 2, 2, u8::from(alert)];
             let refused = failure(true, async |stream, _| {
                 stream.write_all(&record).await.unwrap()

@@ -24,12 +24,14 @@ pub struct Discovery<'a> {
     pub transport: &'a GrpcTransport,
     /// The `IP:PORT` of this server's peer port.
     pub own_address: &'a str,
-    /// The hosts of the `join` setting, with IPv6 addresses in brackets.
+    /// The hosts of the `join` setting, which lists the servers to contact. IPv6 addresses are in
+    /// brackets.
     pub hosts: Vec<String>,
 }
 
 impl Discovery<'_> {
-    /// Probes the other members until it is dropped. An ordinary start has finished before the first probe.
+    /// Probes the other members until the future is dropped. The first probe is delayed, so that a
+    /// server that reaches its quorum at once sends none.
     pub async fn run(&self) -> Infallible {
         loop {
             sleep(INTERVAL).await;
@@ -68,7 +70,8 @@ impl Discovery<'_> {
         }
     }
 
-    /// Returns the address if the member responds there. It uses a connection of its own, so that Raft's stay open.
+    /// Returns the address if the member responds there. The probe has its own transport, because a
+    /// call to another address would replace Raft's pooled connection to the member.
     async fn probe(&self, to: Target) -> Option<String> {
         let transport = GrpcTransport::new();
         transport.speak_as(self.store.identity(), self.transport.tls()?);

@@ -1,4 +1,5 @@
-//! Classifies a failed call to another server, for the diagnosis of wrong clocks.
+//! Classifies a failed call to another server. Servers renew their certificates by themselves, so
+//! one that is refused as expired suggests a wrong clock.
 
 use std::error::Error;
 
@@ -40,7 +41,9 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
     std::iter::successors(Some(error), |&error| error.source())
 }
 
-/// In TLS 1.3 the alert follows the client's handshake, so h2 reads it, and h2 keeps only the text of an I/O error.
+/// Whether the peer sent the TLS alert `CertificateExpired`. In TLS 1.3 that alert arrives after
+/// the client has finished its handshake, so the h2 crate is the one that reads it. h2 keeps only
+/// the text of an I/O error, which is why this compares text.
 fn has_expiry_alert(status: &Status) -> bool {
     let alert = rustls::Error::AlertReceived(AlertDescription::CertificateExpired).to_string();
     causes(status).any(|cause| cause.to_string().contains(&alert))

@@ -1,5 +1,5 @@
-//! Reassembles an incoming snapshot frame by frame, and keeps a partial one so that the leader can resume
-//! it after a broken connection.
+//! Reassembles an incoming Raft snapshot frame by frame, and keeps a partial one so that the leader
+//! can resume it after a broken connection.
 //!
 //! Only one transfer is kept: a newer one replaces an older one. A transfer that is not resumed within
 //! [`KEEP`] is discarded.
@@ -47,7 +47,8 @@ impl Incoming {
             .map_or(0, |transfer| transfer.frames)
     }
 
-    /// Starts or resumes a transfer at frame `from`. A new one shares unchanged objects with `current`.
+    /// Starts or resumes a transfer at frame `from`. To save memory, a new transfer shares
+    /// unchanged objects with `current`, this server's present state.
     pub fn begin(&self, id: &[u8], from: u64, current: &Snapshot) -> Result<Transfer, PartError> {
         let known = self.0.lock().take().filter(|transfer| transfer.id == id);
         let transfer = known.unwrap_or_else(|| Transfer {
@@ -106,7 +107,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_broken_transfer_goes_on_where_it_stopped_but_not_for_ever() {
+    async fn an_interrupted_transfer_can_be_resumed_until_it_expires() {
         let incoming = Incoming::default();
         let empty = Snapshot::detached([]);
         assert_eq!(incoming.arrived(b"a"), 0);
@@ -115,7 +116,7 @@ mod tests {
             Err(PartError::Gap { asked: 3, have: 0 })
         ));
         let mut transfer = incoming.begin(b"a", 0, &empty).unwrap();
-        assert!(transfer.push(&[0; 20]).is_err(), "no frame of a snapshot");
+        assert!(transfer.push(&[0; 20]).is_err(), "the frame is invalid");
         let mut transfer = incoming.begin(b"a", 0, &empty).unwrap();
         transfer.frames = 4;
         incoming.keep(transfer);

@@ -24,6 +24,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Tracks the streams that this server receives from leaders.
 #[derive(Clone)]
 pub(crate) struct LeaderStreams {
+    /// This server's own Raft replica.
     peer: Peer,
     /// The IDs of the servers that are being probed. Several streams break at once, and one probe is enough.
     probing: Arc<Mutex<BTreeSet<u64>>>,
@@ -48,6 +49,7 @@ impl LeaderStreams {
         }
     }
 
+    /// Returns the guard for a new stream from the server with the ID `from`.
     pub fn from(&self, from: u64) -> LeaderStream {
         LeaderStream {
             leader_streams: self.clone(),
@@ -73,7 +75,7 @@ impl Drop for LeaderStream {
         }
         let probe = LeaderProbe {
             probing: self.leader_streams.probing.clone(),
-            at: self.from,
+            leader_id: self.from,
         };
         let peer = self.leader_streams.peer.clone();
         self.leader_streams.probes.begin(probe_leader(peer, probe));
@@ -83,17 +85,17 @@ impl Drop for LeaderStream {
 /// Marks a server as being probed until it is dropped, even if the probe never runs.
 struct LeaderProbe {
     probing: Arc<Mutex<BTreeSet<u64>>>,
-    at: u64,
+    leader_id: u64,
 }
 
 impl Drop for LeaderProbe {
     fn drop(&mut self) {
-        self.probing.lock().remove(&self.at);
+        self.probing.lock().remove(&self.leader_id);
     }
 }
 
 async fn probe_leader(peer: Peer, probe: LeaderProbe) {
-    let from = probe.at;
+    let from = probe.leader_id;
     for _ in 0..PROBE_ATTEMPTS {
         let Some(leader) = peer.leader().filter(|leader| leader.id == from) else {
             return;
@@ -129,9 +131,9 @@ mod tests {
         let probes = LeaderProbes::new(CancellationToken::new());
         let store = Store::memory().await.unwrap();
         let leader_streams = LeaderStreams::new(store.peer(), probes.clone());
-        for (broken_off, under_way) in [(9, 1), (9, 1), (8, 2), (9, 2)] {
-            drop(leader_streams.from(broken_off));
-            assert_eq!(probes.count(), under_way);
+        for (leader_id, running_probes) in [(9, 1), (9, 1), (8, 2), (9, 2)] {
+            drop(leader_streams.from(leader_id));
+            assert_eq!(probes.count(), running_probes);
         }
         while probes.count() > 0 {
             tokio::task::yield_now().await;
@@ -141,7 +143,11 @@ mod tests {
         drop(ended);
         assert_eq!(probes.count(), 0);
         drop(leader_streams.from(9));
-        assert_eq!(probes.count(), 1, "once the other has ended");
+        assert_eq!(
+            probes.count(),
+            1,
+            "the leader is probed again after the first probe"
+        );
     }
 
     #[tokio::test]

@@ -1,4 +1,7 @@
-//! Serves the peer port until the server stops, and probes leaders whose stream broke.
+//! Serves the peer port, where a cluster's servers call each other, until the server stops.
+//!
+//! It also owns the tasks that *probe* a leader: when the leader's replication stream breaks, such
+//! a task connects to the leader to find out whether its process has exited.
 
 use crate::acceptor::{self, Acceptor};
 use crate::client::GrpcTransport;
@@ -47,8 +50,8 @@ impl PortCertificate {
     }
 }
 
-/// The tasks that probe a leader after its stream broke. They outlive their calls, and stop with
-/// the listener.
+/// The tasks that probe a leader after its stream broke. They outlive the broken gRPC call, and
+/// stop with the listener.
 #[derive(Clone)]
 pub(crate) struct LeaderProbes {
     tasks: TaskTracker,
@@ -173,6 +176,7 @@ pub fn serve(
             .await
             .is_some()
         {
+            // Discard a partly received snapshot that the leader has not resumed.
             incoming.expire();
         }
     });

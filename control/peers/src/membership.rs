@@ -1,5 +1,8 @@
 //! Admits, promotes and removes servers, and transfers the leadership. Any server takes such a request, and forwards
 //! it to the leader.
+//!
+//! Admission and removal change both the Raft membership and the *roster*, the datastore's record
+//! of every server that has ever joined.
 
 use crate::call::refuses;
 use crate::client::GrpcTransport;
@@ -199,7 +202,7 @@ async fn pause_before_retry(deadline: Instant) -> Result<(), MembershipError> {
 
 /// A joining server exits when it is refused, so a conflict with another membership change is reported as a retryable
 /// error.
-fn not_admitted(error: MemberError) -> MembershipError {
+fn admission_error(error: MemberError) -> MembershipError {
     match error {
         MemberError::Busy => MembershipError::Unreached(error.to_string()),
         error => error.into(),
@@ -207,7 +210,7 @@ fn not_admitted(error: MemberError) -> MembershipError {
 }
 
 impl LocalMembership<'_> {
-    fn leads(&self) -> Result<(), MembershipError> {
+    fn ensure_leader(&self) -> Result<(), MembershipError> {
         let store = &self.0.store;
         match store.leadership().borrow().as_ref() {
             Some(_) => Ok(()),
@@ -216,8 +219,9 @@ impl LocalMembership<'_> {
     }
 
     pub async fn admit(&self, member: &Member) -> Result<Admission, MembershipError> {
-        self.leads()?;
+        self.ensure_leader()?;
         let store = &self.0.store;
+        // Refuse a server whose release cannot read the log entry formats that the cluster uses.
         store.fits(member.id, member.supports())?;
         roster::write(store, member)
             .await
@@ -231,7 +235,7 @@ impl LocalMembership<'_> {
         store
             .admit(member.id, &member.peer_address, member.supports())
             .await
-            .map_err(not_admitted)?;
+            .map_err(admission_error)?;
         tracing::info!(server = member.id, name = %member.name, "admitted as a learner");
         match members.promote(member.id, Instant::now() + CATCH_UP).await {
             Ok(()) => {
@@ -239,12 +243,12 @@ impl LocalMembership<'_> {
                 Ok(Admission { voter: true })
             }
             Err(MemberError::Behind(_)) => Ok(Admission { voter: false }),
-            Err(error) => Err(not_admitted(error)),
+            Err(error) => Err(admission_error(error)),
         }
     }
 
     pub async fn remove(&self, id: u64) -> Result<(), MembershipError> {
-        self.leads()?;
+        self.ensure_leader()?;
         let store = &self.0.store;
         if id == store.identity().node {
             // A leader does not remove itself, since it could not report the result. It hands over, and the next
@@ -254,8 +258,9 @@ impl LocalMembership<'_> {
         }
         match store.members().remove(id).await {
             Ok(()) => {}
-            // The server was invited but never admitted, or was removed by a call whose response was lost.
-            Err(MemberError::Unknown(_)) if known(store, id)? => {}
+            // The server is on the roster but not in the Raft membership. Either it reserved an ID
+            // and was never admitted, or it was removed by a call whose response was lost.
+            Err(MemberError::Unknown(_)) if is_on_roster(store, id)? => {}
             Err(error) => return Err(error.into()),
         }
         roster::remove(store, id).await?;
@@ -264,18 +269,18 @@ impl LocalMembership<'_> {
     }
 
     pub async fn promote(&self, id: u64) -> Result<(), MembershipError> {
-        self.leads()?;
+        self.ensure_leader()?;
         let members = self.0.store.members();
         Ok(members.promote(id, Instant::now() + CATCH_UP).await?)
     }
 
     pub async fn lead(&self, to: Option<u64>) -> Result<u64, MembershipError> {
-        self.leads()?;
+        self.ensure_leader()?;
         let members = self.0.store.members();
         Ok(members.transfer(to, Instant::now() + LEADER_WITHIN).await?)
     }
 }
 
-fn known(store: &Store, id: u64) -> Result<bool, RosterError> {
+fn is_on_roster(store: &Store, id: u64) -> Result<bool, RosterError> {
     Ok(roster::find(&store.snapshot(), id)?.is_some())
 }

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A moved server repeats its announcement until it is registered.
+/// The lifetime of a redirect. It can be short, because a server that has moved keeps announcing
+/// its address until the membership has it.
 const TTL: Duration = Duration::from_secs(30);
 
 struct Redirect {

@@ -1,4 +1,6 @@
-//! Copies retired encryption keys between servers, so that each can open every snapshot of the cluster (ADR 75).
+//! Copies retired encryption keys between servers, so that each can decrypt every snapshot of the
+//! cluster (ADR 75). A key for encryption at rest is *retired* once a rotation has replaced it, but
+//! older snapshots still need it.
 
 use crate::client::GrpcTransport;
 use crate::connections::Lane;
@@ -18,12 +20,13 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// rotations.
 const MAX_KEYS: usize = 4096;
 
-/// Fetches each member's keys once, since later ones are distributed by their rotation. Never returns.
+/// Fetches the retired keys of each other member, and never returns. Once for each member is
+/// enough, because a later rotation sends its new key to every server.
 pub async fn follow(store: &Store, transport: &GrpcTransport) {
     let mut fetched = BTreeSet::new();
     loop {
         for member in others(store) {
-            let _round = caravel_supervisor::busy();
+            let _stall_guard = caravel_supervisor::busy();
             if !fetched.contains(&member.id) && fetch(transport, &member, store.keys_dir()).await {
                 fetched.insert(member.id);
             }
@@ -67,8 +70,8 @@ async fn try_fetch(transport: &GrpcTransport, from: &Target, dir: &Path) -> Resu
     on_disk(move || retired::add(&dir, &keys)).await
 }
 
-/// Returns this server's retired keys for a peer. It includes keys that are about to be retired, but neither the
-/// current key nor the next.
+/// Returns this server's retired keys for a peer. It includes older keys that are still in the key
+/// ring, but neither the current key nor the one that a rotation is introducing.
 pub(crate) async fn serve(store: &Store) -> Result<RetiredKeysResponse, Status> {
     let dir = store.keys_dir().to_owned();
     let all = on_disk(move || retired::all(&dir)).await?;

@@ -1,8 +1,9 @@
 //! The roster: a record of every server that has ever belonged to the cluster, stored in the datastore.
 //!
-//! openraft does not stop a server with a wiped disk from voting. So the roster binds each server ID to one
-//! *incarnation*, the random ID of a data directory. An ID is assigned only once, and a removed server keeps its
-//! record:
+//! openraft does not stop a server with a wiped disk from voting. So the roster binds each server
+//! ID to one *incarnation*, the random ID of a data directory. An ID is assigned only once, and a
+//! removed server keeps its record. For example, these three functions change the record of a
+//! fourth server:
 //!
 //! ```text
 //! invite:  id 4, incarnation 0
@@ -10,7 +11,7 @@
 //! remove:  id 4, incarnation 77, removed   all calls are refused
 //! ```
 //!
-//! No kind is stored under the roster's prefix, so no API request reads it.
+//! The roster's key prefix belongs to no API resource, so no API request can read it.
 
 use caravel_api::{Encoded, Key, KeyRange};
 use caravel_store::{Change, CommitError, Expect, Level, NoQuorum, Snapshot, Store, Txn};
@@ -34,13 +35,14 @@ pub struct Member {
     /// The random ID of its data directory, or 0 until it has one.
     pub incarnation: u64,
     pub removed: bool,
-    /// The highest feature level that it reported at its last start. 0 for a release from before levels.
+    /// The highest *level*, or version of the Raft log's entry formats, that it supported at its
+    /// last start. It is 0 for a release that does not report one.
     #[serde(default)]
     pub supports: u32,
 }
 
 impl Member {
-    /// The highest feature level that it supports.
+    /// The highest level that it supports.
     #[must_use]
     pub fn supports(&self) -> Level {
         Level::told(self.supports)
@@ -215,7 +217,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_number_is_given_once_and_goes_with_one_disk() {
+    async fn an_id_is_assigned_once_and_is_bound_to_one_disk() {
         let store = Store::memory().await.unwrap();
         let me = store.identity();
         let own = Member {

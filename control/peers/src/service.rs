@@ -1,4 +1,6 @@
-//! The server side of the peer protocol. It authenticates each call, and passes it to this replica.
+//! The gRPC service that a cluster's servers call on each other: Raft's RPCs, forwarded writes,
+//! encryption keys and membership changes. It authenticates each call, and passes it to this
+//! server's Raft replica.
 
 use crate::Caller;
 use crate::call::{malformed, stopped};
@@ -30,8 +32,11 @@ use tonic::{Request, Response, Status, Streaming};
 /// The gRPC service on the peer port.
 pub(crate) struct PeerService {
     pub membership: Membership,
+    /// This server's own Raft replica.
     pub peer: Peer,
+    /// A partly received snapshot, which the leader can resume.
     pub incoming: Arc<Incoming>,
+    /// Notices when a stream from the leader breaks, and then checks whether the leader has exited.
     pub leader_streams: LeaderStreams,
 }
 
@@ -48,9 +53,11 @@ impl PeerService {
         })
     }
 
-    /// As `check`, for a caller that replicates to this server.
+    /// Authenticates a caller that replicates to this server, and detects a rolled-back disk.
     ///
-    /// A disk that was rolled back to before the second server joined elects itself. Its log has then diverged from the cluster's.
+    /// If this server's disk was rolled back to a time when it was the only member, it has elected
+    /// itself, and its log has diverged from the cluster's. The sign is a call from a leader that
+    /// it has never heard of. This server then stops.
     fn check_leader<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         let caller = self.check(request)?;
         let store = self.membership.store();
@@ -394,8 +401,8 @@ impl PeerRpc for PeerService {
     ) -> Result<Response<AdmitResponse>, Status> {
         let caller = self.check(&request)?;
         let admit_request = request.into_inner();
-        // A server that asks on behalf of another is forwarding the request to the leader, so it is not forwarded
-        // again.
+        // If the caller is not the joining server, it has already forwarded this request. Do not
+        // forward it a second time.
         let on_behalf = admit_request.id != caller.from;
         let member = Member {
             id: admit_request.id,
@@ -456,8 +463,10 @@ mod tests {
     async fn an_entry_of_a_later_release_stops_this_server() {
         let store = Store::memory().await.unwrap();
         let (peer, status) = (store.peer(), store.status());
-        let place = store.place();
-        let (last, vote) = (place.last.unwrap(), place.vote.unwrap());
+        let position = store.place();
+        let (last, vote) = (position.last.unwrap(), position.vote.unwrap());
+        // This command raises the version of the log's formats. It is encoded as an entry of
+        // version 2.
         let raise = Command::Raise(Raise {
             epoch: Epoch { term: 1, node: 2 },
             to: Level(2),
@@ -474,7 +483,8 @@ mod tests {
         let mut body = wire::encode(&request);
         assert!(decode_from_leader::<AppendEntriesRequest<TypeConfig>>(&peer, &body).is_ok());
         assert!(store.status().healthy);
-        // A log id, a kind, an epoch and the level come after the entry's version.
+        // Find the entry's version byte. It is followed by the log ID (24 bytes), the kind of entry
+        // (1), and the command's `epoch` (16) and `to` (4).
         let version = body.len() - (24 + 1 + 16 + 4) - 1;
         assert_eq!(body[version], 2);
         body[version] = 3;

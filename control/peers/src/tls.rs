@@ -36,7 +36,8 @@ impl PeerTls {
     }
 }
 
-/// Accepts the certificates that were issued to server `id`. Its name is not enough: earlier releases signed any name for a node.
+/// Accepts the certificates that were issued to server `id`. Checking the DNS name is not enough,
+/// because earlier releases signed a node's serving certificate for any name that it requested.
 fn only_server(
     id: u64,
     ca: &str,
@@ -57,8 +58,9 @@ fn only_server(
     }))
 }
 
-/// Learns the time from a peer's verified certificate if this machine's clock is unset. Peers may refuse this server's
-/// old certificate, and it needs a later time to issue a new one.
+/// If this machine's clock is not set, advances the *signing time*, with which this server dates
+/// new certificates, to the issue date of a peer's verified certificate. This server's own
+/// certificate may have expired, and a new one that is dated too early would be refused as well.
 fn learn_time(verified: &[u8]) {
     if signing_time::is_impossible(caravel_api::clock::machine())
         && let Some(validity) = Validity::of_der(verified)
@@ -100,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_speaks_with_servers_only() {
+    fn a_server_trusts_only_the_certificate_of_the_server_that_it_calls() {
         let authority = Authority::create(DEFAULT_ISSUER).unwrap();
         let (_, request) = signing_request("server").unwrap();
         // The first release signed such a certificate for any holder of a node's join token.
@@ -109,7 +111,7 @@ mod tests {
             .unwrap();
         let name = ServerName::try_from(peer_name(7)).unwrap();
         let verifier = only_server(7, &authority.ca_pem()).unwrap();
-        for (certificate, believed) in [
+        for (certificate, is_accepted) in [
             (authority.issue_peer(7).unwrap().cert_pem, true),
             (authority.issue_peer(8).unwrap().cert_pem, false),
             (node, false),
@@ -117,7 +119,7 @@ mod tests {
         ] {
             let leaf = &parse_pem(&certificate)[0];
             let result = verifier.verify_server_cert(leaf, &[], &name, &[], UnixTime::now());
-            assert_eq!(result.is_ok(), believed, "{result:?}");
+            assert_eq!(result.is_ok(), is_accepted, "{result:?}");
         }
     }
 }

@@ -1,4 +1,8 @@
-//! Three servers over real sockets and mutual TLS: they form, agree, survive their leader, and refuse strangers.
+//! Tests three servers over real sockets and mutual TLS: they form a cluster, replicate, survive
+//! the loss of their leader, and refuse unauthorized callers.
+//!
+//! A *level* is a version of the Raft log's entry formats. An *incarnation* is the random ID of a
+//! server's data directory, and the *roster* records it for every server that has joined.
 #![allow(clippy::disallowed_methods)]
 
 use caravel_api::{Encoded, Key};
@@ -120,7 +124,7 @@ impl Server {
 }
 
 /// Three voters of one cluster.
-async fn three(authority: &Authority) -> Vec<Server> {
+async fn three_voters(authority: &Authority) -> Vec<Server> {
     let first = Server::start(authority, 1, None).await;
     let me = first.store.identity();
     let own = Member {
@@ -136,31 +140,35 @@ async fn three(authority: &Authority) -> Vec<Server> {
         assert_eq!(id, expected);
         let server = Server::start(authority, id, Some(me.cluster)).await;
         // Any server takes the request. The second server must forward it to the leader.
-        let by = servers.last().unwrap().target();
-        let answer = server.transport.admit(&by, server.request()).await.unwrap();
-        assert!(answer.voter);
+        let receiver = servers.last().unwrap().target();
+        let response = server
+            .transport
+            .admit(&receiver, server.request())
+            .await
+            .unwrap();
+        assert!(response.voter);
         servers.push(server);
     }
     servers
 }
 
-async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let end = Instant::now() + WITHIN;
-    while !holds().await {
+    while !condition().await {
         assert!(Instant::now() < end, "{what}");
         sleep(Duration::from_millis(20)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_server_serves_and_the_rest_go_on_without_the_leader() {
+async fn any_server_accepts_writes_and_the_followers_survive_the_leader() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
-    let mut servers = three(&authority).await;
+    let mut servers = three_voters(&authority).await;
     servers[2].write("by-a-follower").await;
     for server in &servers {
         assert!(server.reads("by-a-follower").await);
     }
-    // More than fits the log's first messages, so that appends really stream.
+    // Write more entries than fit into the first few messages, so that appends are really streamed.
     for n in 0..200 {
         servers[n % 3].write(&format!("many-{n}")).await;
     }
@@ -192,15 +200,15 @@ async fn any_server_serves_and_the_rest_go_on_without_the_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_is_handed_over_and_a_removed_server_is_told() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
-    let servers = three(&authority).await;
-    let by = Membership::new(servers[1].store.clone(), servers[1].transport.clone());
-    assert_eq!(by.lead(Some(3)).await.unwrap(), 3);
+    let servers = three_voters(&authority).await;
+    let membership = Membership::new(servers[1].store.clone(), servers[1].transport.clone());
+    assert_eq!(membership.lead(Some(3)).await.unwrap(), 3);
     eventually("server 3 leads", async || {
         servers[1].store.status().leader == Some(3)
     })
     .await;
     // The leader itself is removed: another takes over first.
-    by.remove(3).await.unwrap();
+    membership.remove(3).await.unwrap();
     eventually("two voters are left", async || {
         servers[0].store.status().voters == [1, 2]
     })
@@ -225,7 +233,7 @@ async fn leadership_is_handed_over_and_a_removed_server_is_told() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leader_follows_a_server_to_its_new_address() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
-    let mut servers = three(&authority).await;
+    let mut servers = three_voters(&authority).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let moved = &mut servers[2];
     moved.address = listener.local_addr().unwrap().to_string();
@@ -247,7 +255,7 @@ async fn the_leader_follows_a_server_to_its_new_address() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_that_have_all_moved_find_each_other() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
-    let mut servers = three(&authority).await;
+    let mut servers = three_voters(&authority).await;
     // No other test uses this address, so its ports are free.
     for moved in &mut servers {
         moved.address = moved.address.replace("127.0.0.1", "127.0.77.2");
@@ -255,7 +263,8 @@ async fn servers_that_have_all_moved_find_each_other() {
         let served = serve(listener, &moved.tls, &moved.store, moved.transport.clone()).unwrap();
         std::mem::replace(&mut moved.served, served).stop().await;
     }
-    // The founder has no `join`, and depends on the others' announcements.
+    // The first server has no `join` setting with hosts to probe. It learns the new addresses when
+    // the other two probe it.
     let [second, third] = [&servers[1], &servers[2]].map(|server| Discovery {
         store: &server.store,
         transport: &server.transport,
@@ -279,7 +288,7 @@ async fn servers_that_have_all_moved_find_each_other() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_collects_the_retired_keys_of_all_others() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
-    let servers = three(&authority).await;
+    let servers = three_voters(&authority).await;
     let Server {
         store, transport, ..
     } = &servers[2];
@@ -296,9 +305,9 @@ async fn a_server_collects_the_retired_keys_of_all_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_and_refilled_disks_are_refused() {
+async fn foreign_certificates_and_wiped_disks_are_refused() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
-    let servers = three(&authority).await;
+    let servers = three_voters(&authority).await;
     let cluster = servers[0].store.identity().cluster;
     let to = servers[0].target();
     // A certificate of another cluster's CA.
@@ -319,8 +328,8 @@ async fn strangers_and_refilled_disks_are_refused() {
     let wiped = Server::start(&authority, 2, Some(cluster)).await;
     let refused = wiped.transport.keys(&to).await.unwrap_err();
     assert!(refused.message().contains("a different disk"), "{refused}");
-    let mut lies = servers[1].store.identity();
-    lies.node = 3;
+    let mut false_identity = servers[1].store.identity();
+    false_identity.node = 3;
     let issued = authority.issue_peer(2).unwrap();
     let tls = PeerTls {
         ca: authority.ca_pem(),
@@ -328,7 +337,7 @@ async fn strangers_and_refilled_disks_are_refused() {
         key: issued.key_pem,
     };
     let liar = GrpcTransport::new();
-    liar.speak_as(lies, tls);
+    liar.speak_as(false_identity, tls);
     let refused = liar.keys(&to).await.unwrap_err();
     assert!(refused.message().contains("server 2's"), "{refused}");
     // An authenticated server gets the keys.
@@ -354,17 +363,20 @@ async fn strangers_and_refilled_disks_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_level_rises_by_what_servers_say_and_an_older_one_is_not_admitted() {
+async fn the_level_rises_to_what_all_servers_support_and_an_older_server_is_not_admitted() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
-    let servers = three(&authority).await;
+    let servers = three_voters(&authority).await;
     let cluster = servers[0].store.identity().cluster;
-    let leader = servers.iter().find(|one| one.store.status().leads).unwrap();
+    let leader = servers
+        .iter()
+        .find(|server| server.store.status().leads)
+        .unwrap();
     let mut reports = BTreeMap::from([(leader.store.identity().node, leader.store.supports())]);
     for server in &servers {
         if let Ok(seen) = leader.transport.observe(&server.target()).await {
-            let said = (Level::told(seen.supports), Level::told(seen.level));
-            assert_eq!(said, (Level::HIGHEST, Level::FIRST));
-            reports.insert(server.store.identity().node, said.0);
+            let reported = (Level::told(seen.supports), Level::told(seen.level));
+            assert_eq!(reported, (Level::HIGHEST, Level::FIRST));
+            reports.insert(server.store.identity().node, reported.0);
         }
     }
     let epoch = leader.store.leadership().borrow().unwrap();
@@ -399,18 +411,18 @@ async fn the_level_rises_by_what_servers_say_and_an_older_one_is_not_admitted() 
         supports: Level::HIGHEST.0,
         ..old.request()
     };
-    let by = servers[1].target();
+    let receiver = servers[1].target();
     let (why, _) = tokio::join!(
         timeout(WITHIN, old.store.failure()),
-        timeout(WITHIN, old.transport.admit(&by, request))
+        timeout(WITHIN, old.transport.admit(&receiver, request))
     );
     let why = why.unwrap();
     assert!(why.contains("supports levels up to 1"), "{why}");
 }
 
-/// Starts a proxy to `to` that breaks its connection once, after `most` bytes. Returns its address and a count of the
-/// bytes sent.
-async fn breaks_once(to: String, most: usize) -> (String, Arc<AtomicUsize>) {
+/// Starts a proxy to `to` that breaks its connection once, after `break_after` bytes. Returns its
+/// address and a count of the bytes sent.
+async fn breaks_once(to: String, break_after: usize) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let sent = Arc::new(AtomicUsize::new(0));
@@ -419,22 +431,22 @@ async fn breaks_once(to: String, most: usize) -> (String, Arc<AtomicUsize>) {
         while let Ok((client, _)) = listener.accept().await {
             let (to, sent) = (to.clone(), counted.clone());
             tokio::spawn(async move {
-                let (mut asks, mut hears) = client.into_split();
+                let (mut from_client, mut to_client) = client.into_split();
                 let server = TcpStream::connect(to).await.unwrap();
-                let (mut answers, mut takes) = server.into_split();
-                let there = async {
+                let (mut from_server, mut to_server) = server.into_split();
+                let forward_requests = async {
                     let mut piece = vec![0; 16 << 10];
-                    while let Ok(size @ 1..) = asks.read(&mut piece).await {
-                        takes.write_all(&piece[..size]).await.unwrap();
+                    while let Ok(size @ 1..) = from_client.read(&mut piece).await {
+                        to_server.write_all(&piece[..size]).await.unwrap();
                         let before = sent.fetch_add(size, Ordering::Relaxed);
-                        if before < most && before + size >= most {
+                        if before < break_after && before + size >= break_after {
                             return;
                         }
                     }
                 };
                 tokio::select! {
-                    () = there => {}
-                    _ = tokio::io::copy(&mut answers, &mut hears) => {}
+                    () = forward_requests => {}
+                    _ = tokio::io::copy(&mut from_server, &mut to_client) => {}
                 }
             });
         }
@@ -443,11 +455,11 @@ async fn breaks_once(to: String, most: usize) -> (String, Arc<AtomicUsize>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_goes_on_where_its_connection_broke() {
+async fn a_snapshot_transfer_resumes_where_its_connection_broke() {
     const OBJECTS: usize = 24;
     const SIZE: usize = 1 << 20;
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
-    let servers = three(&authority).await;
+    let servers = three_voters(&authority).await;
     for n in 0..OBJECTS {
         let json = format!(
             r#"{{"metadata":{{"name":"large-{n}"}},"data":"{}"}}"#,
@@ -469,11 +481,11 @@ async fn a_snapshot_goes_on_where_its_connection_broke() {
         snapshot: state.image,
     };
     let vote = from.store.place().vote.unwrap();
-    let answer = from
+    let response = from
         .transport
         .snapshot(&target, vote, snapshot, RPCOption::new(WITHIN))
         .await;
-    answer.unwrap();
+    response.unwrap();
     // Only the data that was in flight when the connection broke is sent again.
     let sent = sent.load(Ordering::Relaxed);
     let all = OBJECTS * SIZE;
@@ -502,7 +514,7 @@ async fn silent_once(to: String) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_that_goes_silent_during_its_handshake_is_replaced() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
-    let servers = three(&authority).await;
+    let servers = three_voters(&authority).await;
     let to = Target {
         address: silent_once(servers[1].address.clone()).await,
         ..servers[1].target()
@@ -511,15 +523,17 @@ async fn a_connection_that_goes_silent_during_its_handshake_is_replaced() {
     transport.speak_as(servers[0].store.identity(), servers[0].tls.clone());
     let first = transport.observe(&to).await.unwrap_err();
     assert!(first.message().contains("in time"), "{first}");
-    let answered = timeout(WITHIN, transport.observe(&to)).await.unwrap();
-    answered.unwrap();
+    let retried = timeout(WITHIN, transport.observe(&to)).await.unwrap();
+    retried.unwrap();
 }
 
-/// This test's runtime has one thread, which bound the ports and made the first calls. It is blocked throughout the election.
+/// Raft and its connections must run on their own threads. This test's runtime has one thread,
+/// which bound the ports and made the first calls, and `recv_timeout` blocks it throughout the
+/// election.
 #[tokio::test]
 async fn a_leader_is_elected_while_all_workers_are_blocked() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
-    let mut servers = three(&authority).await;
+    let mut servers = three_voters(&authority).await;
     let leader = servers
         .iter()
         .position(|server| server.store.status().leads);
