@@ -1,4 +1,5 @@
-//! Snapshots of the datastore: listing, scheduled saving, verification and restore (ADR 95).
+//! Snapshots of the datastore, also called backups: listing, scheduled saving, verification and
+//! restore (ADR 95).
 //!
 //! A *trial restore* restores a snapshot into a scratch directory and opens the result. If that succeeds, the snapshot
 //! is *proven*. Only a proven snapshot lets retention delete older ones that may be good.
@@ -69,7 +70,7 @@ pub fn list(dir: &Path) -> Result<Vec<BackupFile>> {
         });
     }
     let age = |head: &BackupHead| (head.created, head.revision);
-    found.sort_by_key(|one| (one.head.as_ref().map(age), one.path.clone()));
+    found.sort_by_key(|file| (file.head.as_ref().map(age), file.path.clone()));
     Ok(found)
 }
 

@@ -1,4 +1,6 @@
-//! Replaces a stopped server's datastore with that of a new cluster, atomically (ADR 50).
+//! Atomically replaces a stopped server's datastore, as a restore or a cluster reset does (ADR 50).
+//! The result is a new cluster with one member, so the server's *enrollment* is replaced too. That
+//! is the set of files that say which member of which cluster this server is.
 //!
 //! The new store is written to `db.part` and opened. Renaming that to `db.committed` commits the replacement: after a
 //! crash, whoever locks the directory next completes the remaining steps. After an error, all steps are undone instead.
@@ -38,7 +40,8 @@ const PARTIAL: &str = "db.part";
 const COMMITTED: &str = "db.committed";
 const PARTIAL_INSIDE: &str = "db/restore.part";
 const COMMITTED_INSIDE: &str = "db/restore.committed";
-/// The entries of a store's directory. Without the guard, the others do not open, so it is moved first.
+/// The entries of a store's directory. `guard` is moved first: a store does not open without that
+/// file, so a crash cannot leave a half-moved store that looks valid.
 const STORE_FILES: [&str; 3] = ["guard", "sled", "settings.json"];
 
 /// The records that a new cluster does not inherit: the old one's members, and its pending key rotation.
@@ -114,7 +117,8 @@ impl<'a> Datastore<'a> {
         self.ensure_stopped()?;
         let db = self.path(CURRENT);
         let is_mount = self.is_mount()?;
-        // The administrator has prepared another disk for the store.
+        // An empty mount point or symlink means that the administrator wants the store on another
+        // disk, so it is written inside `db`. `is_begun` says whether a directory contains a store.
         let is_inside = (is_mount || db.is_symlink()) && !caravel_store::is_begun(&db);
         ensure!(
             is_inside || !is_mount,
@@ -174,12 +178,15 @@ impl<'a> Datastore<'a> {
         keys: Option<&Path>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<String> {
-        // Using the time as the generation orders two restores of the same snapshot.
+        // A cluster's generation orders it after the cluster that it was restored from. Using the
+        // current time also orders two restores of the same snapshot.
         backup.min_generation = u64::try_from(caravel_api::time::now().as_second()).unwrap_or(0);
         backup.first_revision = Some(revision::first(
             backup.head.revision,
             caravel_api::clock::system(),
         ));
+        // Read the cluster's settings during the restore, to write this server's cache of them
+        // below.
         backup.capture.push(Cache::source());
         let mut store = self.store(name);
         if let Some(keys) = keys {
@@ -198,7 +205,8 @@ impl<'a> Datastore<'a> {
         Ok(restored.cluster)
     }
 
-    /// Completes a replacement that was interrupted. Release 0.5.0 committed a store before it opened it, so that may fail.
+    /// Completes a replacement that was interrupted. Release 0.5.0 committed a store without
+    /// opening it first, so the store may be unusable. It is then set aside.
     fn resume(&self, committed: &str) -> Result<()> {
         self.ensure_stopped()?;
         let is_inside = committed == COMMITTED_INSIDE;
@@ -250,7 +258,7 @@ impl<'a> Datastore<'a> {
             enrollment.put_back()?;
             self.rename(committed, partial)?;
         }
-        // This first frees the space that the keys may need.
+        // Delete the new store first, because writing the old keys back may need its disk space.
         self.remove_partial()?;
         keys.put_back()
     }

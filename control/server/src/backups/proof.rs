@@ -1,6 +1,7 @@
 //! Records the outcome of a snapshot's trial restore in the hidden file `.NAME.proof` beside it (ADR 95).
 //!
-//! The record has the snapshot's length and final checksum, so it says nothing about another file that takes the name.
+//! A *trial restore* tests a snapshot by restoring it into a scratch directory. The record has the
+//! snapshot's length and checksum, so it is ignored if a different file later takes the same name.
 
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -24,7 +25,7 @@ pub enum Proof {
 #[derive(Serialize, Deserialize)]
 struct Record {
     bytes: u64,
-    /// The last 32 bytes of the snapshot, in hexadecimal.
+    /// The checksum that a snapshot stores in its last 32 bytes, in hexadecimal.
     checksum: String,
     failure: Option<String>,
 }

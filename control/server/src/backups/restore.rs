@@ -11,13 +11,15 @@ use std::path::{Path, PathBuf};
 #[derive(Clone, Copy, Debug)]
 pub struct Restore<'a> {
     pub file: &'a Path,
-    /// A directory with the keys that the backup is encrypted with, where this machine has none.
+    /// A directory with the keys that the snapshot is encrypted with. The default is this
+    /// machine's.
     pub keys: Option<&'a Path>,
     /// Whether an existing datastore is moved aside. Otherwise it is an error.
     pub replace: bool,
 }
 
-/// Replaces the datastore that `config` names. The server must not run. Returns the new path of the old store, if there was one.
+/// Replaces the datastore that `config` names. The server must be stopped. Returns the snapshot's
+/// header, and the path to which the old datastore was moved, if there was one.
 ///
 /// # Errors
 /// The backup is damaged or encrypted with other keys, a datastore exists without `replace`, or a server has it open.
@@ -29,7 +31,8 @@ pub fn restore(
     let own_keys = config.etc_dir.join("keys");
     let backup = open(options.file, options.keys.unwrap_or(&own_keys))?;
     let head = backup.head.clone();
-    let missing = Vec::from_iter(config.data_dir.ancestors().take_while(|dir| !dir.exists()));
+    // The directories that do not exist yet. They are removed again if the restore fails.
+    let created_dirs = Vec::from_iter(config.data_dir.ancestors().take_while(|dir| !dir.exists()));
     let datastore = Datastore::lock(config)?;
     let db = datastore.current().dir;
     ensure!(
@@ -40,7 +43,7 @@ pub fn restore(
     let mut progress = |objects| progress(objects, head.objects);
     let replaced = datastore.replace(backup, options.keys, &mut progress);
     if replaced.is_err() {
-        _ = missing.into_iter().try_for_each(std::fs::remove_dir);
+        _ = created_dirs.into_iter().try_for_each(std::fs::remove_dir);
     }
     Ok((head, replaced?))
 }

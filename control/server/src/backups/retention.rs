@@ -1,7 +1,8 @@
 //! Decides which of a server's local snapshots are deleted, and deletes them.
 //!
-//! Only a proven snapshot causes good ones to be deleted, so the newest proven one always stays. A snapshot whose trial
-//! restore failed replaces only earlier failed ones.
+//! A snapshot is *proven* if a trial restore of it into a scratch directory succeeded. A new proven
+//! snapshot deletes older ones beyond the retention count, so the newest proven one always stays. A
+//! new snapshot that is not proven deletes only earlier ones whose trial failed.
 
 use super::{BackupFile, Proof, file_name, list, proof};
 use anyhow::{Context as _, Result};
@@ -11,7 +12,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Deletes the snapshots in `dir` that the one just saved displaces.
+/// Deletes the snapshots in `dir` that are no longer needed now that `newest` has been saved.
 pub(super) fn apply(dir: &Path, newest: &BackupHead, is_proven: bool, keep: usize) -> Result<()> {
     for old in surplus(&list(dir)?, newest, is_proven, keep) {
         tracing::info!(path = %old.display(), "deleting a snapshot beyond snapshot-retention");
@@ -21,10 +22,11 @@ pub(super) fn apply(dir: &Path, newest: &BackupHead, is_proven: bool, keep: usiz
     Ok(())
 }
 
-/// The files to delete so that `keep` snapshots of `newest`'s schedule remain, always including `newest`. Renamed files
-/// are never deleted.
+/// Returns the files to delete so that `keep` snapshots remain, always including `newest`. It
+/// considers only those that the same server of the same cluster scheduled, and never a renamed
+/// file.
 ///
-/// They are ordered by revision, since the clock may have been wrong.
+/// A snapshot's age is judged by its revision, since the clock may have been wrong.
 fn surplus<'a>(
     found: &'a [BackupFile],
     newest: &BackupHead,
@@ -54,7 +56,8 @@ fn surplus<'a>(
         .collect()
 }
 
-/// The sizes of the files that look scheduled, but that no schedule of `cluster` deletes.
+/// Returns the sizes of the files that have a standard snapshot name but that retention never
+/// deletes, because they are manual or belong to another cluster.
 fn unmanaged(found: &[BackupFile], cluster: &str) -> Vec<u64> {
     let is_unmanaged = |file: &&BackupFile| {
         file.head.as_ref().is_some_and(|head| {
@@ -80,10 +83,11 @@ pub(super) async fn unmanaged_notice(dir: PathBuf, cluster: &str) -> Option<Warn
     (count > 0).then(|| Warning::notice(message, remedy))
 }
 
-/// Deletes the files of saves that a crash interrupted. A recent one may be another process's, in a shared directory.
+/// Deletes the files of saves that a crash interrupted. Recent files are kept, because another
+/// process may still be writing them in a shared directory.
 pub(super) fn remove_partial(dir: &Path) {
     caravel_host::files::remove_abandoned(dir);
-    // Earlier releases named them differently.
+    // Earlier releases named their partial files `caravel-*.snapshot.part`.
     for file in fs::read_dir(dir).into_iter().flatten().flatten() {
         let name = file.file_name().to_string_lossy().into_owned();
         let modified = file.metadata().and_then(|metadata| metadata.modified());
@@ -123,6 +127,8 @@ mod tests {
 
     #[test]
     fn retention_deletes_only_its_own_schedule_and_ignores_the_clock() {
+        // The columns: the cluster, the ID of the scheduling server, the creation time, the
+        // revision.
         let heads = [
             ("c", Some(1), 1, 30),
             ("c", Some(1), 2, 40),
@@ -147,6 +153,7 @@ mod tests {
         let mut all = Vec::from(heads.clone().map(|head| file(file_name(&head), Some(head))));
         all.push(file("caravel-0-0.snapshot".into(), None));
         assert_eq!(unmanaged(&all, "c").len(), 2);
+        // `newest` and `deleted` are indexes into `heads`.
         for (newest, keep, deleted) in [
             (1, 3, &[][..]),
             (1, 2, &[2]),
@@ -164,7 +171,8 @@ mod tests {
 
     #[test]
     fn only_a_proven_snapshot_displaces_one_that_may_be_good() {
-        // The files from old to new: Proven, Failed or Unchecked.
+        // `files` has one letter for each snapshot, oldest first: Proven, Failed or Unchecked.
+        // `deleted` has indexes into it.
         for (files, keep, deleted) in [
             ("PF", 1, &[][..]),
             ("UUUF", 1, &[]),

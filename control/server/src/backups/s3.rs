@@ -110,7 +110,8 @@ impl Remote {
         Ok(file)
     }
 
-    /// Deletes the scheduled backups of `newest`'s cluster and server beyond the retention.
+    /// Deletes the oldest scheduled backups of `newest`'s cluster and server, beyond the number
+    /// that is configured to be kept.
     pub(super) async fn expire(&self, newest: &Name) -> Result<()> {
         let names = self.list().await?.into_iter().map(|stored| stored.name);
         for name in name::expired(names.collect(), newest, self.config.retention) {

@@ -1,4 +1,9 @@
-//! Saves a snapshot every `snapshot-interval`, proves it, applies the retention, and reports what failed.
+//! Saves a snapshot of the datastore every `snapshot-interval`, tests it, deletes old snapshots,
+//! and reports what failed.
+//!
+//! The test is a *trial restore*: the snapshot is restored into a scratch directory, and the result
+//! is opened. A snapshot that passes is *proven*, and a [`Proof`] is the recorded outcome. Only a
+//! proven snapshot causes older ones that may be good to be deleted.
 
 use super::upload::{self, Saved};
 use super::{Proof, S3Config, file_name, open, retention, scratch, verify};
@@ -20,7 +25,8 @@ use tokio_util::sync::CancellationToken;
 
 /// The wait after a snapshot could not be saved.
 const RETRY: Duration = Duration::from_secs(300);
-/// The wait after a snapshot could not be proven. Each attempt writes all objects twice, and uploads them.
+/// The wait after a snapshot could not be proven. It is long because each attempt is expensive: it
+/// writes a snapshot, restores it, and uploads it.
 const RETRY_UNPROVEN: Duration = Duration::from_secs(3600);
 /// A save that takes longer has stalled. The directory may be on a slow network file system.
 const SAVE_LIMIT: Duration = Duration::from_secs(1800);
@@ -33,7 +39,8 @@ pub(crate) struct Schedule {
     server: String,
     dir: PathBuf,
     keys: PathBuf,
-    /// The directories for a trial restore, in order of preference. The first is where a real one would be written.
+    /// The directories for a trial restore, in order of preference. The data directory comes first,
+    /// because a real restore would write there.
     scratch: Vec<PathBuf>,
     interval: Duration,
     retention: usize,
@@ -60,7 +67,8 @@ pub(crate) async fn follow(api: Arc<ApiServer>, schedule: Schedule) {
     let (dir, cluster) = (schedule.dir.clone(), api.store().identity().cluster);
     let earlier = caravel_host::try_spawn_blocking(move || upload::newest(&dir, cluster));
     let mut earlier = earlier.await.unwrap_or_default();
-    // Its name in the bucket depends on the proof.
+    // The newest snapshot of an earlier run may not be uploaded yet. Its name in the bucket says
+    // whether it is proven, so run its trial restore first if it has not had one.
     if let Some(earlier) = &mut earlier
         && earlier.proof == Proof::Unchecked
         && schedule.bucket.is_some()
@@ -93,7 +101,8 @@ impl Schedule {
         }
     }
 
-    /// The first snapshot is saved after a tenth of the interval, so that a server that restarts often has some.
+    /// The first snapshot is saved after a tenth of the interval, so that a server that restarts
+    /// often still saves snapshots.
     async fn keep_saving(&self, events: &Recorder, newest: watch::Sender<Option<Saved>>) {
         let earlier = newest.borrow().as_ref().and_then(unproven);
         let mut warnings = Vec::from_iter(earlier.map(unproven_warning));
@@ -138,7 +147,7 @@ impl Schedule {
         }
     }
 
-    /// Saves and proves a snapshot now, and deletes those that it displaces.
+    /// Saves and proves a snapshot now, and deletes the older ones that are no longer needed.
     pub(super) async fn save(&self, store: &Store) -> Result<Saved> {
         let created = caravel_api::time::now().as_second().unsigned_abs();
         let (head, pieces) = store.backup(created, Some(store.identity().node)).await?;
@@ -174,14 +183,15 @@ impl Schedule {
         let (file, keys, parents) = (file.to_owned(), self.keys.clone(), self.scratch.clone());
         let stopped = CancellationToken::new();
         let _stop = stopped.clone().drop_guard();
-        let _round = caravel_supervisor::busy_for(PROOF_LIMIT + SAVE_LIMIT);
+        let _stall_guard = caravel_supervisor::busy_for(PROOF_LIMIT + SAVE_LIMIT);
         let proof = caravel_host::try_spawn_blocking(move || {
             let record = |proof: &Proof| {
                 if let Err(error) = proof.save(&file) {
                     tracing::warn!(path = %file.display(), %error, "the proof of a snapshot cannot be recorded");
                 }
             };
-            // If the trial kills the server, the next start must not repeat it.
+            // Record a failure in advance. If the trial crashes the server, the next start then
+            // does not repeat it.
             record(&Proof::Failed(
                 "its trial restore has not finished".to_owned(),
             ));
@@ -214,12 +224,12 @@ impl Schedule {
 }
 
 async fn on_disk(work: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {
-    let _round = caravel_supervisor::busy_for(SAVE_LIMIT);
+    let _stall_guard = caravel_supervisor::busy_for(SAVE_LIMIT);
     let done = caravel_host::try_spawn_blocking(work).await;
     done.context("save a snapshot")?
 }
 
-/// The message about a snapshot whose proof failed.
+/// Returns the warning's message if the snapshot's trial restore failed.
 fn unproven(saved: &Saved) -> Option<String> {
     let Proof::Failed(reason) = &saved.proof else {
         return None;

@@ -1,6 +1,8 @@
-//! A temporary directory for a trial restore, which leaves space on its disk for others.
+//! The temporary directory of a *trial restore*, which tests a snapshot by restoring it. The trial
+//! must not fill the disk, so this module also checks the free space.
 //!
-//! Its process holds a lock on it. One that is not locked was left by a crash, and is deleted by the next trial or start.
+//! The process that runs the trial holds a lock on the directory. A directory that is not locked
+//! was left by a crash, and is deleted by the next trial or when the server starts.
 
 use anyhow::{Context as _, Result, ensure};
 use std::fs::{self, File, Permissions};
@@ -10,19 +12,20 @@ use tempfile::TempDir;
 
 const PREFIX: &str = ".caravel-verify-";
 const SUFFIX: &str = ".part";
-/// A trial stops when fewer bytes than this are free. Closing its datastore then allocates up to half of them.
+/// A trial stops when fewer bytes than this are free. Closing the restored datastore can then still
+/// use up to half of this reserve.
 const RESERVE: u64 = 128 << 20;
 /// A datastore that was just restored takes about this many times the size of its snapshot.
 const GROWTH: u64 = 3;
 
 pub(super) struct Scratch {
     dir: TempDir,
-    /// Released after the directory is deleted.
+    /// The lock on the directory. It is declared after `dir`, so it is released after the deletion.
     lock: File,
 }
 
 impl Scratch {
-    /// Creates one in `parent`, if that has space to restore a snapshot of `bytes`.
+    /// Creates a directory in `parent`, if that has space to restore a snapshot of `bytes`.
     pub fn new(parent: &Path, bytes: u64) -> Result<Self> {
         remove_abandoned(parent);
         let creating = || format!("create a directory in {}", parent.display());
@@ -70,7 +73,7 @@ pub(super) fn remove_abandoned(parent: &Path) {
             && entry.metadata().is_ok_and(|metadata| metadata.is_dir() && metadata.uid() == user)
             && let Ok(lock) = File::open(entry.path())
             && lock.try_lock().is_ok()
-            // An empty one may be about to be locked.
+            // Keep an empty directory: another process may have created it and not locked it yet.
             && fs::read_dir(entry.path()).is_ok_and(|mut files| files.next().is_some())
             && let Err(error) = fs::remove_dir_all(entry.path())
         {

@@ -1,4 +1,5 @@
-//! Saves, proves and restores snapshots of a real store.
+//! Saves, proves and restores snapshots of a real store. A snapshot is *proven* if a trial restore
+//! of it into a scratch directory succeeded.
 
 use super::*;
 use crate::config::ServerConfig;
@@ -40,7 +41,7 @@ fn paths(config: &ServerConfig) -> Vec<PathBuf> {
     found.into_iter().map(|file| file.path).collect()
 }
 
-/// The same server, whose trial restores find no keys.
+/// Returns a configuration of the same server whose trial restores fail, because they find no keys.
 fn failing(config: &ServerConfig) -> ServerConfig {
     ServerConfig {
         etc_dir: config.etc_dir.join("absent"),
@@ -64,7 +65,7 @@ async fn the_newest_proven_snapshot_outlives_failed_ones() {
     assert_eq!(Proof::load(&failed.path), Proof::Proven);
     let newest = save(&config, &store).await;
     assert_eq!(paths(&config), [newest.path]);
-    // No scratch directory stays, and no record of a deleted snapshot.
+    // Nothing is left over: no scratch directory, and no proof file of a deleted snapshot.
     for dir in [&config.data_dir, &config.snapshots()] {
         assert_eq!(fs::read_dir(dir).unwrap().count(), 2);
     }
@@ -72,7 +73,7 @@ async fn the_newest_proven_snapshot_outlives_failed_ones() {
 }
 
 #[tokio::test]
-async fn only_a_proven_snapshot_counts_and_another_is_reported() {
+async fn only_a_proven_snapshot_counts_as_the_last_backup_and_an_unproven_one_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
     config.snapshot_interval = Duration::from_millis(50);
@@ -102,7 +103,7 @@ async fn only_a_proven_snapshot_counts_and_another_is_reported() {
     let snapshot = store.snapshot();
     assert!(last_backup::all(&snapshot).is_empty());
     let mut events = snapshot.list(&KeyRange::prefix("/registry/"));
-    assert!(events.any(|it| String::from_utf8_lossy(&it.json).contains("SnapshotNotProven")));
+    assert!(events.any(|entry| String::from_utf8_lossy(&entry.json).contains("SnapshotNotProven")));
     run_until(&config, &|| !last_backup::all(&store.snapshot()).is_empty()).await;
     store.shutdown().await;
 }
@@ -114,14 +115,14 @@ async fn without_scratch_space_a_snapshot_is_read_but_not_proven() {
     let store = store(&config).await;
     let file = save(&config, &store).await.path;
     store.shutdown().await;
-    let rehearse = || {
+    let trial_restore = || {
         let backup = open(&file, &config.etc_dir.join("keys"))?;
         verify::rehearse(&file, backup, &[dir.path().join("absent")], &mut |_| Ok(()))
     };
-    assert!(rehearse().unwrap().unproven.is_some());
+    assert!(trial_restore().unwrap().unproven.is_some());
     let bytes = fs::read(&file).unwrap();
     fs::write(&file, &bytes[..bytes.len() - 1]).unwrap();
-    assert!(rehearse().is_err());
+    assert!(trial_restore().is_err());
 }
 
 #[tokio::test]
@@ -129,11 +130,15 @@ async fn retention_spares_renamed_and_manual_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     let store = store(&config).await;
-    let of = |name: &str| config.snapshots().join(name);
+    let path_of = |name: &str| config.snapshots().join(name);
     let first = save(&config, &store).await.path;
-    caravel_host::files::rename(first, of("before-upgrade.snapshot")).unwrap();
+    caravel_host::files::rename(first, path_of("before-upgrade.snapshot")).unwrap();
     let (manual, pieces) = store.backup(7, None).await.unwrap();
-    fs::write(of(&file_name(&manual)), Vec::from_iter(pieces.flatten())).unwrap();
+    fs::write(
+        path_of(&file_name(&manual)),
+        Vec::from_iter(pieces.flatten()),
+    )
+    .unwrap();
     save(&config, &store).await;
     assert_eq!(paths(&config).len(), 3);
     store.shutdown().await;
@@ -147,24 +152,26 @@ async fn a_machine_without_the_keys_is_told_where_they_are() {
     let saved = save(&old, &store).await;
     store.shutdown().await;
     let config = config(dir.path());
-    let mut asked = Restore {
+    let mut options = Restore {
         file: &saved.path,
         keys: None,
         replace: false,
     };
-    let refused = restore(&config, asked, &mut |_, _| ()).unwrap_err();
+    let refused = restore(&config, options, &mut |_, _| ()).unwrap_err();
     let refused = format!("{refused:#}");
     assert!(refused.starts_with("no encryption keys in"), "{refused}");
     assert!(refused.contains("--keys"), "{refused}");
     assert!(!config.data_dir.exists());
 
     let (keys, mut progress) = (old.etc_dir.join("keys"), None);
-    asked.keys = Some(&keys);
-    let (restored, aside) =
-        restore(&config, asked, &mut |at, of| progress = Some((at, of))).unwrap();
+    options.keys = Some(&keys);
+    let (restored, aside) = restore(&config, options, &mut |done, total| {
+        progress = Some((done, total))
+    })
+    .unwrap();
     assert_eq!((&restored, aside), (&saved.head, None));
     assert_eq!(progress, Some((1, 1)));
-    // The old cluster's other backups, too.
+    // The restore has copied the keys, so this machine can now open the old cluster's backups.
     open(&saved.path, &config.etc_dir.join("keys")).unwrap();
 
     let revision = || {
@@ -172,8 +179,8 @@ async fn a_machine_without_the_keys_is_told_where_they_are() {
         backup::Survivor::read(&store).unwrap().backup.head.revision
     };
     let first = revision();
-    asked.replace = true;
-    restore(&config, asked, &mut |_, _| ()).unwrap();
+    options.replace = true;
+    restore(&config, options, &mut |_, _| ()).unwrap();
     assert_ne!(
         revision(),
         first,

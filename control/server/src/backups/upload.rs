@@ -21,10 +21,12 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_sec
 pub(super) struct Saved {
     pub head: BackupHead,
     pub path: PathBuf,
+    /// The outcome of the trial restore that tested the snapshot.
     pub proof: Proof,
 }
 
-/// The newest backup of this cluster that an earlier run saved: its upload may have been interrupted.
+/// Returns this cluster's newest backup in `dir`. A starting server needs it, because its upload
+/// may have been interrupted.
 pub(super) fn newest(dir: &Path, cluster: u128) -> Option<Saved> {
     let found = list(dir).ok()?.into_iter();
     let saved = found.filter_map(|found| {
@@ -73,9 +75,10 @@ pub(super) async fn follow(
     }
 }
 
-/// Lists the bucket even without a backup, so that a wrong setting shows at start.
+/// Uploads `newest` unless the bucket has it, and deletes expired backups. The bucket is listed
+/// even if there is no backup yet, so that a wrong setting is reported when the server starts.
 async fn sync(config: &S3Config, events: &Recorder, newest: Option<Saved>) -> Result<()> {
-    // Opened each time, since credentials are rotated.
+    // Read the credentials again each time, because they may have been rotated.
     let remote = caravel_host::blocking(|| Remote::open(config))?;
     let stored = remote.list().await?;
     let Some(Saved { head, path, proof }) = newest else {
@@ -105,7 +108,8 @@ async fn sync(config: &S3Config, events: &Recorder, newest: Option<Saved>) -> Re
     remote.expire(&name).await
 }
 
-/// A backup ends with the SHA-256 of all that precedes it. A damaged one must not replace a good one.
+/// Verifies the SHA-256 checksum in a backup's last 32 bytes. Uploading a damaged backup would let
+/// retention delete a good one.
 fn check(path: &Path) -> Result<()> {
     let file = std::fs::File::open(path)?;
     let (mut sum, mut stored) = (Sha256::new(), Vec::new());

@@ -1,4 +1,5 @@
-//! Proves a snapshot: restores it into a scratch directory, and opens the result as a starting server does.
+//! Tests a snapshot by a *trial restore*: restores it into a scratch directory, and opens the
+//! result as a starting server does. A snapshot that passes is *proven*.
 
 use super::scratch::Scratch;
 use super::{Progress, Proof, file_name, open};
@@ -17,7 +18,8 @@ pub struct Verified {
     pub unproven: Option<String>,
 }
 
-/// Verifies a snapshot for a user, on any machine. A scheduled one under its own name gets a record of the outcome.
+/// Verifies a snapshot for a user, on any machine. For a scheduled snapshot that has not been
+/// renamed, the outcome is recorded beside the file, where retention reads it.
 ///
 /// # Errors
 /// The snapshot is damaged, is encrypted with other keys, or cannot be restored.
@@ -25,7 +27,7 @@ pub fn verify(file: &Path, keys: &Path, progress: Progress<'_>) -> Result<Verifi
     let backup = open(file, keys)?;
     let is_scheduled =
         backup.head.scheduled_by.is_some() && file.ends_with(file_name(&backup.head));
-    // `/tmp` is often in memory, so it comes late.
+    // `/tmp` is often in memory, so it is the last choice.
     let chosen = std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty());
     let usual = ["/var/tmp".into(), file.with_file_name("."), "/tmp".into()];
     let parents = Vec::from_iter(chosen.map(PathBuf::from).into_iter().chain(usual));
@@ -40,7 +42,8 @@ pub fn verify(file: &Path, keys: &Path, progress: Progress<'_>) -> Result<Verifi
         Err(_) => (Proof::load(file) == Proof::Proven).then_some(Proof::Unchecked),
     };
     if is_scheduled && let Some(proof) = proof {
-        // This user may not be allowed to write there.
+        // Ignore an error, because this user may not be allowed to write to the snapshot's
+        // directory.
         _ = proof.save(file);
     }
     verified
@@ -65,14 +68,15 @@ pub(super) fn rehearse(
             .ok()
     });
     if let Some(scratch) = scratch {
-        let (mut space, mut wanted) = (Ok(()), Ok(()));
+        let (mut space, mut may_continue) = (Ok(()), Ok(()));
+        // The key ranges that a real restore leaves out too.
         let left_out = datastore::left_out();
         let result = backup::rehearse(scratch.path(), &mut backup, &left_out, &mut |objects| {
             space = scratch.ensure_space(0);
-            wanted = progress(objects);
-            space.is_ok() && wanted.is_ok()
+            may_continue = progress(objects);
+            space.is_ok() && may_continue.is_ok()
         });
-        wanted?;
+        may_continue?;
         let obstacle = match (result, space) {
             (Ok(()), _) => {
                 return Ok(Verified {

@@ -5,11 +5,13 @@ use anyhow::{Context as _, Result, ensure};
 use caravel_store::keys::{self, KeyError, KeyRing};
 use std::path::Path;
 
-/// Fails if [`adopt`] would find another key with the same number. It changes nothing.
+/// Fails if the key directories `from` and `own` have different keys with the same ID, so that
+/// [`adopt`] would fail. It changes nothing.
 pub(super) fn check(from: &Path, own: &Path) -> Result<()> {
     let held = match KeyRing::open(own, false) {
         Ok(ring) => ring.bytes(),
-        // The copy may be what repairs the directory. If it does not, `adopt` fails.
+        // This machine's keys are missing or damaged. Copying may repair that, and `adopt` fails if
+        // it does not.
         Err(KeyError::Missing(_) | KeyError::Bad(..)) => return Ok(()),
         Err(error) => return Err(error.into()),
     };
@@ -23,6 +25,7 @@ pub(super) fn check(from: &Path, own: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Copies the keys in `from` to `own`, including the retired ones that only older snapshots need.
 pub(super) fn adopt(from: &Path, own: &Path) -> Result<()> {
     let ring = KeyRing::open(from, false)?;
     keys::take_over(own, &ring.bytes(), ring.current())

@@ -1,20 +1,26 @@
-//! Chooses the first revision of a restored or reset cluster, so that no earlier cluster has used it (ADR 75).
+//! Chooses the first revision of a restored or reset cluster, so that no earlier cluster has used
+//! it (ADR 75).
+//!
+//! It is normally the Unix time in microseconds. No cluster commits more than one revision per
+//! microsecond, so that is above every revision of an earlier cluster. If the clock cannot be
+//! trusted, it is the snapshot's revision plus a large gap and a random offset.
 
 use caravel_auth::signing_time;
 use caravel_store::backup::REVISIONS_APART;
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// The range of the random offset. It is twelve days on the clock's scale.
+/// The upper bound of the random offset. Counted in microseconds, it is about twelve days.
 const SPREAD: u64 = 1 << 40;
 
-/// Normally the Unix time in microseconds, since no cluster commits more than one revision per microsecond. `saved` is
-/// the snapshot's revision.
+/// Returns the first revision of a cluster that is restored from a snapshot with the revision
+/// `saved`.
 pub(super) fn first(saved: u64, now: SystemTime) -> u64 {
     let elapsed = now.duration_since(UNIX_EPOCH).unwrap_or_default();
     match u64::try_from(elapsed.as_micros()) {
         Ok(micros) if micros > saved && !signing_time::is_impossible(now) => micros,
-        // This clock is wrong, or that of an earlier restore was.
+        // Either this machine's clock is behind, or the snapshot comes from a cluster that was
+        // itself restored while the clock was ahead.
         _ => saved + REVISIONS_APART + RandomState::new().hash_one(saved) % SPREAD,
     }
 }
@@ -29,14 +35,14 @@ mod tests {
         let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
         let today = 1_800_000_000;
         let restored = first(500, at(today));
-        assert!(restored < 1 << 53, "exact as a float");
-        // An older snapshot, the same one, and one of the restored cluster.
+        assert!(restored < 1 << 53, "a JSON number holds it exactly");
+        // A second later, restore an older snapshot, the same one, or one of the restored cluster.
         for saved in [1, 500, restored + 10] {
             assert_eq!(first(saved, at(today + 1)), restored + 1_000_000);
         }
-        for (saved, wrong) in [(500, at(60)), (restored, at(today - 1))] {
-            assert!(first(saved, wrong) >= saved + REVISIONS_APART);
-            assert_ne!(first(saved, wrong), first(saved, wrong));
+        for (saved, wrong_time) in [(500, at(60)), (restored, at(today - 1))] {
+            assert!(first(saved, wrong_time) >= saved + REVISIONS_APART);
+            assert_ne!(first(saved, wrong_time), first(saved, wrong_time));
         }
     }
 }

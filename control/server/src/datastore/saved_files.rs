@@ -1,4 +1,5 @@
-//! Keeps a copy of a small directory in memory, so that a failed restore can put the keys and the enrollment back.
+//! Keeps a copy of a small directory in memory, so that a failed restore can put back the
+//! encryption keys and the files that identify this server as a cluster member.
 
 use anyhow::{Context as _, Result};
 use std::collections::BTreeMap;
@@ -7,7 +8,8 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-/// Keys and certificates are far smaller. A larger file is somebody else's.
+/// The size of the largest file that is copied. Keys and certificates are far smaller, so a restore
+/// does not change any larger file.
 const MAX_FILE: u64 = 1 << 20;
 
 #[derive(PartialEq)]
@@ -19,7 +21,7 @@ enum Entry {
         mode: u32,
         bytes: Vec<u8>,
     },
-    /// Its content is not saved, and it is left alone.
+    /// Anything else, such as a large file. Its content is not saved, and it is left alone.
     Other,
 }
 
@@ -67,7 +69,8 @@ impl SavedFiles {
             .with_context(|| putting_back(path))?;
         }
         for above in &self.missing {
-            // It may not have been created, or hold the data directory too.
+            // Ignore errors: this parent may never have been created, or may now also contain the
+            // data directory.
             _ = fs::remove_dir(above);
         }
         Ok(())
@@ -75,20 +78,20 @@ impl SavedFiles {
 }
 
 fn walk(path: &Path, entries: &mut BTreeMap<PathBuf, Entry>) -> io::Result<()> {
-    let known = match fs::metadata(path) {
+    let metadata = match fs::metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        known => known?,
+        metadata => metadata?,
     };
-    let mode = known.mode() & 0o7777;
+    let mode = metadata.mode() & 0o7777;
     // Only the top directory is followed if it is a link, since links may form a loop.
-    let entry = if known.is_dir() && (entries.is_empty() || !path.is_symlink()) {
+    let entry = if metadata.is_dir() && (entries.is_empty() || !path.is_symlink()) {
         entries.insert(path.to_owned(), Entry::Directory { mode });
         return match fs::read_dir(path) {
-            // `lost+found` belongs to root.
+            // Skip a directory that this user cannot read, such as `lost+found`.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
             children => children?.try_for_each(|child| walk(&child?.path(), entries)),
         };
-    } else if known.is_file() && known.len() <= MAX_FILE {
+    } else if metadata.is_file() && metadata.len() <= MAX_FILE {
         let bytes = fs::read(path)?;
         Entry::File { mode, bytes }
     } else {

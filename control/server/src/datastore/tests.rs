@@ -1,4 +1,10 @@
-//! Interrupts and fails a replacement of the datastore at each of its steps.
+//! Interrupts and fails a replacement of the datastore, as a restore makes it, at each of its
+//! steps.
+//!
+//! The new store is written to `PARTIAL`, renamed to `COMMITTED`, and then takes the place of
+//! `CURRENT`. If `CURRENT` is a link to another disk, the `_INSIDE` directories within it are used
+//! instead. The server's *enrollment*, which says which cluster it belongs to, must always match
+//! the store. A store consists of the file `guard` and the directory `sled`.
 
 use super::*;
 use caravel_api::{Encoded, Key};
@@ -7,6 +13,7 @@ use caravel_store::keys::KeyRing;
 use caravel_store::{Store, Txn};
 use std::collections::BTreeMap;
 
+/// Writes a new store into the directory `name`, with the objects of the store in `from`.
 fn write(datastore: &Datastore<'_>, name: &str, from: &str) -> Result<()> {
     let backup = Survivor::read(&datastore.store(from))?.backup;
     datastore.write(name, backup, None, &mut |_| ()).map(drop)
@@ -19,12 +26,12 @@ fn enroll(datastore: &Datastore<'_>, name: &str) -> Result<()> {
 type Step = fn(&Datastore<'_>) -> Result<()>;
 
 const STEPS: [Step; 6] = [
-    |it| write(it, PARTIAL, CURRENT),
-    |it| it.rename(PARTIAL, COMMITTED),
-    |it| enrollment::forget(&it.config.etc_dir),
-    |it| enroll(it, COMMITTED),
-    |it| it.move_aside().map(drop),
-    |it| it.rename(COMMITTED, CURRENT),
+    |datastore| write(datastore, PARTIAL, CURRENT),
+    |datastore| datastore.rename(PARTIAL, COMMITTED),
+    |datastore| enrollment::forget(&datastore.config.etc_dir),
+    |datastore| enroll(datastore, COMMITTED),
+    |datastore| datastore.move_aside().map(drop),
+    |datastore| datastore.rename(COMMITTED, CURRENT),
 ];
 
 #[tokio::test]
@@ -69,10 +76,10 @@ async fn a_crash_after_any_step_leaves_the_old_cluster_or_the_new_one() {
 #[tokio::test]
 async fn a_restore_to_another_disk_can_be_repeated_or_is_completed() {
     let steps: [Step; 4] = [
-        |it| write(it, PARTIAL_INSIDE, "source"),
-        |it| it.rename(PARTIAL_INSIDE, COMMITTED_INSIDE),
-        |it| it.rename("db/restore.committed/guard", "db/guard"),
-        |it| it.rename("db/restore.committed/sled", "db/sled"),
+        |datastore| write(datastore, PARTIAL_INSIDE, "source"),
+        |datastore| datastore.rename(PARTIAL_INSIDE, COMMITTED_INSIDE),
+        |datastore| datastore.rename("db/restore.committed/guard", "db/guard"),
+        |datastore| datastore.rename("db/restore.committed/sled", "db/sled"),
     ];
     for done in 1..=steps.len() {
         let (dir, disk) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -136,12 +143,12 @@ fn tree(dir: &Path) -> BTreeMap<PathBuf, (u32, String)> {
     let mut entries = BTreeMap::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
-        let known = path.symlink_metadata().unwrap();
-        if known.is_dir() {
+        let metadata = path.symlink_metadata().unwrap();
+        if metadata.is_dir() {
             entries.extend(tree(&path));
         }
         let sum = sha2::Sha256::digest(fs::read(&path).unwrap_or_default());
-        entries.insert(path, (known.mode(), hex::encode(sum)));
+        entries.insert(path, (metadata.mode(), hex::encode(sum)));
     }
     entries
 }
@@ -154,6 +161,7 @@ async fn a_failure_at_any_step_changes_nothing() {
     ring.hold(2, [2; 32]).unwrap();
     ring.choose(2).unwrap();
     let snapshot = filled(StoreConfig::single(source.path().join("db"), &keys)).await;
+    // The machine has a store already, has nothing, or has `db` as a link to another disk.
     for machine in ["used", "new", "another disk"] {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path());
@@ -189,7 +197,9 @@ async fn a_failure_at_any_step_changes_nothing() {
 
 #[tokio::test]
 async fn a_committed_store_that_cannot_be_opened_blocks_nothing() {
-    // The last is what release 0.5.0 left on another disk: it moved the files up before it opened them.
+    // The directory `name` holds a damaged store if `is_written`, and is empty otherwise. The last
+    // case is what release 0.5.0 left on another disk: it moved the new files into `db` before it
+    // had opened them.
     for (name, is_written) in [(COMMITTED, true), (COMMITTED, false), (CURRENT, true)] {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path());

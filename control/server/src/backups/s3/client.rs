@@ -15,7 +15,8 @@ use tokio::io::AsyncWriteExt as _;
 use tokio_util::io::ReaderStream;
 use url::Url;
 
-/// How long a signature is valid; S3 allows as much clock skew.
+/// How long a signature is valid, in addition to the request's timeout. It equals the clock skew
+/// that S3 allows.
 const VALID_SECONDS: u64 = 900;
 const CHUNK: usize = 256 << 10;
 const MAX_XML: usize = 4 << 20;
@@ -110,7 +111,7 @@ impl Client {
     pub(super) async fn list(&self, prefix: &str) -> Result<Vec<(String, u64)>> {
         let (mut objects, mut token) = (Vec::new(), None::<String>);
         for _ in 0..MAX_PAGES {
-            // Sorted, as the signature requires.
+            // The signature requires the query parameters in alphabetical order.
             let query = token
                 .iter()
                 .map(|token| ("continuation-token", token.as_str()));
@@ -218,7 +219,8 @@ async fn retry<T, F: Future<Output = Result<T>>>(request: impl Fn() -> F) -> Res
     }
 }
 
-/// Adds the objects of one page, and returns the token of the next.
+/// Adds the objects of one page of a listing to `objects`. Returns `None` if the XML is invalid,
+/// and otherwise the continuation token, which the last page does not have.
 fn page(xml: &str, objects: &mut Vec<(String, u64)>) -> Option<Option<String>> {
     let document = roxmltree::Document::parse(xml).ok()?;
     let root =

@@ -19,14 +19,14 @@ pub enum Lookup {
 pub struct S3Config {
     pub endpoint: Url,
     pub bucket: String,
-    /// Without a slash at either end; empty for the bucket's root.
+    /// The folder in the bucket, without a slash at either end. It is empty for the bucket's root.
     pub folder: String,
     pub region: String,
     pub lookup: Lookup,
-    /// Trusted instead of the system's CAs.
+    /// A file with the CAs to trust instead of the system's.
     pub ca_file: Option<PathBuf>,
     pub skip_verify: bool,
-    /// Without it, credentials come from the environment.
+    /// The file with the credentials. If it is `None`, they come from the environment.
     pub credentials_file: Option<PathBuf>,
     /// Scheduled backups to keep for each server; 0 keeps all.
     pub retention: usize,

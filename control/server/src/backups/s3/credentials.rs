@@ -9,7 +9,7 @@ use std::path::Path;
 
 const MAX_FILE: u64 = 1 << 20;
 
-/// Not `Debug`, so that it cannot reach a log.
+/// This type does not implement `Debug`, so that the secrets cannot reach a log.
 pub(super) struct Credentials {
     pub id: String,
     pub secret: String,
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_as_people_write_them() {
+    fn common_variants_of_a_credentials_file_are_parsed() {
         let keys = "aws_access_key_id = ID\r\naws_secret_access_key=a/b=\r\n";
         for (text, found) in [
             (keys.to_owned(), true),
@@ -100,8 +100,8 @@ mod tests {
             (format!("[other]\n{keys}"), false),
             ("ID:a/b=".to_owned(), false),
         ] {
-            let redacted =
-                Credentials::parse(&text, "default").map(|it| it.redact("ID a/b= a%2Fb%3D"));
+            let redacted = Credentials::parse(&text, "default")
+                .map(|credentials| credentials.redact("ID a/b= a%2Fb%3D"));
             let expected = found.then_some("<redacted> <redacted> <redacted>");
             assert_eq!(redacted.as_deref(), expected, "{text}");
         }

@@ -1,7 +1,9 @@
-//! Names of backups in a bucket, and which of them retention deletes. Pure.
+//! Names the backups in an S3 bucket, and decides which of them retention deletes.
 //!
-//! `scheduled-CLUSTER-SERVER-SECONDS-REVISION.snapshot`, or `on-demand-CLUSTER-SECONDS-REVISION.snapshot`. A scheduled snapshot whose
-//! proof failed begins with `unproven-` instead.
+//! A name is `scheduled-CLUSTER-SERVER-SECONDS-REVISION.snapshot` or
+//! `on-demand-CLUSTER-SECONDS-REVISION.snapshot`. A server tests each scheduled snapshot by a
+//! *trial restore* into a scratch directory. If that fails, the snapshot is *unproven*, and its
+//! name begins with `unproven-` instead.
 
 use super::config::is_safe;
 use caravel_store::backup::BackupHead;
@@ -67,10 +69,14 @@ impl fmt::Display for Name {
     }
 }
 
-/// The names to delete so that `keep` of `newest`'s schedule remain. `newest` always does, even if the clock was set back.
+/// Returns the names to delete so that `keep` scheduled snapshots of `newest`'s cluster and server
+/// remain. `newest` is never deleted, even if the clock was set back.
 ///
-/// An unproven snapshot displaces only other unproven ones. One with a higher revision than `newest` stays too: a server that starts
-/// may have lost the local copy of its newest snapshot.
+/// An unproven `newest` deletes only other unproven snapshots. A proven one also deletes all
+/// earlier unproven ones.
+///
+/// The bucket may have a higher revision than `newest`, if a restarted server has lost its latest
+/// local file and uploads an older one. The snapshot with the highest revision is then kept too.
 pub(super) fn expired(mut names: Vec<Name>, newest: &Name, keep: usize) -> Vec<Name> {
     if keep == 0 || newest.server.is_none() {
         return Vec::new();
@@ -100,11 +106,14 @@ mod tests {
 
     #[test]
     fn retention_deletes_only_its_own_schedule() {
+        // The first three are of cluster `c` and server `s-1`, and were created at 10, 9 and 30.
+        // The last three are not valid names.
         let all = "scheduled-c-s-1-10-1 scheduled-c-s-1-9-1 scheduled-c-s-1-30-1 on-demand-c-1-1 scheduled-d-s-1-1-1 scheduled-c-s-1-1 \
                    scheduled-c-s-1-01-1 old/scheduled-c-s-1-1-1 notes";
         let parse = |stem: &str| Name::parse(&format!("{stem}.snapshot"));
         let names: Vec<Name> = all.split(' ').filter_map(parse).collect();
         assert_eq!(names.len(), 6);
+        // `expected` has the creation times of the deleted snapshots.
         for (newest, keep, expected) in [
             ("scheduled-c-s-1-30-1", 3, &[][..]),
             ("scheduled-c-s-1-30-1", 2, &[9]),
@@ -116,8 +125,9 @@ mod tests {
             let created: Vec<u64> = expired.iter().map(|name| name.created).collect();
             assert_eq!(created, expected, "{newest} {keep}");
         }
-        let [ahead, behind, newest] =
-            ["900-1", "5-2", "6-3"].map(|it| parse(&format!("scheduled-c-s-{it}")).unwrap());
+        // The lowest revision is deleted, although a wrong clock gave it the latest time.
+        let [ahead, behind, newest] = ["900-1", "5-2", "6-3"]
+            .map(|suffix| parse(&format!("scheduled-c-s-{suffix}")).unwrap());
         assert_eq!(expired(vec![behind, ahead.clone()], &newest, 2), [ahead]);
     }
 
@@ -127,6 +137,8 @@ mod tests {
         let names = Vec::from_iter(recorded.lines().map(|name| Name::parse(name).unwrap()));
         let unproven = Vec::from_iter(names.iter().map(|name| name.is_unproven));
         assert_eq!(unproven, [false, false, true, true, false]);
+        // The bucket has the first `stored` of `names`. `newest` and `deleted` are indexes into
+        // them.
         for (stored, newest, keep, deleted) in [
             (4, 3, 1, &[2][..]),
             (4, 3, 2, &[]),
