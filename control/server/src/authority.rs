@@ -27,7 +27,8 @@ const KEY: &str = "/registry/caravel/authority/authority";
 struct Record {
     #[serde(skip_serializing_if = "Option::is_none")]
     authority: Option<AuthorityPem>,
-    /// Replaces `authority` during a rotation. An older release, which would reject the old CA, then fails to start.
+    /// Used instead of `authority` during a CA rotation. An older release does not know this field,
+    /// and so fails to start. That is intended: it would reject the old CA's valid certificates.
     #[serde(skip_serializing_if = "Option::is_none")]
     rotating: Option<AuthorityPem>,
 }
@@ -55,7 +56,8 @@ pub(crate) fn revision(snapshot: &Snapshot) -> Option<Revision> {
     snapshot.entry(&Key::from(KEY)).map(|entry| entry.revision)
 }
 
-/// Returns when the record may have changed after this revision of the store.
+/// Waits until the record changes after the revision `after`. If the watch fails, it waits for
+/// ever, so callers need a timeout.
 pub(crate) async fn changed(store: &Store, after: Revision) {
     if let Ok(mut watch) = store.watch(KeyRange::prefix(KEY), after).await
         && watch.next().await.is_ok()
@@ -172,7 +174,8 @@ fn client(
         .dangerous()
         .with_custom_certificate_verifier(live::verifier(authority)?)
         .with_client_cert_resolver(live::certificate(authority, issue)?);
-    // A resumed session would keep the certificates of a dropped CA, on both sides.
+    // A resumed TLS session skips certificate verification, so both sides would keep accepting the
+    // certificates of a CA that a rotation has dropped.
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
 }

@@ -1,6 +1,9 @@
-//! Records which member of which cluster this server is, in a few files beside the keys and never in the data directory.
+//! Stores a server's *enrollment*: which member of which cluster it is, and the certificate with
+//! which it authenticates to the other servers.
 //!
-//! They distinguish a server that lost its disk from a new one, so that it neither starts a second cluster nor votes twice.
+//! The files are in `/etc/caravel/peer` and not in the data directory, so they survive the loss of
+//! the data disk. A server can then tell that it has lost its data and is not new. Otherwise it
+//! could create a second cluster, or vote twice in one Raft term.
 
 use anyhow::{Context, Result};
 use caravel_peers::PeerTls;
@@ -19,11 +22,13 @@ pub(crate) struct Enrollment {
     pub id: u64,
     /// This server created the cluster.
     pub founder: bool,
-    /// The cluster's roster has recorded this server's disk. From then on, a missing store is an error.
+    /// Whether the join has finished. The cluster has then bound this member ID to this server's
+    /// data directory, so a missing store is an error.
     pub admitted: bool,
     /// The ID and address of each server that was a member when this one joined.
     pub peers: Vec<(u64, String)>,
-    /// The ID of the token that it joins with, until it is admitted. The ID is no secret.
+    /// The ID of the join token, until the server is admitted. The ID is not the token's secret
+    /// part.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
     /// The release that first enrolled this server. Up to 0.5.0, none was recorded.
@@ -31,7 +36,8 @@ pub(crate) struct Enrollment {
     pub created_by: Option<String>,
 }
 
-/// The `created_by` for an enrollment that replaces the one in `etc`, or that is the first.
+/// Returns the `created_by` for a new enrollment: that of the existing one in `etc`, or else this
+/// release.
 pub(crate) fn creator(etc: &Path) -> Option<String> {
     match Enrollment::load(etc) {
         Ok(Some(earlier)) => earlier.created_by,
@@ -47,7 +53,7 @@ impl Enrollment {
 
     /// Whether the server may enroll again with the token ID `token` after this enrollment was refused. The same token
     /// never qualifies, or a removed server would rejoin by itself.
-    pub fn gives_way_to(&self, token: &str) -> bool {
+    pub fn may_rejoin_with(&self, token: &str) -> bool {
         !self.admitted && self.token.as_ref().is_some_and(|used| used != token)
     }
 
@@ -89,7 +95,8 @@ pub(crate) fn load_tls(etc: &Path) -> Result<Option<PeerTls>> {
 pub(crate) fn save_tls(etc: &Path, tls: &PeerTls) -> Result<()> {
     write(&file(etc, "cert.pem"), tls.certificate.as_bytes())?;
     write(&file(etc, "key.pem"), tls.key.as_bytes())?;
-    // The CA goes last, because a start takes a newer CA in this file to mean that the other two are complete.
+    // Write the CA last. A starting server that finds a new CA in this file assumes that the
+    // certificate and the key are new too, so a crash must not leave it without them.
     write(&file(etc, "ca.pem"), tls.ca.as_bytes())
 }
 
@@ -125,7 +132,7 @@ mod tests {
     fn an_enrollment_is_saved_for_its_owner_only() {
         let etc = tempfile::tempdir().unwrap();
         assert_eq!(Enrollment::load(etc.path()).unwrap(), None);
-        let place = Enrollment {
+        let enrollment = Enrollment {
             cluster: format!("{:032x}", 5),
             id: 3,
             founder: false,
@@ -135,22 +142,26 @@ mod tests {
             created_by: None,
         };
         assert!(creator(etc.path()).is_some());
-        place.save(etc.path()).unwrap();
+        enrollment.save(etc.path()).unwrap();
         assert_eq!(creator(etc.path()), None);
-        assert_eq!(Enrollment::load(etc.path()).unwrap(), Some(place.clone()));
-        assert_eq!(place.cluster().unwrap(), 5);
+        assert_eq!(
+            Enrollment::load(etc.path()).unwrap(),
+            Some(enrollment.clone())
+        );
+        assert_eq!(enrollment.cluster().unwrap(), 5);
         let mode = fs::metadata(etc.path().join("peer/server.json")).unwrap();
         assert_eq!(mode.permissions().mode() & 0o777, 0o600);
     }
 
     #[test]
-    fn only_an_unfinished_join_gives_way_and_only_to_another_token() {
+    fn only_an_unfinished_join_may_be_repeated_and_only_with_another_token() {
+        // This enrollment is not admitted yet, and its token's ID is "abcdef".
         let recorded = include_str!("../../../tests/upgrade/formats/enrollment.json");
-        let mut place: Enrollment = serde_json::from_str(recorded).unwrap();
-        assert!(place.gives_way_to("other1"));
-        assert!(!place.gives_way_to("abcdef"));
-        place.admitted = true;
-        assert!(!place.gives_way_to("other1"));
+        let mut enrollment: Enrollment = serde_json::from_str(recorded).unwrap();
+        assert!(enrollment.may_rejoin_with("other1"));
+        assert!(!enrollment.may_rejoin_with("abcdef"));
+        enrollment.admitted = true;
+        assert!(!enrollment.may_rejoin_with("other1"));
     }
 
     #[test]

@@ -3,7 +3,12 @@
 //!
 //! The caller has no certificate yet, so the token is its only credential. The error for a bad token does not say what
 //! is wrong with it. Later, a node renews its certificates by presenting the current ones instead of a token.
-//! A machine with a chosen secret first learns the CA through `OfferSecrets` and `ProveSecret` (ADR 100).
+//!
+//! A *chosen secret* is a password that the administrator picked instead of a generated token.
+//! Unlike a token, it does not contain the CA's hash. So the machine first learns that hash through
+//! `OfferSecrets` and `ProveSecret`, a password-authenticated key exchange (PAKE; ADR 100).
+//!
+//! The *roster* is the datastore's record of the cluster's servers.
 
 mod attempts;
 mod claims;
@@ -59,13 +64,16 @@ pub(crate) struct JoinService {
     pub names: Vec<String>,
     /// The virtual address that one of the servers holds.
     pub api_address: Option<IpAddr>,
+    /// The warnings about nodes whose renewal was refused.
     pub refusals: Arc<Refusals>,
     pub secrets: Vec<ChosenSecret>,
+    /// Limits wrong guesses of secrets.
     pub attempts: Attempts,
 }
 
 impl JoinService {
-    /// Wraps a message, adding the cluster's ID and generation, which the caller checks (ADR 52).
+    /// Wraps a message, and adds the cluster's ID and its generation, which rises with every
+    /// restore or reset. The caller checks them to detect a server of an outdated cluster (ADR 52).
     fn response<T>(&self, message: T) -> Response<T> {
         let mut response = Response::new(message);
         let (id, generation) = (self.store.identity().cluster, self.store.generation());
@@ -88,14 +96,21 @@ impl JoinService {
         living.into_iter().map(|member| member.api_url).collect()
     }
 
-    /// The user and the validity of the caller's certificate, if it is this node's and a trusted CA signed it. The handshake has proved the key.
+    /// The user and the validity of the caller's certificate, if it is this node's and a trusted CA
+    /// signed it. The certificate may have expired. The TLS handshake has proved that the caller
+    /// has its private key.
     fn presented(&self, connection: &Connection, node: &str) -> Option<(UserInfo, Validity)> {
         let user = certificate_user(connection.certificates.first()?).ok()?;
         let validity = Validity::of_signed(&connection.certificates, &self.authority.ca_pem());
         is_node(&user, node).then_some(user).zip(validity)
     }
 
-    /// The machine that gets the certificates. `renewing` is the user of its present one, if it sent no token.
+    /// Authenticates the caller, and returns the node name and the machine UID for its
+    /// certificates. `renewing` is the user in its current certificate, if it sent that instead of
+    /// a token.
+    ///
+    /// Revoking a machine stores a new UID for its node name, and certificates with any other UID
+    /// are then refused.
     async fn machine(
         &self,
         request: &SignNodeRequest,
@@ -107,7 +122,8 @@ impl JoinService {
             check_revocation(&self.store.snapshot(), &user).map_err(|revoked| {
                 Status::unauthenticated(format!("{revoked}: {}", Denial::Deleted.remedy()))
             })?;
-            // Keep the certificate's UID. Only a newer token may obtain the stored one.
+            // Keep the certificate's UID. Only a join token may obtain the stored UID, or a revoked
+            // machine could get it by renewing.
             let uid = user.uid;
             return Ok(Machine { node, uid });
         }
@@ -129,7 +145,8 @@ impl JoinService {
             .get::<Node>(&ObjectName::cluster(name));
         let node = node.map_err(|error| Status::internal(error.to_string()))?;
         renewal::check(holder, node.as_deref()).map_err(|denial| {
-            // With a valid certificate, the node registers again by itself.
+            // A deleted Node needs no warning while its certificate is valid, because the node then
+            // registers again by itself.
             if denial != Denial::Deleted || holder.expired.is_some() {
                 self.refusals
                     .record(name, &denial.to_string(), denial.remedy());
@@ -146,7 +163,12 @@ impl JoinService {
 
     /// The names and addresses that a node's certificate must not cover. Of the other nodes, it includes only those
     /// that can conflict with the claimed ones.
-    fn others(&self, from: Option<IpAddr>, claimed: &[String], addresses: &[IpAddr]) -> InUse {
+    fn names_in_use(
+        &self,
+        from: Option<IpAddr>,
+        claimed: &[String],
+        addresses: &[IpAddr],
+    ) -> InUse {
         let snapshot = self.store.snapshot();
         let (mut names, mut servers) = (self.names.clone(), Vec::from_iter(self.api_address));
         for member in roster::living(&snapshot).unwrap_or_default() {
@@ -161,7 +183,8 @@ impl JoinService {
             names.push(member.name);
         }
         let aliases = Vec::from_iter(names.iter().filter_map(|name| name.parse::<IpAddr>().ok()));
-        // A SAN can also be a second interface of this machine.
+        // An IP among the TLS SANs may be a router's, so it is only an alias of a server. But if
+        // the request comes from such an IP and this machine has it, it is a server's own address.
         let from = from.map(|from| from.to_canonical());
         servers.extend(from.filter(|from| aliases.contains(from) && in_use::is_local(*from)));
         let networks = [&self.cluster.cluster_cidr, &self.cluster.service_cidr];
@@ -203,7 +226,8 @@ impl JoinService {
         }))
     }
 
-    /// Runs a check of a secret. One that `is_limited` does not run if too many have failed.
+    /// Runs `check`, which verifies a secret. If `is_limited` and too many checks have failed
+    /// recently, it returns an error instead.
     fn attempt<T>(
         &self,
         from: Option<IpAddr>,
@@ -241,10 +265,12 @@ impl JoinService {
         // Check the local replica first, so that a wrong token causes no request to the leader.
         let local = self.store.snapshot();
         let check = || is_valid(&local).then_some(());
-        // Only `server-token` has both roles. Every other stored token is random, and cannot be guessed.
+        // Limit guesses only of a secret that a person picked. Among the stored tokens that is just
+        // `server-token`, the only one with `Scope::Any`. All others are random.
         let is_chosen = id == CHOSEN_ID
             || stored_token(&local, id).is_some_and(|token| token.scope == Scope::Any);
-        // A long guess can match only a long secret.
+        // A long guess needs no limit, because it can match only a secret that is too long to
+        // guess.
         let is_limited = is_chosen && is_weak(secret);
         if self.attempt(from, is_limited, check)?.is_none() {
             return Ok(None);
@@ -366,7 +392,8 @@ impl Join for JoinService {
         if renews {
             let holder = Holder {
                 expired,
-                // Only the node's own address counts: a clone has the same external ones.
+                // Compare only the node's own address, which comes first. A clone of the machine
+                // would have the same external addresses.
                 addresses: addresses.get(..1).unwrap_or_default(),
                 boot_id: &request.boot_id,
             };
@@ -379,7 +406,7 @@ impl Join for JoinService {
             from,
             known: renews && is_valid,
         };
-        let others = self.others(from, &[claim.node.to_owned()], &addresses);
+        let others = self.names_in_use(from, &[claim.node.to_owned()], &addresses);
         let addresses = claims::granted(&claim, &others).map_err(|refusal| {
             tracing::warn!(node, ?from, %refusal, "a join was refused");
             refused(&refusal)
@@ -399,7 +426,7 @@ impl Join for JoinService {
             NotBefore::Recent
         };
         let stored = settings::for_node(&self.store.snapshot(), Some(node));
-        let answer = SignNodeResponse {
+        let response = SignNodeResponse {
             dns_certificate: sign_service(user::DNS_SERVER, &request.dns_csr)?,
             ingress_certificate: sign_service(user::INGRESS_PROXY, &request.ingress_csr)?,
             client_certificate: self
@@ -418,7 +445,7 @@ impl Join for JoinService {
         };
         self.refusals.clear(node);
         tracing::info!(node = %request.node_name, renews, expired = expired.is_some(), "signed the certificates of a node");
-        Ok(self.response(answer))
+        Ok(self.response(response))
     }
 
     async fn sign_server(

@@ -1,14 +1,14 @@
 //! Maintains the file `node-token`, a join token for the first nodes of a new cluster and for the node of `caravel up`.
 //!
-//! The token is valid for a day, as in kubeadm. A start that finds it expiring revokes it and creates another. The
-//! cluster stores only its hash. The file is beside the keys and never in the data directory, which is copied more
-//! widely.
+//! The token is valid for a day, as in kubeadm. If it is about to expire when the server starts,
+//! the server revokes it and creates another. The cluster stores only its hash. The file is in
+//! `/etc/caravel` and not in the data directory, which is more often copied to other places.
 
 use crate::bootstrap::ensure;
 use crate::config::ServerConfig;
 use crate::enrollment::Enrollment;
 use crate::join::revocation;
-use crate::join::server_token::{chosen, configured, with_id};
+use crate::join::server_token::{configured, parse, with_id};
 use crate::kubeconfig;
 use anyhow::{Context, Result};
 use caravel_api::{Kind as _, ObjectName, time};
@@ -23,35 +23,37 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// A token that expires within this many seconds is replaced, so that whoever reads it has time to use it.
-const SPARE: u64 = 3600;
+const MIN_REMAINING: u64 = 3600;
 
 /// Reconciles the file. It holds `server-token` if that has an ID. Otherwise it holds a generated token on the cluster's
 /// first server and on servers that also run a node, and is deleted on all others.
 pub(crate) async fn keep(api: &Arc<ApiServer>, config: &ServerConfig) -> Result<()> {
     let tokens = Tokens {
-        verbs: api
+        client: api
             .internal(UserInfo::apiserver(), None)
             .manager("kube-apiserver"),
         snapshot: api.store().fresh_snapshot().await?,
     };
     let path = config.node_token_path();
     // Earlier releases kept a token without an expiry here.
-    tokens.forget(&config.data_dir.join("node-token")).await?;
+    tokens
+        .remove_token_file(&config.data_dir.join("node-token"))
+        .await?;
     if configured(config).is_some_and(|token| revocation::covers(&tokens.snapshot, &token)) {
         tracing::warn!(
             "server-token is ignored, since a revoked machine may know it: change it or remove it"
         );
     } else if let Some(given) = with_id(config) {
-        let token = chosen(given, &api.ca_hash())?;
+        let token = parse(given, &api.ca_hash())?;
         if read(&path)?.as_ref() != Some(&token) {
-            tokens.forget(&path).await?;
+            tokens.remove_token_file(&path).await?;
         }
-        tokens.take(&token).await?;
+        tokens.store_server_token(&token).await?;
         return write(&path, &token);
     }
-    let founder = Enrollment::load(&config.etc_dir)?.is_none_or(|place| place.founder);
+    let founder = Enrollment::load(&config.etc_dir)?.is_none_or(|enrollment| enrollment.founder);
     if !founder && !config.node_beside {
-        return tokens.forget(&path).await;
+        return tokens.remove_token_file(&path).await;
     }
     let now = time::now().as_second().unsigned_abs();
     if let Some(token) = read(&path)?
@@ -60,9 +62,9 @@ pub(crate) async fn keep(api: &Arc<ApiServer>, config: &ServerConfig) -> Result<
         // A restore may have brought another CA.
         return pin(&path, api.ca_hash());
     }
-    tokens.forget(&path).await?;
-    let (expires, why) = (now + join::TTL_HOURS * 3600, "made at a server's start");
-    let (token, stored) = join::create(&api.ca_hash(), Scope::Node, Some(expires), why);
+    tokens.remove_token_file(&path).await?;
+    let (expires, description) = (now + join::TTL_HOURS * 3600, "made at a server's start");
+    let (token, stored) = join::create(&api.ca_hash(), Scope::Node, Some(expires), description);
     tokens.add(&stored).await?;
     write(&path, &token)
 }
@@ -75,12 +77,12 @@ pub(crate) fn pin(path: &Path, ca_hash: String) -> Result<()> {
     }
 }
 
-/// Whether a generated token has an expiry, and stays valid for at least [`SPARE`] seconds.
+/// Whether a generated token has an expiry, and stays valid for at least [`MIN_REMAINING`] seconds.
 fn is_still_usable(stored: Option<&StoredToken>, token: &JoinToken, now: u64) -> bool {
     stored.is_some_and(|stored| {
         is_generated(stored, token)
             && stored.expires.is_some()
-            && stored.admits(&token.secret, now + SPARE)
+            && stored.admits(&token.secret, now + MIN_REMAINING)
     })
 }
 
@@ -91,7 +93,7 @@ fn is_generated(stored: &StoredToken, token: &JoinToken) -> bool {
 
 /// Access to the join tokens that the cluster stores.
 struct Tokens {
-    verbs: Internal,
+    client: Internal,
     snapshot: Snapshot,
 }
 
@@ -104,15 +106,15 @@ impl Tokens {
 
     async fn add(&self, stored: &StoredToken) -> Result<()> {
         let secret = caravel_codec::to_value(&stored.to_secret()?);
-        ensure(&self.verbs, "", "secrets", SECRET_NAMESPACE, secret).await
+        ensure(&self.client, "", "secrets", SECRET_NAMESPACE, secret).await
     }
 
     async fn revoke(&self, token: &JoinToken) -> Result<()> {
         let (name, options) = (secret_name(&token.id), DeleteOptions::default());
-        let gone = self
-            .verbs
-            .delete(Secret::resource_type(), SECRET_NAMESPACE, &name, &options);
-        match gone.await {
+        let deletion =
+            self.client
+                .delete(Secret::resource_type(), SECRET_NAMESPACE, &name, &options);
+        match deletion.await {
             Err(error) if error.code != 404 => {
                 Err(error).with_context(|| format!("revoke the join token {}", token.id))
             }
@@ -121,7 +123,7 @@ impl Tokens {
     }
 
     /// Stores the administrator's token, which admits nodes and servers until it is revoked.
-    async fn take(&self, token: &JoinToken) -> Result<()> {
+    async fn store_server_token(&self, token: &JoinToken) -> Result<()> {
         match self.stored(token) {
             Some(stored)
                 if stored.scope == Scope::Any && stored.admits(&token.secret, u64::MAX) =>
@@ -136,8 +138,8 @@ impl Tokens {
         self.add(&stored).await
     }
 
-    /// Deletes a token file, and revokes its token if a server generated that.
-    async fn forget(&self, path: &Path) -> Result<()> {
+    /// Deletes a token file, and revokes its token if a server generated it.
+    async fn remove_token_file(&self, path: &Path) -> Result<()> {
         if let Some(token) = read(path)?
             && self
                 .stored(&token)
@@ -178,16 +180,21 @@ mod tests {
         let day = now + join::TTL_HOURS * 3600;
         for (name, scope, expires, good) in [
             ("new", Scope::Node, Some(day), true),
-            ("about to end", Scope::Node, Some(now + SPARE), false),
-            ("ended", Scope::Node, Some(now), false),
             (
-                "of a release whose tokens never ended",
+                "about to expire",
+                Scope::Node,
+                Some(now + MIN_REMAINING),
+                false,
+            ),
+            ("expired", Scope::Node, Some(now), false),
+            (
+                "from a release whose tokens never expired",
                 Scope::Node,
                 None,
                 false,
             ),
             (
-                "an administrator's, who took it back",
+                "a server-token that is no longer configured",
                 Scope::Any,
                 None,
                 false,
@@ -198,7 +205,7 @@ mod tests {
             let (other, _) = join::create("hash", scope, expires, "");
             assert!(
                 !is_still_usable(Some(&stored), &other, now),
-                "{name}, another's"
+                "{name}, with another secret"
             );
             assert!(!is_still_usable(None, &token, now), "{name}, revoked");
         }

@@ -1,5 +1,7 @@
 //! Checks whether a server would start, from the files that a start reads. It changes nothing, so it can run beside a
 //! running server.
+//!
+//! One of those files is the *enrollment*, which says which member of which cluster the server is.
 
 use crate::config::ServerConfig;
 use crate::enrollment::{self, Enrollment};
@@ -14,11 +16,13 @@ use caravel_store::keys::KeyRing;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+/// The store that this process has open, with the paths of its files.
 #[derive(Clone)]
 struct OpenStore {
     store: Store,
     db: PathBuf,
     keys: PathBuf,
+    /// See [`overruled_settings`].
     overruled: Values,
 }
 
@@ -27,7 +31,7 @@ fn open_store() -> MutexGuard<'static, Option<OpenStore>> {
     OPEN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Held while this process serves the API.
+/// A guard that makes the open store known to this module while the process serves the API.
 pub(crate) struct Serving;
 
 impl Serving {
@@ -57,14 +61,16 @@ pub fn is_serving() -> bool {
     open_store().is_some()
 }
 
-/// The cluster's values that this process runs with, although it was given others.
+/// The settings in which this server runs with the cluster's stored value, although its own
+/// configuration gives another.
 #[must_use]
 pub fn overruled_settings() -> Values {
     let overruled = open_store().as_ref().map(|open| open.overruled.clone());
     overruled.unwrap_or_default()
 }
 
-/// Compares the datastore that this process has open, if any, with the disk. No other process can: the datastore is locked.
+/// Checks that the files and keys of the datastore that this process has open, if any, are still on
+/// disk. Only this process can check that, because it has the datastore locked.
 ///
 /// # Errors
 /// A file or a key that is in use was removed or replaced.
@@ -81,7 +87,7 @@ pub fn check_open_store() -> Result<()> {
     }
     let (in_use, _) = open.store.keys();
     KeyRing::open(&open.keys, false)?;
-    // A rotation may retire a key meanwhile.
+    // Include the retired keys, because a rotation may have retired one since `in_use` was read.
     let on_disk = caravel_store::keys::retired::all(&open.keys)?;
     for (id, key) in in_use {
         ensure!(
@@ -117,7 +123,7 @@ pub fn is_from_early_release(etc_dir: &Path) -> bool {
 fn next_start(config: &ServerConfig) -> Result<Start> {
     let enrollment = Enrollment::load(&config.etc_dir)?;
     let disk = if has_datastore(&config.data_dir) {
-        Disk::Begun
+        Disk::HasStore
     } else {
         Disk::of(&config.data_dir)
     };
@@ -127,7 +133,7 @@ fn next_start(config: &ServerConfig) -> Result<Start> {
 /// Whether the next start presents the join token.
 #[must_use]
 pub fn needs_token(config: &ServerConfig) -> bool {
-    matches!(next_start(config), Ok(Start::Ask))
+    matches!(next_start(config), Ok(Start::RequestId))
 }
 
 /// # Errors
@@ -139,7 +145,7 @@ pub fn check(config: &ServerConfig) -> Result<()> {
     std::net::UdpSocket::bind((address, 0))
         .with_context(|| format!("cannot listen on bind-address {address}"))?;
     if let Some(token) = server_token::with_id(config) {
-        server_token::chosen(token, &"0".repeat(64))?;
+        server_token::parse(token, &"0".repeat(64))?;
     }
     if let Some(log) = &config.audit_log {
         let path = std::path::absolute(&log.path)?;
@@ -156,8 +162,8 @@ pub fn check(config: &ServerConfig) -> Result<()> {
         );
     }
     match next_start(config)? {
-        Start::Found => {}
-        Start::Ask => {
+        Start::Create => {}
+        Start::RequestId => {
             caravel_client::join::check_servers(config.join.as_deref().unwrap_or_default())?;
             let token = config.join_token.as_deref();
             let token = token

@@ -1,20 +1,26 @@
 //! Makes a starting server a member of the quorum: it creates a cluster, joins one, or returns to one. At shutdown it
 //! transfers the leadership.
 //!
-//! [`open`] chooses the case from the data directory and the [`Enrollment`], and opens the store accordingly. Raft
-//! itself is in the store's crate. The usual cases:
+//! The [`Enrollment`] is a file outside the data directory that says which member of which cluster
+//! this server is. It also says whether the server is the *founder*, which created the cluster, and
+//! whether it is *admitted*, which means that its first start has finished.
+//!
+//! [`open`] chooses the [`Start`] from the data directory and the enrollment, and opens the store
+//! accordingly. Raft itself is in the store's crate. The usual cases:
 //!
 //! ```text
 //! store     enrollment      --join    start
 //! exists    any             any       Return
-//! absent    none            no        Found
-//! absent    any             yes       Ask, then a restart
+//! absent    none            no        Create
+//! absent    any             yes       RequestId, then a restart
 //! empty     not admitted    any       Join
 //! absent    admitted        no        error: the disk was lost
 //! ```
 
 mod log_throttle;
 mod registration;
+#[cfg(test)]
+mod tests;
 
 use crate::authority::{self, renewal::PeerCertificate};
 use crate::config::ServerConfig;
@@ -53,11 +59,12 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Start {
     /// Create a new cluster of one server.
-    Found,
+    Create,
     /// Continue a join: the server has an ID, but is not admitted yet.
     Join(Enrollment),
     /// Begin a join, by requesting an ID from the cluster.
-    Ask,
+    RequestId,
+    /// Restart with the existing store.
     Return(Option<Enrollment>),
 }
 
@@ -67,14 +74,14 @@ pub(crate) enum Disk {
     Absent,
     /// The store's directory, but no store. A join creates the directory when it gets its ID.
     Empty,
-    Begun,
+    HasStore,
 }
 
 impl Disk {
     pub fn of(data_dir: &Path) -> Self {
         let dir = data_dir.join("db");
         if caravel_store::is_begun(&dir) {
-            Self::Begun
+            Self::HasStore
         } else if dir.exists() {
             Self::Empty
         } else {
@@ -84,26 +91,28 @@ impl Disk {
 }
 
 /// Chooses the kind of start. `join` is whether `--join` is set.
-pub(crate) fn decide(disk: Disk, place: Option<Enrollment>, join: bool) -> Result<Start> {
-    Ok(match (disk == Disk::Begun, place) {
-        // The data was moved away. The old ID may have been removed, or belong to that disk or to a cluster from before a restore.
-        (false, _) if join && disk == Disk::Absent => Start::Ask,
-        (true, place) => Start::Return(place),
-        (false, Some(place)) if place.admitted && !join => bail!(
+pub(crate) fn decide(disk: Disk, enrolled: Option<Enrollment>, join: bool) -> Result<Start> {
+    Ok(match (disk == Disk::HasStore, enrolled) {
+        // The data directory is missing, so request a new ID even if an enrollment exists. The old
+        // ID may have been removed, be bound to the old disk, or belong to a cluster from before a
+        // restore.
+        (false, _) if join && disk == Disk::Absent => Start::RequestId,
+        (true, enrolled) => Start::Return(enrolled),
+        (false, Some(enrolled)) if enrolled.admitted && !join => bail!(
             "this machine is server {} of cluster {}, but its data directory is empty. A server without its disk must not come \
              back under its old ID. With other servers left: remove it there (`caravel member remove {}`), then start this one \
              with --join URL --token TOKEN. With none left: restore a backup. To create a new cluster: remove the directory peer beside the keys",
-            place.id,
-            place.cluster,
-            place.id
+            enrolled.id,
+            enrolled.cluster,
+            enrolled.id
         ),
-        (false, Some(place)) if !place.admitted && !place.founder => Start::Join(place),
-        (false, Some(place)) if !place.admitted && !join => {
-            debug_assert!(place.founder);
-            Start::Found
+        (false, Some(enrolled)) if !enrolled.admitted && !enrolled.founder => Start::Join(enrolled),
+        (false, Some(enrolled)) if !enrolled.admitted && !join => {
+            debug_assert!(enrolled.founder);
+            Start::Create
         }
-        (false, _) if join => Start::Ask,
-        (false, _) => Start::Found,
+        (false, _) if join => Start::RequestId,
+        (false, _) => Start::Create,
     })
 }
 
@@ -132,20 +141,20 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
     )?;
     let raft = DedicatedThread::start("raft").context("start Raft's thread")?;
     let transport = GrpcTransport::on(&raft);
-    let place = match start {
-        Start::Found => None,
-        Start::Return(place) => place,
-        Start::Join(place) => Some(place),
-        Start::Ask => {
+    let enrolled = match start {
+        Start::Create => None,
+        Start::Return(enrolled) => enrolled,
+        Start::Join(enrolled) => Some(enrolled),
+        Start::RequestId => {
             request_id(config, &transport).await?;
             return Err(RestartNeeded.into());
         }
     };
     // The store's tasks stay on the thread that opens it.
-    let opening = open_store(config.clone(), place.clone(), transport.clone());
+    let opening = open_store(config.clone(), enrolled.clone(), transport.clone());
     let store = raft.run(opening.boxed()).await?;
     drop(datastore);
-    let tls = credentials(&config.etc_dir, &store, place.as_ref()).await?;
+    let tls = credentials(&config.etc_dir, &store, enrolled.as_ref()).await?;
     transport.speak_as(store.identity(), tls.clone());
     let served = caravel_peers::serve(listener, &tls, &store, transport.clone())
         .context("serve the peer port")?;
@@ -156,16 +165,16 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
         etc: etc.clone(),
     };
     let me = member(config, &store);
-    let peers = place.as_ref().map(|place| place.peers.clone());
+    let peers = enrolled.as_ref().map(|enrolled| enrolled.peers.clone());
     let peers = peers.unwrap_or_default();
     let join = config.join.as_deref().unwrap_or_default();
     let registration = Box::pin(registration::run(&store, &transport, &me, &peers, join));
     if let Err(error) = renewal.during(registration).await {
         let token = config.join.as_ref().and(config.join_token.as_deref());
         let token = token.and_then(|token| JoinToken::from_setting(token).ok());
-        let has_new_token = place
+        let has_new_token = enrolled
             .zip(token)
-            .is_some_and(|(place, token)| place.gives_way_to(&token.id));
+            .is_some_and(|(enrolled, token)| enrolled.may_rejoin_with(&token.id));
         if !(has_new_token && error.is::<Refused>()) {
             return Err(error);
         }
@@ -175,7 +184,8 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
         tracing::warn!(old = %old.display(), "the unfinished join was refused: its data was moved away, and the server joins with its new token");
         return Err(RestartNeeded.into());
     }
-    // Compare clocks before any certificate is dated. A server that is off must not delay the start for long.
+    // Compare clocks with the other servers before any further certificate is issued. The timeout
+    // is short, so that a server that is down does not delay the start.
     Box::pin(renewal.clocks().compare(RETRY / 2)).await;
     // The replica is current now: the CA may have been rotated while this server was down.
     let authority = match authority::local(&store)? {
@@ -183,16 +193,16 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
         None => authority::load_or_create(&store).await?,
     };
     let identity = store.identity();
-    let place = Enrollment {
+    let enrolled = Enrollment {
         cluster: format!("{:032x}", identity.cluster),
         id: identity.node,
-        founder: place.as_ref().is_none_or(|place| place.founder),
+        founder: enrolled.as_ref().is_none_or(|enrolled| enrolled.founder),
         admitted: true,
-        peers: place.map(|place| place.peers).unwrap_or_default(),
+        peers: enrolled.map(|enrolled| enrolled.peers).unwrap_or_default(),
         token: None,
         created_by: enrollment::creator(etc),
     };
-    place.save(etc)?;
+    enrolled.save(etc)?;
     Ok(Quorum {
         membership: Membership::new(store.clone(), transport.clone()),
         store,
@@ -242,12 +252,12 @@ impl Quorum {
     pub async fn end(self) {
         let status = self.store.status();
         if status.leads && status.voters.len() > 1 {
-            let handed = self
+            let transferred = self
                 .store
                 .members()
                 .transfer(None, Instant::now() + TRANSFER_TIMEOUT)
                 .await;
-            match handed {
+            match transferred {
                 Ok(to) => tracing::info!(to, "transferred the leadership"),
                 Err(error) => tracing::warn!(%error, "the leadership was not transferred"),
             }
@@ -272,26 +282,28 @@ fn member(config: &ServerConfig, store: &Store) -> Member {
 
 async fn open_store(
     config: ServerConfig,
-    place: Option<Enrollment>,
+    enrolled: Option<Enrollment>,
     transport: Arc<GrpcTransport>,
 ) -> Result<Store> {
-    let place = place.as_ref();
+    let enrolled = enrolled.as_ref();
     let dir = config.data_dir.join("db");
     let mut store = StoreConfig::single(&dir, config.etc_dir.join("keys"));
     store.address = config.peer_address();
     store.timing = config.timing();
+    // During an upgrade, a new binary runs on trial and may be rolled back. It must then not offer
+    // a higher level (version of the log's formats) than the old binary can read.
     if let Some(trial) = caravel_upgrade::trial::Trial::current() {
         store.supports = store.supports.min(caravel_store::Level(trial.level));
         store.is_on_trial = true;
     }
-    if let Some(place) = place {
-        store.node_id = place.id;
-        store.cluster = Some(place.cluster()?);
-        store.bootstrap = place.founder;
+    if let Some(enrolled) = enrolled {
+        store.node_id = enrolled.id;
+        store.cluster = Some(enrolled.cluster()?);
+        store.bootstrap = enrolled.founder;
     }
     let opened = match Store::open_with(store.clone(), transport.clone()).await {
         Err(OpenError::Lost(lost)) => {
-            Box::pin(open_from_peer(&config, store, &lost, place, transport)).await
+            Box::pin(open_from_peer(&config, store, &lost, enrolled, transport)).await
         }
         opened => opened.map_err(anyhow::Error::from),
     };
@@ -303,10 +315,12 @@ async fn open_from_peer(
     config: &ServerConfig,
     store: StoreConfig,
     lost: &Lost,
-    place: Option<&Enrollment>,
+    enrolled: Option<&Enrollment>,
     transport: Arc<GrpcTransport>,
 ) -> Result<Store> {
-    let enrolled_peers = place.map(|place| place.peers.clone()).unwrap_or_default();
+    let enrolled_peers = enrolled
+        .map(|enrolled| enrolled.peers.clone())
+        .unwrap_or_default();
     let mut targets = lost.members.clone();
     for (id, address) in enrolled_peers {
         if id != lost.identity.node && !targets.iter().any(|target| target.id == id) {
@@ -339,9 +353,10 @@ async fn open_from_peer(
 }
 
 /// The peer certificate. It is newly issued if this replica has the CA or creates it, and otherwise the saved one.
-async fn credentials(etc: &Path, store: &Store, place: Option<&Enrollment>) -> Result<PeerTls> {
-    let founds = place.is_none_or(|place| place.founder);
-    let saved = || Ok::<_, anyhow::Error>(enrollment::load_tls(etc)?.filter(|_| place.is_some()));
+async fn credentials(etc: &Path, store: &Store, enrolled: Option<&Enrollment>) -> Result<PeerTls> {
+    let founds = enrolled.is_none_or(|enrolled| enrolled.founder);
+    let saved =
+        || Ok::<_, anyhow::Error>(enrollment::load_tls(etc)?.filter(|_| enrolled.is_some()));
     let authority = match authority::local(store)? {
         Some(authority) => authority,
         // The replica lost its newest entries in a power failure. Even a founder uses the saved certificate: other
@@ -352,7 +367,9 @@ async fn credentials(etc: &Path, store: &Store, place: Option<&Enrollment>) -> R
             None => bail!(NO_TLS),
         },
     };
-    // The lost entries may include a CA rotation, after which the others refuse what this replica's CA signs.
+    // This replica may have lost the entries of a CA rotation, and so have an outdated CA that the
+    // other servers no longer trust. Keep the saved certificate if it comes from a rotated CA (it
+    // has a chain) that this replica does not know.
     if let Ok(Some(tls)) = saved()
         && certificate::parse_pem(&tls.certificate).len() > 1
         && certificate::hash_of_first(&tls.ca)
@@ -394,24 +411,24 @@ async fn request_id(config: &ServerConfig, transport: &GrpcTransport) -> Result<
             values: config.settings.given.clone().into_iter().collect(),
         }),
     };
-    let answer = loop {
+    let response = loop {
         match join_server(&target, request.clone()).await {
-            Ok(answer) => break answer,
+            Ok(response) => break response,
             Err(error) => wait_to_retry(error, &mut throttle).await?,
         }
     };
-    let cluster: [u8; 16] = answer
+    let cluster: [u8; 16] = response
         .cluster
         .try_into()
         .map_err(|_| anyhow::anyhow!("the server's response has no cluster ID"))?;
     let cluster = u128::from_be_bytes(cluster);
-    let place = Enrollment {
+    let enrolled = Enrollment {
         cluster: format!("{cluster:032x}"),
-        id: answer.id,
+        id: response.id,
         founder: false,
         admitted: false,
         created_by: enrollment::creator(&config.etc_dir),
-        peers: answer
+        peers: response
             .peers
             .into_iter()
             .map(|peer| (peer.id, peer.address))
@@ -419,35 +436,35 @@ async fn request_id(config: &ServerConfig, transport: &GrpcTransport) -> Result<
         token: Some(token.id.clone()),
     };
     ensure!(
-        !place.peers.is_empty(),
+        !enrolled.peers.is_empty(),
         "the server's response lists no peers"
     );
     let tls = PeerTls {
-        ca: answer.ca_certificates,
-        certificate: answer.certificate,
+        ca: response.ca_certificates,
+        certificate: response.certificate,
         key,
     };
     let joining = Identity {
         cluster,
-        node: place.id,
+        node: enrolled.id,
         incarnation: 0,
     };
     transport.speak_as(joining, tls.clone());
-    copy_keys(transport, &place.peers, &config.etc_dir.join("keys")).await?;
+    copy_keys(transport, &enrolled.peers, &config.etc_dir.join("keys")).await?;
     enrollment::save_tls(&config.etc_dir, &tls)?;
-    place.save(&config.etc_dir)?;
+    enrolled.save(&config.etc_dir)?;
     // Create the directory last: while it is absent, a start requests a new ID instead of resuming an older join.
     let dir = config.data_dir.join("db");
     let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
     created.with_context(|| format!("create {}", dir.display()))?;
-    if let Some(settings) = answer.settings {
+    if let Some(settings) = response.settings {
         let cache = Cache {
             values: settings.values.into_iter().collect(),
             given: config.settings.given.clone(),
         };
         cache.save(&dir)?;
     }
-    tracing::info!(id = place.id, cluster = %place.cluster, "received a server ID from the cluster");
+    tracing::info!(id = enrolled.id, cluster = %enrolled.cluster, "received a server ID from the cluster");
     Ok(())
 }
 
@@ -483,108 +500,4 @@ async fn copy_keys(transport: &GrpcTransport, peers: &[(u64, String)], dir: &Pat
         "no server sent the encryption keys: {}. Check that the peer port is open between the servers",
         refused.join("; ")
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_kind_of_start_follows_from_disk_and_enrollment() {
-        let place = |founder: bool, admitted: bool| Enrollment {
-            cluster: String::new(),
-            id: 2,
-            founder,
-            admitted,
-            peers: Vec::new(),
-            token: None,
-            created_by: None,
-        };
-        let is = |disk, place, join| decide(disk, place, join).ok();
-        assert_eq!(is(Disk::Empty, None, false), Some(Start::Found));
-        assert_eq!(is(Disk::Empty, None, true), Some(Start::Ask));
-        // It had its ID, and was interrupted before it had a store.
-        let early = place(false, false);
-        assert_eq!(
-            is(Disk::Empty, Some(early.clone()), true),
-            Some(Start::Join(early.clone()))
-        );
-        // Its data was moved away since.
-        assert_eq!(is(Disk::Absent, Some(early), true), Some(Start::Ask));
-        // A leftover `join` setting never makes a server abandon its store.
-        let member = place(false, true);
-        assert_eq!(
-            is(Disk::Begun, Some(member.clone()), true),
-            Some(Start::Return(Some(member.clone())))
-        );
-        // Wiped: refused, unless it is to join as a new one.
-        assert_eq!(is(Disk::Empty, Some(member.clone()), false), None);
-        assert_eq!(is(Disk::Empty, Some(member), true), Some(Start::Ask));
-        assert_eq!(is(Disk::Empty, Some(place(true, true)), false), None);
-    }
-
-    #[tokio::test]
-    async fn a_founder_whose_newest_entries_are_lost_shows_the_certificate_it_had() {
-        let etc = tempfile::tempdir().unwrap();
-        let store = Store::memory().await.unwrap();
-        let place = Enrollment {
-            cluster: String::new(),
-            id: 1,
-            founder: true,
-            admitted: true,
-            peers: Vec::new(),
-            token: None,
-            created_by: None,
-        };
-        let joined = Enrollment {
-            founder: false,
-            ..place.clone()
-        };
-        let lost = credentials(etc.path(), &store, Some(&joined)).await;
-        assert!(lost.is_err());
-        let had = PeerTls {
-            ca: "ca".into(),
-            certificate: "certificate".into(),
-            key: "key".into(),
-        };
-        enrollment::save_tls(etc.path(), &had).unwrap();
-        let tls = credentials(etc.path(), &store, Some(&place)).await.unwrap();
-        assert_eq!(tls.certificate, had.certificate);
-        // It writes nothing before it has met the others.
-        assert!(authority::local(&store).unwrap().is_none());
-
-        // A server that creates a cluster ignores the certificate that an older cluster left.
-        let tls = credentials(etc.path(), &store, None).await.unwrap();
-        assert_ne!(tls.certificate, had.certificate);
-
-        // The lost entries include a CA rotation.
-        let stored = authority::local(&store).unwrap().unwrap();
-        stored.replace(&stored.rotated().unwrap()).unwrap();
-        let newer = authority::peer(&stored, 1).unwrap();
-        enrollment::save_tls(etc.path(), &newer).unwrap();
-        let tls = credentials(etc.path(), &store, Some(&place)).await.unwrap();
-        assert_eq!(tls.certificate, newer.certificate);
-    }
-
-    #[tokio::test]
-    async fn the_end_of_the_peer_listener_is_noticed() {
-        let dir = tempfile::tempdir().unwrap();
-        let config = super::ServerConfig {
-            data_dir: dir.path().join("data"),
-            etc_dir: dir.path().join("etc"),
-            ..Default::default()
-        };
-        std::fs::create_dir_all(config.etc_dir.join("keys")).unwrap();
-        let listener = super::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let quorum = Box::pin(super::open(&config, listener)).await.unwrap();
-        quorum.store.shutdown().await;
-        let stopped = quorum.until_listener_stops();
-        let super::Quorum { _raft: thread, .. } = quorum;
-        drop(thread);
-        assert!(
-            tokio::time::timeout(super::Duration::from_secs(60), stopped)
-                .await
-                .is_ok()
-        );
-    }
 }

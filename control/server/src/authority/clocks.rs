@@ -1,4 +1,11 @@
-//! Compares this server's clock with the other servers', and uses their time while it is wrong (docs/adr/058).
+//! Compares this server's clock with the other servers' clocks (docs/adr/058). If it differs from
+//! their median, it is *overruled*: the process uses the median instead. The machine's clock is
+//! never changed.
+//!
+//! `clock::machine()` is the machine's own clock, and `clock::system()` is the time in use, which
+//! `clock::expect` overrides. The *signing time* is the latest time that a server has seen, and
+//! dates its certificates. A clock is *not set* if it shows an impossibly early date, as it does on
+//! a machine without a real-time clock.
 
 mod median;
 
@@ -27,7 +34,8 @@ const SET_CLOCK: &str = "synchronize the clocks with NTP (systemd-timesyncd or c
 /// Whether another server's clock was set at the last comparison.
 static PEER_HAS_DATE: PerHost<AtomicBool> = PerHost::new(AtomicBool::default);
 
-/// False while the cluster's time is only the latest that a server has seen, which may be months ago.
+/// Whether this server or another has a clock that is set. If none has, the time in use is only the
+/// latest signing time, which may be months old.
 pub(crate) fn knows_date() -> bool {
     !signing_time::is_impossible(clock::machine()) || PEER_HAS_DATE.load(Ordering::Relaxed)
 }
@@ -53,11 +61,12 @@ impl Clocks {
         }
     }
 
+    /// Compares the clocks every `PERIOD`, or every `TICK` while something is wrong.
     pub async fn follow(mut self) -> std::convert::Infallible {
         loop {
-            let round = caravel_supervisor::busy();
+            let stall_guard = caravel_supervisor::busy();
             self.compare(PERIOD).await;
-            drop(round);
+            drop(stall_guard);
             let compared = Instant::now();
             sleep(TICK).await;
             while compared.elapsed() < PERIOD && !is_overruled() && !self.has_unexplained_failure()
@@ -67,7 +76,7 @@ impl Clocks {
         }
     }
 
-    /// Compares once, with the servers that respond `within` that time.
+    /// Compares the clocks once, leaving out the servers that do not respond within the timeout.
     pub async fn compare(&mut self, within: Duration) {
         let me = self.store.identity().node;
         let mut others = self.store.members().list();
@@ -91,7 +100,7 @@ impl Clocks {
                     }));
                 }
                 Ok(Err(failure)) if failure != CallFailure::NotConnected => {
-                    let cause = refusal(&self.name(member.id), failure);
+                    let cause = expiry_warning(&self.name(member.id), failure);
                     let known = failed_before.remove(&member.id).flatten();
                     self.failing.insert(member.id, cause.or(known));
                 }
@@ -128,7 +137,8 @@ impl Clocks {
     }
 }
 
-/// A server's clock and the latest time that it has seen; `None` from an earlier release.
+/// Fetches a server's machine clock and signing time. Returns `None` if its release does not report
+/// them.
 async fn read(
     transport: &GrpcTransport,
     target: Target,
@@ -142,6 +152,7 @@ async fn read(
     Ok(reading(response.clock_ms).zip(reading(response.latest_ms)))
 }
 
+/// Makes the median of all clocks the time in use. `servers` is the number of members.
 fn adopt(peers: &[Clock], servers: usize) {
     let own = Clock {
         machine: clock::machine(),
@@ -173,7 +184,7 @@ fn own_problem(has_peers: bool) -> Option<&'static str> {
 }
 
 /// The warning's text, if the TLS handshake with a server failed because of an expired certificate.
-fn refusal(name: &str, failure: CallFailure) -> Option<String> {
+fn expiry_warning(name: &str, failure: CallFailure) -> Option<String> {
     let (what, theirs, ours) = match failure {
         CallFailure::OwnCertificateExpired => {
             ("refuses this server's certificate as", "ahead", "behind")
@@ -193,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_handshake_that_failed_by_a_date_names_the_clock() {
+    fn an_expired_certificate_is_reported_as_a_wrong_clock() {
         for (failure, expected) in [
             (
                 CallFailure::PeerCertificateExpired,
@@ -205,12 +216,12 @@ mod tests {
             ),
             (CallFailure::Other, None),
         ] {
-            let found = refusal("two", failure);
+            let found = expiry_warning("two", failure);
             assert_eq!(found.is_some(), expected.is_some(), "{failure:?}");
             assert!(
                 found
                     .zip(expected)
-                    .is_none_or(|(it, part)| it.contains(part))
+                    .is_none_or(|(message, part)| message.contains(part))
             );
         }
     }

@@ -19,7 +19,8 @@ use std::time::SystemTime;
 
 type Derive<T> = Box<dyn Fn(&Authority) -> Result<Arc<T>> + Send + Sync>;
 
-/// A value derived from the CAs, and derived again at its first use after they change or renewal is due.
+/// A value that is derived from the cluster's CAs. It is derived again at its first use after the
+/// CAs have changed, or after half of a certificate's lifetime has passed.
 pub(super) struct Live<T> {
     authority: Arc<Authority>,
     derive: Derive<T>,

@@ -1,4 +1,8 @@
-//! Renews the peer certificate and the CA, and reports a clock that is behind (docs/adr/048).
+//! Renews the CA and the *peer certificate*, with which this server authenticates to the other
+//! servers. It also reports a clock that is behind (docs/adr/048).
+//!
+//! Certificates are dated by the *signing time*. That is the wall clock, unless the clock has gone
+//! backwards: then it continues from the latest time that the server has seen.
 
 use super::clocks::Clocks;
 use super::{local, peer, rotation, stored};
@@ -61,14 +65,16 @@ impl PeerCertificate {
         {
             return Ok(());
         }
-        // A replica that is older than this certificate has no CA yet, or an earlier one.
+        // This replica may be older than the certificate, as it is just after a join. It then has
+        // no CA yet, or one from before a rotation, so wait until it has caught up.
         let Some(authority) = local(&self.store)?
             .filter(|authority| old.ca.contains(authority.cluster_ca().cert_pem()))
         else {
             return Ok(());
         };
         let tls = peer(&authority, self.store.identity().node)?;
-        // Use the certificate before saving it, so that a full disk cannot make the old one expire in use.
+        // Use the new certificate before saving it. Otherwise a full disk would leave the old one
+        // in use until it expires.
         self.port.replace(&tls)?;
         self.transport.speak_as(self.store.identity(), tls.clone());
         tracing::info!("renewed the peer certificate");
@@ -103,7 +109,8 @@ impl PeerCertificate {
     }
 }
 
-/// The CA keeps its key, so a renewal locks nobody out, even if a wrong clock causes it.
+/// Renews the CA's certificate if it is due. The CA keeps its key, so existing certificates stay
+/// valid, even if a wrong clock causes the renewal.
 pub(crate) async fn renew_ca_if_due(store: &Store) -> Result<()> {
     let (pem, revision) = stored(&store.snapshot())?.context("the cluster has no CA")?;
     let validity = Validity::of_pem(&pem.cluster_cert).context("the CA cannot be read")?;
@@ -130,6 +137,7 @@ mod tests {
     #[test]
     fn the_ca_is_renewed_after_seven_years() {
         let year = |number: u32| SystemTime::UNIX_EPOCH + CA_VALIDITY / 10 * number;
+        // The CA is valid from year 50 to year 60.
         for (now, due) in [(0, false), (56, false), (57, true), (70, true)] {
             assert_eq!(is_ca_due(year(60), year(now)), due, "{now}");
         }

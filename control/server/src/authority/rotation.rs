@@ -1,4 +1,11 @@
-//! Starts and finishes a CA rotation, each by one write of the authority's record, and reports its progress (docs/adr/029).
+//! Starts and finishes a CA rotation, and reports its progress (docs/adr/029).
+//!
+//! Each step is one write of the datastore record that holds the cluster's CAs. The start adds a
+//! new CA, which signs from then on, while the old one stays trusted. Servers and nodes then renew
+//! their certificates by themselves. The finish drops the old CA.
+//!
+//! A [`CaHolder`] is one server or node with its progress. A *stock kubelet* is upstream's kubelet
+//! on a node that does not run Caravel.
 
 use super::{KEY, encoded, stored};
 use caravel_api::storage::annotation;
@@ -18,7 +25,7 @@ use rustls::pki_types::CertificateDer;
 use tonic::Status;
 
 /// The most names that one message lists.
-const NAMED: usize = 10;
+const MAX_NAMES: usize = 10;
 
 /// The authority's record and its revision, with each server's and node's progress in the rotation.
 struct Observed {
@@ -79,12 +86,12 @@ fn may_finish(
     if force {
         return Ok(());
     }
-    if let Some(nodes) = named(&status.nodes, |state| state == State::OldCertificates) {
+    if let Some(nodes) = names_where(&status.nodes, |state| state == State::OldCertificates) {
         return Err(format!(
             "these nodes have no certificates from the new CA yet: {nodes}. Start, upgrade or delete them; with --force they must join again"
         ));
     }
-    if let Some(nodes) = named(&status.nodes, |state| state == State::MustRejoin) {
+    if let Some(nodes) = names_where(&status.nodes, |state| state == State::MustRejoin) {
         return Err(format!(
             "these stock kubelets do not change their CA by themselves: {nodes}. Join each again (docs/operate/stock-kubelet.md), then run `kubectl annotate node NAME {TRUSTED_CAS}={}`",
             status.ca
@@ -98,17 +105,17 @@ fn may_finish(
 
 fn servers_are_current(status: &CaStatusResponse) -> Result<(), String> {
     let servers = &status.servers;
-    if let Some(names) = named(servers, |state| state == State::OlderRelease) {
+    if let Some(names) = names_where(servers, |state| state == State::OlderRelease) {
         return Err(format!(
             "these servers run a release that cannot rotate the CA: {names}. Upgrade them first"
         ));
     }
-    if let Some(names) = named(servers, |state| state == State::Unreachable) {
+    if let Some(names) = names_where(servers, |state| state == State::Unreachable) {
         return Err(format!(
             "these servers are unreachable: {names}. Start them, or remove them with `caravel member remove`"
         ));
     }
-    match named(servers, |state| state != State::Current) {
+    match names_where(servers, |state| state != State::Current) {
         Some(names) => Err(format!(
             "these servers have not switched to the current CA yet: {names}. Try again; if it lasts, see their logs"
         )),
@@ -116,16 +123,16 @@ fn servers_are_current(status: &CaStatusResponse) -> Result<(), String> {
     }
 }
 
-fn named(holders: &[CaHolder], pick: impl Fn(State) -> bool) -> Option<String> {
+fn names_where(holders: &[CaHolder], pick: impl Fn(State) -> bool) -> Option<String> {
     let picked = holders.iter().filter(|holder| pick(holder.state()));
     let names: Vec<&str> = picked.map(|holder| holder.name.as_str()).collect();
     match names.len() {
         0 => None,
-        1..=NAMED => Some(names.join(", ")),
+        1..=MAX_NAMES => Some(names.join(", ")),
         all => Some(format!(
             "{} and {} more",
-            names[..NAMED].join(", "),
-            all - NAMED
+            names[..MAX_NAMES].join(", "),
+            all - MAX_NAMES
         )),
     }
 }
@@ -141,7 +148,8 @@ fn state(trusted: &[String], wanted: &[String]) -> State {
     }
 }
 
-/// The progress of a node in a cluster whose CA was rotated. The administrator annotates a stock kubelet.
+/// The progress of a node in a cluster whose CA was rotated, from the annotation that lists the CAs
+/// that it trusts. A Caravel node sets that itself. For a stock kubelet, the administrator sets it.
 fn node_state(node: &Node, wanted: &[String]) -> State {
     let trusted = annotation(&node.metadata, TRUSTED_CAS).unwrap_or_default();
     let state = state(
@@ -151,7 +159,8 @@ fn node_state(node: &Node, wanted: &[String]) -> State {
     if state == State::Current || is_caravel(node) {
         state
     } else if wanted.len() == 1 && is_alive(node) {
-        // Its heartbeats need a certificate of the only CA.
+        // The old CA has been dropped and the node still sends heartbeats, so its certificate must
+        // be from the new CA.
         State::Current
     } else {
         State::MustRejoin
@@ -284,7 +293,7 @@ mod tests {
 
     #[test]
     fn the_old_ca_is_dropped_when_nobody_needs_it() {
-        for (previous, server, node, caller, force, refusal) in [
+        for (previous, server, node, locks_out_caller, force, refusal) in [
             ("old", Current, Current, false, false, None),
             ("", Current, Current, false, true, Some("no CA rotation")),
             ("old", Current, OldCertificates, false, false, Some("nodes")),
@@ -302,7 +311,7 @@ mod tests {
             ),
         ] {
             let status = status(previous, server, node);
-            check(may_finish(&status, caller, force), refusal);
+            check(may_finish(&status, locks_out_caller, force), refusal);
         }
     }
 

@@ -1,4 +1,7 @@
-//! Starts and finishes a rotation of the key that signs service account tokens, each by one write (docs/adr/049).
+//! Starts and finishes a rotation of the key that signs service account tokens (docs/adr/049).
+//!
+//! Each step is one write to the datastore. The start adds a new key, while tokens of the previous
+//! key stay valid. The finish drops the previous key.
 
 use super::rotation::{internal, write};
 use super::stored;
@@ -42,6 +45,8 @@ pub(crate) async fn rotate(
     Ok(())
 }
 
+/// Checks that the requested step may follow `last`, the latest rotation. That rotation is still in
+/// progress if it has a previous key.
 fn check_step(
     last: Option<&KeyRotation>,
     request: RotateTokenKeyRequest,

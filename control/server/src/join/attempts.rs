@@ -1,7 +1,12 @@
-//! Limits the wrong guesses of chosen secrets, for each address and for the whole server.
+//! Rate-limits wrong guesses of a join secret that the administrator picked, for each source
+//! address and for the whole server.
 //!
-//! Only failures count, so any number of machines can join at once. Anybody can use up a limit and so delay the others,
-//! which is why a long secret has none.
+//! Only failures count, so any number of machines can join at once. An attacker can exhaust the
+//! total limit and so delay legitimate joins. A secret that is too long to guess is therefore not
+//! limited at all.
+//!
+//! Each limit is a leaky bucket, stored as its *expiry*: the time at which it will be empty again.
+//! Every failure moves the expiry one interval later.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -9,7 +14,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The length from which a secret cannot be guessed online, as that of `openssl rand -hex 16`.
+/// The length from which a secret cannot be guessed online. `openssl rand -hex 16` prints this many
+/// characters.
 const LONG: usize = 32;
 
 /// Whether guesses of this secret must be limited. The ID in `ID:SECRET` does not count, since logs show it.
@@ -46,7 +52,8 @@ pub(crate) struct TooManyFailures;
 #[derive(Default)]
 struct Expiries {
     total: Option<Instant>,
-    /// [`TOTAL`] bounds its size, since only a failure adds an address.
+    /// The expiry for each address. The map stays small, because only a failure adds an address,
+    /// and [`TOTAL`] limits the failures.
     by_address: HashMap<Option<IpAddr>, Instant>,
 }
 
@@ -100,8 +107,9 @@ mod tests {
     fn wrong_secrets_are_limited_by_address_and_in_total() {
         let attempts = Attempts::default();
         let start = Instant::now();
-        // Each row makes 200 attempts from each of its addresses.
-        for (story, hosts, seconds, is_right, checked) in [
+        // Each row makes 200 attempts from each of its hosts, `seconds` after the start. `checked`
+        // is the number of attempts that the limits let through.
+        for (name, hosts, seconds, is_right, checked) in [
             ("successes are free", 1..2_u8, 0, true, 200),
             ("one address", 1..2, 0, false, 10),
             ("its right secret is not checked", 1..2, 0, true, 0),
@@ -115,7 +123,7 @@ mod tests {
             let addresses = hosts.flat_map(|host| [IpAddr::from([192, 0, 2, host]); 200]);
             let results =
                 addresses.map(|from| attempts.run(Some(from), now, || is_right.then_some(())));
-            assert_eq!(results.filter(Result::is_ok).count(), checked, "{story}");
+            assert_eq!(results.filter(Result::is_ok).count(), checked, "{name}");
         }
     }
 }

@@ -1,16 +1,20 @@
-//! Decides which name and addresses a node's serving certificate may have. Pure.
+//! Decides which name and addresses a node's serving certificate may have. A *claim* is the name
+//! and the addresses that the node requests.
 //!
-//! A client trusts any certificate that matches the name or address it connects to, so a node's must not match a
-//! server, a Service or another node. A name or address of a server or of a Ready node is signed only if the request
-//! comes from that machine. Behind NAT, addresses legitimately repeat: the certificate then gets a placeholder for the
-//! address (ADR 64). If the Ready node n1 has 192.168.1.5, and n2 claims it too:
+//! A client trusts any certificate that matches the name or address it connects to, so a node's
+//! must not match a server, a Service or another node. A name or address of a server or of a Ready
+//! node is signed only if the request comes from that machine. Behind NAT, several machines can
+//! legitimately have the same private address. The certificate then gets a *placeholder* instead:
+//! an address in the unroutable `100::/64` that encodes the claimed one (ADR 64). For example, the
+//! Ready node n1 has 192.168.1.5, and n2 claims it too:
 //!
 //! ```text
 //! from 192.168.1.6    refused: the address is n1's
 //! from 203.0.113.7    signed with a placeholder, if n2 has the address on an interface
 //! ```
 //!
-//! An external address or a SAN may be a router's, so a call from it identifies no machine.
+//! A node's external IP or a server's extra TLS SAN may belong to a router in front of several
+//! machines. A request from such an address therefore does not prove which machine sent it.
 
 use caravel_auth::authority::PEER_DOMAIN;
 use ipnet::IpNet;
@@ -44,7 +48,7 @@ pub(super) struct InUse {
     pub domain: String,
     /// Nodes that are up, with their internal IPs.
     pub nodes: Vec<(String, Vec<IpAddr>)>,
-    /// The same, with their external IPs.
+    /// Nodes that are up, with their external IPs.
     pub external: Vec<(String, Vec<IpAddr>)>,
 }
 
@@ -89,8 +93,9 @@ pub(super) fn granted(claim: &Claim<'_>, others: &InUse) -> Result<Vec<IpAddr>, 
     let name = claim.node;
     let from = claim.from.map(|from| from.to_canonical());
     let is_servers_name = others.names.iter().any(|other| other == name);
-    // A caller on a server's machine already has more access than any certificate gives. A server's node may also renew
-    // through the server's router.
+    // A caller on a server's machine is trusted, because it already has more access than any
+    // certificate gives. So is the node on that machine when it renews a valid certificate, even if
+    // its request arrives through the server's router.
     let at_server = from.is_some_and(|from| {
         let is_servers_node = claim.known && is_servers_name && others.aliases.contains(&from);
         from.is_loopback() || others.servers.contains(&from) || is_servers_node
@@ -109,15 +114,16 @@ pub(super) fn granted(claim: &Claim<'_>, others: &InUse) -> Result<Vec<IpAddr>, 
     if !at_server && is_servers_name {
         return Err(Refusal::ServersName(name.to_owned()));
     }
-    let here =
+    let is_caller_at =
         |addresses: &[IpAddr]| at_server || from.is_some_and(|from| addresses.contains(&from));
     let same = others.nodes.iter().find(|(other, _)| other == name);
-    if !claim.known && same.is_some_and(|(_, addresses)| !here(addresses)) {
+    if !claim.known && same.is_some_and(|(_, addresses)| !is_caller_at(addresses)) {
         return Err(Refusal::Up(name.to_owned()));
     }
     let mut granted = Vec::new();
     for (index, address) in claim.addresses.iter().map(IpAddr::to_canonical).enumerate() {
-        // Skip loopback addresses, which every machine has. Nodes of the first release request one.
+        // Skip loopback addresses, which every machine has. Nodes of Caravel's first release
+        // request one, so it is not an error.
         if address.is_loopback() {
             continue;
         }
@@ -136,17 +142,20 @@ pub(super) fn granted(claim: &Claim<'_>, others: &InUse) -> Result<Vec<IpAddr>, 
         let conflict = if !at_server && is_servers {
             Some(Refusal::ServersAddress(address))
         } else {
-            // A node may list any external IP, which must not keep the address's owner out.
+            // Other nodes' external IPs conflict only with a claimed external IP. A node can list
+            // any external IP, and that must not block the machine that really has the address.
             let external = others.external.iter().filter(|_| is_external);
             let mut nodes = others
                 .nodes
                 .iter()
                 .chain(external)
-                .filter(|_| !here(&[address]));
+                .filter(|_| !is_caller_at(&[address]));
             let taken = nodes.find(|(other, all)| other != name && all.contains(&address));
             taken.map(|(other, _)| Refusal::Taken(address, other.clone()))
         };
-        // A SAN may name a machine that is not a server, such as a load balancer's. Its node may renew, and is then reached by a tunnel.
+        // A server's SAN may be the address of another machine, such as a load balancer. A node on
+        // that machine may renew its certificate. It gets a placeholder, and servers then reach it
+        // through a tunnel that the node opens.
         let is_at_alias = claim.known && from == Some(address) && others.aliases.contains(&address);
         let is_translated = from.is_some_and(|from| is_behind_nat(address, from));
         let may_repeat = is_external || claim.is_local && (is_translated || is_at_alias);
@@ -193,6 +202,7 @@ mod tests {
             ..InUse::default()
         };
         let list = |text: &str| Vec::from_iter(text.split(' ').map(ip));
+        // `expected` has the signed addresses, or is `None` for a refusal.
         for (from, claimed, expected) in [
             ("198.51.100.9", "10.0.0.9", Some("10.0.0.9")),
             ("198.51.100.9", "10.0.0.2", Some("100::a00:2")),
@@ -250,10 +260,11 @@ mod tests {
         };
         let refused = |refusal: Refusal| Err(refusal);
         let name = |name: &str| name.to_owned();
+        // `Ok(true)` means that the address is signed, and `Ok(false)` that it is left out.
         for (node, from, known, address, expected) in [
             ("n9", "192.0.2.19", false, "192.0.2.19", Ok(true)),
             ("n9", "::ffff:192.0.2.19", false, "192.0.2.19", Ok(true)),
-            // A machine of two networks calls from the other one.
+            // The machine is on two networks, and calls from its other address.
             ("n9", "198.51.100.9", false, "192.0.2.19", Ok(true)),
             ("n9", "192.0.2.19", false, "127.0.0.1", Ok(false)),
             (

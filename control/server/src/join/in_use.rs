@@ -1,5 +1,8 @@
-//! Collects the names and addresses that other nodes use, separating those that identify a machine from those that may
-//! be a router's.
+//! Collects the names and addresses of existing nodes, so that a joining node's *claim* (the name
+//! and addresses that it wants in its certificate) can be checked against them.
+//!
+//! An internal IP identifies a machine. An external IP may be a router's, so those are kept apart.
+//! The external IPs of a server's Node are called its *aliases*.
 
 use super::claims::InUse;
 use caravel_store::{Index, Snapshot};
@@ -8,9 +11,11 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, UdpSocket};
 use std::sync::Arc;
 
-/// A node cannot give itself this label.
+/// The label of a server's Node. It can be trusted, because a node cannot give itself this label.
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 
+/// Indexes the Ready nodes by name and by each address. Servers with aliases are also indexed under
+/// the key [`CONTROL_PLANE`].
 static BY_CLAIM: Index<Node> = Index::new(|node| {
     let mut own = InUse::default();
     add_node(&mut own, node);
@@ -22,7 +27,8 @@ static BY_CLAIM: Index<Node> = Index::new(|node| {
     terms
 });
 
-/// The nodes that hold one of the names or addresses, or an alias of a server.
+/// Returns the nodes that a claim can conflict with: those that have one of the names or addresses,
+/// and all servers with aliases.
 pub(super) fn rivals(
     snapshot: &Snapshot,
     names: &[String],
@@ -65,7 +71,9 @@ pub(super) fn add_node(others: &mut InUse, node: &Node) {
     }
 }
 
-/// Whether this machine has the address: only then is it the source of the route to itself. Sends nothing.
+/// Whether this machine has the address. Connecting a UDP socket sends nothing, but makes the
+/// kernel choose a source address, and that equals the destination only if the destination is
+/// local.
 pub(super) fn is_local(address: IpAddr) -> bool {
     let any = caravel_net::Family::of(address).unspecified();
     let source = UdpSocket::bind((any, 0)).and_then(|socket| {
@@ -107,7 +115,9 @@ mod tests {
         others
     }
 
-    /// The claim is a name, an address, the call's source, and flags.
+    /// Decides a claim that is written as `NAME ADDRESS SOURCE [local] [known]`. `local` means that
+    /// the node has the address on an interface, and `known` that it has a valid certificate. In
+    /// the result, an address in `100::/64` is a placeholder for one that another machine has too.
     fn outcome(claim: &str) -> String {
         let words = Vec::from_iter(claim.split(' '));
         let claim = Claim {
@@ -143,7 +153,7 @@ mod tests {
             ("new", "2001:db8::2", "b server"),
         ] {
             let nodes = rivals(&store.snapshot(), &[name.to_owned()], &[ip(address)]);
-            let names = Vec::from_iter(nodes.iter().flat_map(|it| it.metadata.name.as_deref()));
+            let names = Vec::from_iter(nodes.iter().flat_map(|node| node.metadata.name.as_deref()));
             assert_eq!(names.join(" "), expected, "{name} at {address}");
         }
     }
@@ -162,7 +172,7 @@ mod tests {
             ("n2 192.0.2.1 192.0.2.1 local", "Err(ServersAddress"),
             ("n2 192.0.2.1 192.0.2.1 local known", "Ok([100::c000:201"),
             ("n2 192.0.2.2 192.0.2.2 local", "Err(ServersAddress"),
-            // n1's external IP keeps nobody out.
+            // n1 lists this as its external IP, which does not block another node from using it.
             ("n2 192.0.2.9 198.51.100.1", "Ok([192.0.2.9"),
         ] {
             let found = outcome(claim);

@@ -1,7 +1,8 @@
 //! Signs CertificateSigningRequests with the cluster CA.
 //!
-//! Clients trust this CA for the API, so a kubelet serving certificate gets only names and addresses that a joining node
-//! would get: never a server's, a Service's or another node's.
+//! Clients trust this CA for the API, so a kubelet serving certificate gets only names and
+//! addresses that a joining node would get: never a server's, a Service's or another node's. Each
+//! requested name or address is checked as a [`Claim`], the request that a joining node makes.
 
 use super::JoinService;
 use super::claims::{self, Claim, InUse};
@@ -42,8 +43,10 @@ impl Issuer for ClusterIssuer {
             key_encipherment: has("key encipherment"),
         };
         if approved.serves {
-            let others = self.join.others(None, &request.dns_names, &request.ips);
-            may_serve(request, &others)?;
+            let in_use = self
+                .join
+                .names_in_use(None, &request.dns_names, &request.ips);
+            may_serve(request, &in_use)?;
         }
         let signed = self
             .join
@@ -56,6 +59,7 @@ impl Issuer for ClusterIssuer {
         self.api.allows(attributes)
     }
 
+    /// Whether a new node may not take this name, because it is invalid, reserved or a server's.
     fn reserves(&self, node: &str) -> bool {
         let claim = Claim {
             node,
@@ -65,11 +69,11 @@ impl Issuer for ClusterIssuer {
             known: false,
         };
         !names::dns_subdomain(node).is_empty()
-            || claims::granted(&claim, &self.join.others(None, &[], &[])).is_err()
+            || claims::granted(&claim, &self.join.names_in_use(None, &[], &[])).is_err()
     }
 }
 
-fn may_serve(request: &Request, others: &InUse) -> Result<(), String> {
+fn may_serve(request: &Request, in_use: &InUse) -> Result<(), String> {
     let node = signers::node_name(request).unwrap_or_default();
     let granted = |name, addresses| {
         let claim = Claim {
@@ -79,7 +83,7 @@ fn may_serve(request: &Request, others: &InUse) -> Result<(), String> {
             from: None,
             known: name == node,
         };
-        claims::granted(&claim, others).ok()
+        claims::granted(&claim, in_use).ok()
     };
     let refused = |name: &dyn std::fmt::Display| {
         format!(
@@ -92,9 +96,9 @@ fn may_serve(request: &Request, others: &InUse) -> Result<(), String> {
         }
     }
     for ip in &request.ips {
-        let is_external = (others.external.iter())
+        let is_external = (in_use.external.iter())
             .any(|(other, all)| other != node && all.contains(&ip.to_canonical()));
-        // Loopback addresses are left out of what is granted.
+        // An empty result means a loopback address, which a join skips. Here it is refused.
         if is_external
             || granted(node, std::slice::from_ref(ip)).is_none_or(|granted| granted.is_empty())
         {
@@ -111,7 +115,7 @@ mod tests {
     #[test]
     fn a_serving_certificate_fits_only_its_node() {
         let ip = |text: &str| text.parse().unwrap();
-        let others = InUse {
+        let in_use = InUse {
             names: vec!["api.example.com".into()],
             servers: vec![ip("192.0.2.1")],
             networks: vec!["10.43.0.0/16".parse().unwrap()],
@@ -136,7 +140,7 @@ mod tests {
                     Ok(ip) => request.ips.push(ip),
                     Err(_) => request.dns_names.push(name.into()),
                 }
-                assert_eq!(may_serve(&request, &others).is_ok(), allowed, "{name}");
+                assert_eq!(may_serve(&request, &in_use).is_ok(), allowed, "{name}");
             }
         }
     }

@@ -1,4 +1,5 @@
-//! Warnings about nodes whose renewal this server refuses. Such a node cannot report anything itself.
+//! Warnings about nodes whose certificate renewal this server refuses. Such a node may be unable to
+//! authenticate, and so to report the problem itself.
 
 use caravel_exporter::warnings::Warning;
 use parking_lot::Mutex;

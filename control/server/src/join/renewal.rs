@@ -1,6 +1,8 @@
-//! Decides whether the holder of a node's certificate gets new ones without a token (docs/adr/048). Pure.
+//! Decides whether a caller with a node's certificate gets new certificates without a join token
+//! (docs/adr/048).
 //!
-//! An expired certificate is accepted here and nowhere else, and only the last one that its Node used.
+//! This is the only place that accepts an expired certificate, so that a node can return after it
+//! was off for a long time. It must be the latest certificate that the Node has used.
 
 use caravel_auth::certificate::CERTIFICATE_EXPIRY;
 use caravel_auth::validity::Validity;
@@ -9,14 +11,15 @@ use k8s_openapi::api::core::v1::Node;
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
-/// A node registers within this time after it has joined.
+/// A node is assumed to create its Node object within this time after its certificate was issued.
 const REGISTRATION: Duration = Duration::from_secs(86_400);
 
+/// The caller that presented a node's certificate.
 pub(super) struct Holder<'a> {
     /// The validity of the caller's certificate, if that is not valid now.
     pub expired: Option<Validity>,
     pub addresses: &'a [IpAddr],
-    /// Empty from nodes of earlier releases.
+    /// The boot ID of the caller's machine. Nodes of earlier releases send an empty one.
     pub boot_id: &'a str,
 }
 
@@ -51,6 +54,7 @@ pub(super) fn check(holder: &Holder<'_>, node: Option<&Node>) -> Result<(), Deni
     if let Some(certificate) = &holder.expired {
         check_is_last(certificate, node)?;
     }
+    // If the Node is alive with other addresses and another boot ID, the caller is a clone of it.
     match other_machine(node, holder.addresses, holder.boot_id) {
         Some(address) if is_alive(node) && !holder.boot_id.is_empty() => {
             Err(Denial::Cloned(address))
@@ -66,9 +70,11 @@ fn check_is_last(certificate: &Validity, node: &Node) -> Result<(), Denial> {
     match (reported, &node.metadata.creation_timestamp) {
         (Some(expiry), _) if certificate.expiry() >= expiry => Ok(()),
         (Some(_), _) => Err(Denial::Superseded),
-        // Nodes of earlier releases report nothing, but heartbeats need a valid certificate.
+        // Nodes of earlier releases do not set the annotation. If such a Node sends heartbeats, it
+        // has a valid certificate, so the expired one is not its latest.
         (None, _) if is_alive(node) => Err(Denial::InUse),
-        // A younger Node of this name is another machine's.
+        // Accept only a Node that is as old as the certificate. One that was created much later
+        // belongs to another machine that took the name.
         (None, Some(created))
             if SystemTime::from(created.0) <= certificate.issued() + REGISTRATION =>
         {
@@ -86,6 +92,7 @@ mod tests {
 
     const OWN: &str = "192.0.2.1";
 
+    /// `created` is a year, and `reported` is the certificate expiry in the Node's annotation.
     fn node(ready: &str, created: u32, reported: Option<u64>) -> Node {
         let annotations = reported.map(|expiry| json!({CERTIFICATE_EXPIRY: expiry.to_string()}));
         let node = json!({

@@ -1,6 +1,10 @@
 //! Revokes a machine: one transaction stores the revocation, and deletes its Node, every join token and
 //! bootstrap token, and every chosen secret (ADR 74).
 //!
+//! A *chosen secret* is a join password that the administrator picked. The machine may know any of
+//! these credentials, and could use them to join again. The revocation also stores a new UID for
+//! the node name, after which certificates without that UID are refused.
+//!
 //! The deletions bypass finalizers and webhooks, since the machine may control both.
 
 use super::secret_records;
@@ -20,7 +24,9 @@ use tonic::Status;
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Record {
-    /// The hashes of the `server-token` settings and chosen secrets, which a server would otherwise store again at its next start.
+    /// The hashes of the revoked `server-token` settings and chosen secrets. They stay in the
+    /// servers' configuration files, so without this list a server would store them again at its
+    /// next start.
     static_tokens: Vec<StoredToken>,
 }
 
@@ -56,7 +62,8 @@ pub(crate) async fn revoke(
     Ok(response)
 }
 
-/// Returns a warning for each unreachable server: an outage must not keep a lost machine in the cluster.
+/// Fails if a server runs a release that ignores revocations. An unreachable server yields only a
+/// warning, because an outage must not prevent the revocation of a stolen machine.
 async fn check_servers(membership: &Membership) -> Result<Vec<String>, Status> {
     let store = membership.store();
     let mut warnings = Vec::new();
@@ -106,7 +113,8 @@ fn plan(
     tokens.sort_by_key(|token| token.scope == Scope::Any);
     let mut join_tokens = Vec::from_iter(tokens.iter().map(|token| token.id.clone()));
     tokens.retain(|token| token.scope == Scope::Any);
-    // Its Secret may have been deleted already.
+    // Add this server's `server-token` from its configuration, since its Secret may have been
+    // deleted.
     let own_token = own_token.filter(|token| !covers(snapshot, token));
     tokens.extend(own_token.map(|token| join::store(token, Scope::Any, None, "")));
     let (chosen_keys, chosen): (Vec<_>, Vec<_>) = secret_records::all(snapshot).into_iter().unzip();
@@ -145,8 +153,9 @@ fn plan(
         key,
         expect: Expect::Any,
     };
-    // If the changes need several transactions, the record goes in the last: no token may remain that could obtain the
-    // new UID. The chosen secrets are deleted with it, since it takes over their hashes.
+    // If the changes need several transactions, the revocation record is in the last. Otherwise the
+    // machine could use a remaining token to get a certificate with the new UID. The chosen secrets
+    // are deleted in that last transaction too, because the record takes over their hashes.
     let deletions = deleted.chain(chosen_keys).map(delete);
     let changes = Vec::from_iter(deletions.chain([record]));
     let batches = changes.rchunks(MAX_CHANGES).rev();

@@ -1,4 +1,5 @@
-//! Stores the salted hashes of the cluster's chosen secrets (ADR 100).
+//! Stores the salted hashes of the cluster's *chosen secrets*: the passwords for joining that the
+//! administrator picked instead of generated tokens (ADR 100).
 
 use anyhow::Result;
 use caravel_api::{Encoded, Key, KeyRange, generate};

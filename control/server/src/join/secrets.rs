@@ -1,8 +1,17 @@
-//! Decides which secrets of a server's configuration admit machines (ADR 100).
+//! Decides which *chosen secrets* let machines join through this server (ADR 100). A chosen secret
+//! is a password that the administrator put in the configuration, instead of a generated join
+//! token.
 //!
-//! A secret admits machines at a server that has it in its configuration, and only while the cluster has a record of it.
-//! `agent-token` and `server-token` are recorded at any start. `token` is recorded only when the cluster is created:
-//! later it may be a leftover, or belong to a node that shares the configuration file.
+//! A secret is accepted only if this server's configuration has it and the datastore has a
+//! *record*, a salted hash, of it. There are three settings:
+//!
+//! - `agent-token` admits only nodes, and is recorded at any start.
+//! - `server-token` admits nodes and servers, and is recorded at any start.
+//! - `token` admits nodes and servers, but is recorded only when the cluster is created. Later it
+//!   may be a leftover, or belong to a node that shares the configuration file.
+//!
+//! A full join token is `K10<CA hash>::ID:SECRET`, and its *short form* is `ID:SECRET`. In the
+//! calls `admits(secret, 0)`, the time 0 skips the check of the expiry.
 
 use super::{revocation, secret_records, server_token};
 use crate::config::ServerConfig;
@@ -29,7 +38,8 @@ impl ChosenSecret {
         &self.token.secret
     }
 
-    /// Whether this secret is meant to admit servers, although nodes may know it as their own.
+    /// Whether this secret is meant to admit servers, but has also been an `agent-token`. Nodes may
+    /// then know it, so it must not admit servers.
     fn is_also_for_nodes(&self, snapshot: &Snapshot) -> bool {
         self.scope != Scope::Node && is_for_nodes(snapshot, self.text())
     }
@@ -45,7 +55,8 @@ impl ChosenSecret {
     /// Whether this secret is in effect, equals `secret`, and is meant for the role `wanted`.
     pub fn admits(&self, snapshot: &Snapshot, secret: &str, wanted: Scope) -> bool {
         self.records(snapshot).iter().any(|record| {
-            // The short form of a token ends when that token is deleted or gets another secret.
+            // A token's short form is valid only while the stored token exists with the same
+            // secret.
             let is_current = record.id == CHOSEN_ID
                 || stored_token(snapshot, &record.id)
                     .zip(self.text().split_once(':'))
@@ -67,7 +78,8 @@ fn is_for_nodes(snapshot: &Snapshot, secret: &str) -> bool {
     !records_of(snapshot, secret, Scope::Node).is_empty()
 }
 
-/// Whether nodes can derive the join token `id`, since its secret or its short form is theirs too.
+/// Whether nodes may know this join token, because its secret or its short form has been an
+/// `agent-token`.
 pub(super) fn is_known_to_nodes(snapshot: &Snapshot, id: &str, secret: &str) -> bool {
     is_for_nodes(snapshot, secret) || is_for_nodes(snapshot, &format!("{id}:{secret}"))
 }
@@ -79,7 +91,8 @@ pub(super) fn stored_token(snapshot: &Snapshot, id: &str) -> Option<StoredToken>
     StoredToken::from_secret(&secret)
 }
 
-/// This server's secrets: at most one for nodes, and after it at most one for all machines.
+/// Returns this server's secrets: first the one for nodes, then the one for all machines. Either
+/// may be absent.
 pub(crate) fn configured(config: &ServerConfig) -> Vec<ChosenSecret> {
     let chosen = |setting, text: &Option<String>, scope| {
         let token = JoinToken::from_setting(text.as_deref()?).ok();
@@ -176,7 +189,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_secret_admits_only_its_roles() {
-        // The settings that created the cluster, those of a later start, and the roles that "s" then admits.
+        // The columns: the settings that created the cluster, those of a later start, and whether
+        // the secret "s" then admits `[a node, a server]`.
         for (first, later, roles) in [
             ("token=s", "token=s", [true, true]),
             ("token=s", "", [false, false]),
@@ -232,7 +246,7 @@ mod tests {
             let store = Store::memory().await.unwrap();
             let own = config("server-token=id:s");
             record(&store, &own).await.unwrap();
-            let token = server_token::chosen(current, &"0".repeat(64)).unwrap();
+            let token = server_token::parse(current, &"0".repeat(64)).unwrap();
             let stored = join::store(&token, Scope::Any, None, "");
             let stored = caravel_codec::to_vec(&stored.to_secret().unwrap());
             let key = Secret::resource_type().key(SECRET_NAMESPACE, &secret_name(&token.id));

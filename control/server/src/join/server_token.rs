@@ -1,22 +1,24 @@
-//! Parses the setting `server-token` where it is a join token with an ID.
+//! Parses the setting `server-token` if it is a join token: `K10<CA hash>::ID:SECRET`, or the short
+//! form `ID:SECRET`. The setting can also be a bare secret, which this module ignores.
 
 use crate::config::ServerConfig;
 use anyhow::{Context as _, Result};
 use caravel_auth::join::JoinToken;
 
-/// `server-token`, unless it is only a chosen secret, which is not stored as a token.
+/// Returns `server-token` unless it is a bare secret. An empty value is returned too, so that
+/// parsing reports it.
 pub(crate) fn with_id(config: &ServerConfig) -> Option<&str> {
     let given = config.token.as_deref()?;
     (given.is_empty() || given.starts_with("K10") || given.contains(':')).then_some(given)
 }
 
 /// Parses `server-token`. The short form `ID:SECRET` is completed with `ca_hash`.
-pub(crate) fn chosen(given: &str, ca_hash: &str) -> Result<JoinToken> {
-    let whole = match given.starts_with("K10") {
+pub(crate) fn parse(given: &str, ca_hash: &str) -> Result<JoinToken> {
+    let full_token = match given.starts_with("K10") {
         true => given.to_owned(),
         false => format!("K10{ca_hash}::{given}"),
     };
-    whole
+    full_token
         .parse()
         .ok()
         .context("--server-token: expected ID:SECRET")
@@ -24,7 +26,7 @@ pub(crate) fn chosen(given: &str, ca_hash: &str) -> Result<JoinToken> {
 
 /// The ID and the secret of `server-token`, with a placeholder for a missing CA hash.
 pub(crate) fn configured(config: &ServerConfig) -> Option<JoinToken> {
-    chosen(config.token.as_ref()?, &"0".repeat(64)).ok()
+    parse(config.token.as_ref()?, &"0".repeat(64)).ok()
 }
 
 #[cfg(test)]
@@ -34,11 +36,11 @@ mod tests {
     #[test]
     fn an_administrator_may_leave_out_the_clusters_hash() {
         let hash = "ab".repeat(32);
-        let whole = format!("K10{hash}::id:secret");
-        for given in ["id:secret", whole.as_str()] {
-            assert_eq!(chosen(given, &hash).unwrap().to_string(), whole);
+        let full_token = format!("K10{hash}::id:secret");
+        for given in ["id:secret", full_token.as_str()] {
+            assert_eq!(parse(given, &hash).unwrap().to_string(), full_token);
         }
-        let error = chosen("secret", &hash).unwrap_err();
+        let error = parse("secret", &hash).unwrap_err();
         assert_eq!(error.to_string(), "--server-token: expected ID:SECRET");
     }
 }

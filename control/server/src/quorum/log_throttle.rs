@@ -13,10 +13,10 @@ impl LogThrottle {
         Self(None)
     }
 
-    pub fn now_and_then(&mut self, say: impl FnOnce()) {
+    pub fn now_and_then(&mut self, log: impl FnOnce()) {
         if self.0.is_none_or(|last| last.elapsed() > INTERVAL) {
             self.0 = Some(Instant::now());
-            say();
+            log();
         }
     }
 }

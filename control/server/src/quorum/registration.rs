@@ -1,4 +1,5 @@
-//! Registers a starting server with the quorum: as a voter at its current address, and on the roster.
+//! Registers a starting server with the quorum. It must be a Raft voter at its current address, and
+//! have an up-to-date entry on the *roster*, the datastore's record of every server.
 
 use super::log_throttle::LogThrottle;
 use anyhow::{Context, Result, bail, ensure};
@@ -18,8 +19,11 @@ const RETRY: Duration = Duration::from_secs(1);
 )]
 pub(super) struct Refused(String);
 
-/// Waits for as long as there is no quorum. `peers` are the servers that were members when this one joined, and `join`
-/// is the `--join` setting.
+/// Registers this server, and waits for as long as there is no quorum. Meanwhile it searches for
+/// members whose addresses have changed.
+///
+/// `peers` are the servers that were members when this one joined, and `join` is the `--join`
+/// setting.
 pub(super) async fn run(
     store: &Store,
     transport: &GrpcTransport,
@@ -51,7 +55,8 @@ async fn register(
         wait_for_majority(store, transport).await?;
         match roster::write(store, me).await {
             Ok(()) if is_voter(store, me) => return Ok(()),
-            // A new leader has discarded the entry with this server's address.
+            // A new leader has discarded the uncommitted log entry with this server's address.
+            // Retry.
             Ok(()) => {}
             // The quorum or the leader was lost meanwhile.
             Err(error @ (RosterError::NoQuorum(_) | RosterError::Busy)) => {
@@ -91,7 +96,7 @@ async fn become_voter(
         }
         ensure!(store.status().healthy, "the store has stopped");
         if store.status().leads {
-            // Other servers may be changing their addresses too.
+            // The leader updates its own address. That can fail while other servers update theirs.
             if let Err(error) = store.members().add(me.id, &me.peer_address).await {
                 throttle.now_and_then(
                     || tracing::warn!(%error, "this server's new address is not stored yet"),
@@ -110,7 +115,7 @@ async fn become_voter(
                 supports: me.supports,
             };
             match transport.admit(&target, request).await {
-                Ok(answer) if answer.voter => break,
+                Ok(response) if response.voter => break,
                 Ok(_) => {
                     tracing::info!("joined as a learner: catching up");
                     break;

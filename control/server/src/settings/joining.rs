@@ -1,4 +1,5 @@
-//! Checks a joining server's settings against the cluster's. k3s refuses such a server too, but inherits nothing.
+//! Refuses a joining server whose own configuration contradicts the cluster-wide settings, as k3s
+//! does. Unlike in k3s, the server may leave a setting out, and then inherits the cluster's value.
 
 use super::table::{self, Kind, shown};
 use super::{Record, Values};
@@ -45,7 +46,8 @@ pub(crate) fn check(
     })
 }
 
-/// Begins the message about a setting that differs. A joining server receives only the text.
+/// The start of the message about a setting that differs. It is public because a joining server
+/// gets the refusal only as text, and finds the setting by this prefix.
 #[must_use]
 pub fn difference_prefix(name: &str) -> String {
     format!("{name} is ")
@@ -64,6 +66,6 @@ pub(super) fn difference(name: &str, own: &str, stored: &str) -> String {
 #[must_use]
 pub fn is_first_join(data_dir: &Path, etc_dir: &Path) -> bool {
     let disk = Disk::of(data_dir);
-    let start = Enrollment::load(etc_dir).and_then(|place| decide(disk, place, true));
-    matches!(start, Ok(Start::Ask))
+    let start = Enrollment::load(etc_dir).and_then(|enrollment| decide(disk, enrollment, true));
+    matches!(start, Ok(Start::RequestId))
 }

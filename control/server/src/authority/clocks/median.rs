@@ -1,4 +1,7 @@
-//! Decides what time it is from the servers' clocks. Pure.
+//! Decides what time it is from the servers' clocks, without any I/O.
+//!
+//! Two times *agree* if they differ by at most a minute. A clock is *not set* if it shows an
+//! impossibly early date, as it does on a machine without a real-time clock.
 
 use caravel_api::clock::{agree, distance};
 use caravel_auth::signing_time::is_impossible;
@@ -8,24 +11,26 @@ use std::time::SystemTime;
 pub(super) struct Clock {
     /// The time of the machine's wall clock.
     pub machine: SystemTime,
-    /// The server's signing time: the latest time that it has seen.
+    /// The latest time that the server has seen, even if its wall clock has gone back since.
     pub latest: SystemTime,
 }
 
-/// The median of the clocks that are set. With an even number, it is the middle one that is nearer to `so_far`, the
-/// time in use, so that a jump of one clock changes nothing. If no clock is set, it is the latest time that any server
+/// Returns the median of the clocks that are set. With an even number of them, it takes whichever
+/// of the middle two is nearer to `in_use`, the time that this server has used until now. A jump of
+/// one clock then changes nothing. If no clock is set, it returns the latest time that any server
 /// has seen.
-pub(super) fn time(own: Clock, peers: &[Clock], so_far: SystemTime) -> SystemTime {
+pub(super) fn time(own: Clock, peers: &[Clock], in_use: SystemTime) -> SystemTime {
     let all = || peers.iter().chain([&own]);
     let mut set: Vec<SystemTime> = all().map(|clock| clock.machine).collect();
     set.retain(|time| !is_impossible(*time));
     set.sort();
     let middle = set.get(set.len().saturating_sub(1) / 2..=set.len() / 2);
-    let nearest = middle.and_then(|times| times.iter().min_by_key(|time| distance(**time, so_far)));
+    let nearest = middle.and_then(|times| times.iter().min_by_key(|time| distance(**time, in_use)));
     match nearest {
         Some(time) if agree(*time, own.machine) => own.machine,
         Some(time) => *time,
-        // Only a real difference is adopted, or errors of measurement would add up.
+        // Ignore the times that agree with this server's. Otherwise the servers would keep adopting
+        // each other's measurement errors, and their time would drift ahead.
         None => all()
             .map(|clock| clock.latest)
             .filter(|latest| !agree(*latest, own.latest))
@@ -34,6 +39,7 @@ pub(super) fn time(own: Clock, peers: &[Clock], so_far: SystemTime) -> SystemTim
 }
 
 /// Whether the peers that show `time`, and have seen no later one, are a majority of all `servers`.
+/// If so, this server may forget a later time that it has seen.
 pub(super) fn is_confirmed(time: SystemTime, peers: &[Clock], servers: usize) -> bool {
     let confirms = |clock: &&Clock| agree(clock.machine, time) && agree(clock.latest, time);
     peers.iter().filter(confirms).count() > servers / 2
@@ -44,7 +50,8 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    /// In 2031. Day 1 is a clock that is not set.
+    /// Times in these tests are days since 1970. This day is in 2031, and day 1 stands for a clock
+    /// that is not set.
     const TODAY: u64 = 22_500;
 
     fn day(number: u64) -> SystemTime {
@@ -57,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn one_wrong_clock_is_overruled_and_a_step_of_all_is_followed() {
+    fn one_wrong_clock_is_overruled_but_a_jump_of_the_majority_is_followed() {
         let (later, earlier) = (TODAY + 2000, TODAY - 3);
         for (name, own, peers, expected) in [
             ("alone", later, &[][..], later),
@@ -65,12 +72,12 @@ mod tests {
             ("jumped ahead", later, &[TODAY, TODAY], TODAY),
             ("went back", earlier, &[TODAY, TODAY], TODAY),
             ("a peer jumped", TODAY, &[later, TODAY], TODAY),
-            ("all were set", later, &[later, later], later),
-            ("the others were set", TODAY, &[later, later], later),
+            ("all jumped", later, &[later, later], later),
+            ("the others jumped", TODAY, &[later, later], later),
             ("all differ", later, &[earlier, TODAY], TODAY),
             ("one of two jumped", later, &[TODAY], TODAY),
             ("the other of two jumped", TODAY, &[later], TODAY),
-            ("both of two were set", later, &[later], later),
+            ("both of two jumped", later, &[later], later),
             ("only one is set", 1, &[1, later], later),
             ("two of five", later, &[later, TODAY, TODAY, TODAY], TODAY),
         ] {
@@ -89,6 +96,7 @@ mod tests {
 
     #[test]
     fn a_later_time_is_forgotten_only_if_a_majority_never_saw_it() {
+        // Each peer is `(machine, latest)`.
         for (peers, confirmed) in [
             (&[(TODAY, TODAY), (TODAY, TODAY)][..], true),
             (&[(TODAY, TODAY), (TODAY, TODAY + 9)], false),

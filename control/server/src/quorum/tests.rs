@@ -1,0 +1,121 @@
+//! Tests how a starting server chooses between creating, joining and returning to a cluster, and
+//! which certificate it then presents to the other servers.
+//!
+//! The *enrollment* is a file that says which member of which cluster the server is. The *founder*
+//! is the server that created the cluster, and a server is *admitted* once its first start has
+//! finished.
+
+use super::*;
+
+#[test]
+fn the_kind_of_start_follows_from_disk_and_enrollment() {
+    let enrolled = |founder: bool, admitted: bool| Enrollment {
+        cluster: String::new(),
+        id: 2,
+        founder,
+        admitted,
+        peers: Vec::new(),
+        token: None,
+        created_by: None,
+    };
+    // `join` is whether `--join` is set. `None` means that the start is refused.
+    let start_for = |disk, enrolled, join| decide(disk, enrolled, join).ok();
+    assert_eq!(start_for(Disk::Empty, None, false), Some(Start::Create));
+    assert_eq!(start_for(Disk::Empty, None, true), Some(Start::RequestId));
+    // The server had received its ID, and was interrupted before it created its store.
+    let early = enrolled(false, false);
+    assert_eq!(
+        start_for(Disk::Empty, Some(early.clone()), true),
+        Some(Start::Join(early.clone()))
+    );
+    // Its data was moved away since.
+    assert_eq!(
+        start_for(Disk::Absent, Some(early), true),
+        Some(Start::RequestId)
+    );
+    // A leftover `join` setting never makes a server abandon its store.
+    let member = enrolled(false, true);
+    assert_eq!(
+        start_for(Disk::HasStore, Some(member.clone()), true),
+        Some(Start::Return(Some(member.clone())))
+    );
+    // A server with a wiped disk is refused, unless `join` is set: then it joins as a new server.
+    assert_eq!(start_for(Disk::Empty, Some(member.clone()), false), None);
+    assert_eq!(
+        start_for(Disk::Empty, Some(member), true),
+        Some(Start::RequestId)
+    );
+    assert_eq!(
+        start_for(Disk::Empty, Some(enrolled(true, true)), false),
+        None
+    );
+}
+
+#[tokio::test]
+async fn a_founder_whose_newest_entries_are_lost_uses_its_saved_certificate() {
+    let etc = tempfile::tempdir().unwrap();
+    let store = Store::memory().await.unwrap();
+    let enrolled = Enrollment {
+        cluster: String::new(),
+        id: 1,
+        founder: true,
+        admitted: true,
+        peers: Vec::new(),
+        token: None,
+        created_by: None,
+    };
+    let joined = Enrollment {
+        founder: false,
+        ..enrolled.clone()
+    };
+    let lost = credentials(etc.path(), &store, Some(&joined)).await;
+    assert!(lost.is_err());
+    let saved = PeerTls {
+        ca: "ca".into(),
+        certificate: "certificate".into(),
+        key: "key".into(),
+    };
+    enrollment::save_tls(etc.path(), &saved).unwrap();
+    let tls = credentials(etc.path(), &store, Some(&enrolled))
+        .await
+        .unwrap();
+    assert_eq!(tls.certificate, saved.certificate);
+    // It must not create a new CA, because the other servers may still have the lost one.
+    assert!(authority::local(&store).unwrap().is_none());
+
+    // A server that creates a cluster ignores the certificate that an older cluster left.
+    let tls = credentials(etc.path(), &store, None).await.unwrap();
+    assert_ne!(tls.certificate, saved.certificate);
+
+    // The lost entries include a CA rotation.
+    let stored = authority::local(&store).unwrap().unwrap();
+    stored.replace(&stored.rotated().unwrap()).unwrap();
+    let newer = authority::peer(&stored, 1).unwrap();
+    enrollment::save_tls(etc.path(), &newer).unwrap();
+    let tls = credentials(etc.path(), &store, Some(&enrolled))
+        .await
+        .unwrap();
+    assert_eq!(tls.certificate, newer.certificate);
+}
+
+#[tokio::test]
+async fn the_end_of_the_peer_listener_is_noticed() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = super::ServerConfig {
+        data_dir: dir.path().join("data"),
+        etc_dir: dir.path().join("etc"),
+        ..Default::default()
+    };
+    std::fs::create_dir_all(config.etc_dir.join("keys")).unwrap();
+    let listener = super::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let quorum = Box::pin(super::open(&config, listener)).await.unwrap();
+    quorum.store.shutdown().await;
+    let stopped = quorum.until_listener_stops();
+    let super::Quorum { _raft: thread, .. } = quorum;
+    drop(thread);
+    assert!(
+        tokio::time::timeout(super::Duration::from_secs(60), stopped)
+            .await
+            .is_ok()
+    );
+}
