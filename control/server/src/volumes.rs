@@ -1,8 +1,10 @@
 //! Drives the backups, verifications, restores and moves of local volumes, on the leader (ADR 92).
 //!
-//! An *operation* is one such request. Its *record* is an annotation on the PersistentVolume, and there is no other
-//! state. Each active operation has one task, which runs *jobs* on nodes and is aborted when the record is cancelled or
-//! replaced. A new leader continues from the recorded phase. A move, for example, passes through these:
+//! An *operation* is one such request. Its *record* is an annotation on the PersistentVolume, and
+//! there is no other state. Each active operation has one task, which sends *jobs* (single HTTP
+//! requests, such as "restore this backup") to nodes, and is aborted when the record is cancelled
+//! or replaced. A new leader continues from the recorded phase. A move, for example, passes through
+//! these:
 //!
 //! ```text
 //! Running -> Stopping -> Copying -> Switching -> Cleaning -> Succeeded
@@ -45,12 +47,15 @@ const SCHEDULE_INTERVAL: Duration = Duration::from_secs(5);
 /// Changes of the store are batched for this long.
 const DEBOUNCE: Duration = Duration::from_millis(200);
 
+/// Runs the operations and starts scheduled backups. `epoch` is this leader's term, and writes are
+/// refused once it has ended.
 pub(crate) async fn run(api: Arc<ApiServer>, epoch: Epoch) {
     let store = api.store();
-    let verbs = api.internal(UserInfo::apiserver(), Some(epoch));
+    let client = api.internal(UserInfo::apiserver(), Some(epoch));
     let mut revisions = store.revisions();
     let mut tasks = JoinSet::new();
     let mut running = BTreeMap::<_, AbortHandle>::new();
+    // A backup pauses pods. This queue keeps two replicas of a workload from being paused at once.
     let turns = Turns::default();
     let mut next_schedule = Instant::now();
     loop {
@@ -61,7 +66,7 @@ pub(crate) async fn run(api: Arc<ApiServer>, epoch: Epoch) {
         for (volume, operation) in &active {
             let record = Record {
                 store: store.clone(),
-                verbs: verbs.clone(),
+                client: client.clone(),
                 volume: volume.clone(),
                 annotation: operation.request.annotation(),
                 id: operation.id,
@@ -81,8 +86,8 @@ pub(crate) async fn run(api: Arc<ApiServer>, epoch: Epoch) {
             for volume in caravel_host::blocking(|| {
                 schedule::begin_due(&cluster, &active, &turns.waiting(), now)
             }) {
-                let _round = busy();
-                if let Err(error) = verbs
+                let _stall_guard = busy();
+                if let Err(error) = client
                     .update(
                         PersistentVolume::resource_type(),
                         "",

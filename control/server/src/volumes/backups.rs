@@ -1,4 +1,11 @@
-//! Performs a backup, a verification or a listing, and records in the volume's [`Status`] what it has shown about the repository.
+//! Backs up a local volume, verifies one of its backups, or lists them. The volume's node does the
+//! work with restic, as a *job* that the leader sends to it. The backups are in a restic
+//! *repository*.
+//!
+//! Two annotations on the PersistentVolume hold the results. The [`Record`] has the progress of
+//! this one operation. The [`Status`] has what is known about the backups: *damage* means that they
+//! cannot be restored, and *in doubt* means that something has failed since the last backup was
+//! *checked*, that is, since a node found all the data that it needs.
 
 use caravel_api::{ObjectMetaExt as _, time};
 use caravel_backup::job::{Backup, MAX_LISTED, Outcome, Work};
@@ -15,7 +22,8 @@ use super::record::{Record, shortened};
 use super::turns::Turns;
 use super::{repository, rotation};
 
-/// The limit for the ID and the volume's name of a backup together. A node supplies them, and they are stored in annotations.
+/// The maximum bytes of a backup's ID and its volume's name together. A node supplies both, and
+/// they are stored in annotations, so they must be limited.
 const MAX_NAMES: usize = 64;
 
 pub(super) async fn back_up(
@@ -24,20 +32,23 @@ pub(super) async fn back_up(
     volume: &PersistentVolume,
     node: &str,
 ) -> Result<(), StepError> {
-    // Fail on a wrong setting before waiting for a turn. The settings are read again afterwards, since they may change.
+    // A backup pauses the volume's pods, so it waits for its turn among the workload's replicas.
+    // Fail on a wrong setting before that wait, and read the settings again after it, since they
+    // may change.
     repository::of(&record.cluster(), volume)?;
     let claim = claim_name(volume).unwrap_or_default();
     let turn = turns.wait(record, &claim, node).await;
     let (repository, class) = repository::of(&record.cluster(), volume)?;
     let started = time::now();
     let status = Status::of(volume);
-    let is_elsewhere = status.other_repository(&class.policy.repository).is_some();
+    let has_repository_changed = status.other_repository(&class.policy.repository).is_some();
+    // The part of the repository that this backup also reads back, to check it.
     let read_data = rotation::next(&status, &class.policy, started);
     let work = Work::Backup {
         repository,
         retention: class.policy.retention,
         max_pause: class.policy.max_pause,
-        has_backups: last_backup(volume).is_some() && !is_elsewhere,
+        has_backups: last_backup(volume).is_some() && !has_repository_changed,
         read_data,
         saves_all_files: status.damage.is_some(),
     };
@@ -90,7 +101,7 @@ pub(super) async fn back_up(
         .write(message.trim_end(), |volume, operation| {
             operation.phase = Phase::Succeeded;
             annotate(&mut volume.metadata, LAST_PAUSE, &pause.to_string());
-            let mut status = succeeded(volume, &last);
+            let mut status = set_last_backup(volume, &last);
             status.failure = None;
             status.warning = (!warnings.is_empty()).then(|| shortened(&warnings).to_owned());
             status.read = read.or(status.read);
@@ -132,7 +143,10 @@ pub(super) async fn verify(
         backup.id,
         mib(backup.bytes)
     );
-    // The newest backup is not the recorded one if that was lost, or was made by 0.5.0. An older backup proves nothing about it.
+    // Decide whether the verified backup counts as the volume's last one, and with which time. It
+    // does if the status already names it. The repository's newest backup also does, because the
+    // one in the status may have been lost, or release 0.5.0 may have recorded none. An older
+    // backup does not.
     let time = match Status::of(volume).last {
         Some(last) if last.id == backup.id => Some(last.time),
         _ if !is_newest || backup.volume != volume.metadata.name() => None,
@@ -150,7 +164,7 @@ pub(super) async fn verify(
         .write(&message, |volume, operation| {
             operation.phase = Phase::Succeeded;
             if let Some(last) = &last {
-                let mut status = succeeded(volume, last);
+                let mut status = set_last_backup(volume, last);
                 status.damage = None;
                 status.record(volume);
             }
@@ -158,8 +172,9 @@ pub(super) async fn verify(
         .await
 }
 
-/// Sets the time of the volume's last backup, and returns the status that belongs to it.
-fn succeeded(volume: &mut PersistentVolume, last: &LastBackup) -> Status {
+/// Annotates the volume with the time of its last backup. Returns the updated status, which the
+/// caller must store.
+fn set_last_backup(volume: &mut PersistentVolume, last: &LastBackup) -> Status {
     let mut status = Status::of(volume);
     if status.other_repository(&last.repository).is_some() {
         status = Status::default();
@@ -170,6 +185,8 @@ fn succeeded(volume: &mut PersistentVolume, last: &LastBackup) -> Status {
     status
 }
 
+/// Updates the status after a failed operation, if the failure suggests that the last backup may
+/// not be restorable.
 pub(super) fn record_failure(volume: &mut PersistentVolume, request: &Request, error: &StepError) {
     let message = shortened(&error.to_string()).to_owned();
     let mut status = Status::of(volume);
@@ -219,13 +236,14 @@ pub(super) async fn list(
         backup.class = None;
         backup.access_modes.clear();
     }
+    // The last backup is lost if a complete listing has neither it nor a newer one of this volume.
     let lost = Status::of(volume).last.filter(|last| {
-        let stands_in = |backup: &Backup| {
+        let is_same_or_newer = |backup: &Backup| {
             backup.id == last.id || (backup.volume == record.volume && backup.time >= last.time)
         };
         last.repository == class.policy.repository
             && backups.len() < MAX_LISTED
-            && !backups.iter().any(stands_in)
+            && !backups.iter().any(is_same_or_newer)
     });
     record
         .write("", |volume, operation| {
@@ -259,6 +277,7 @@ mod tests {
 
     #[test]
     fn a_listing_is_limited_in_entries_and_in_bytes_of_names() {
+        // `id` and `volume` are the lengths of those names.
         for (count, id, volume, expected) in [
             (MAX_LISTED, 8, 56, true),
             (MAX_LISTED + 1, 8, 56, false),

@@ -64,7 +64,8 @@ impl Disruption {
         disruption
     }
 
-    /// Whether both together would pause more replicas of a workload, or more pods of a budget, than either alone.
+    /// Whether the two backups must not run at once, because they pause different pods of the same
+    /// workload or budget.
     pub fn conflicts_with(&self, other: &Self) -> bool {
         self.claim.namespace == other.claim.namespace
             && self.pods != other.pods
@@ -72,7 +73,8 @@ impl Disruption {
     }
 }
 
-/// The ReplicaSets of one Deployment are one workload.
+/// Names the pod's workload. The template hash is removed from the owner's name, so that all
+/// ReplicaSets of one Deployment count as one workload.
 fn workload(pod: &Meta) -> Option<String> {
     let owner = pod.controller()?;
     let hash = pod.labels.get("pod-template-hash");
@@ -84,8 +86,9 @@ fn workload(pod: &Meta) -> Option<String> {
     ))
 }
 
-/// The `spec.replicas` of the pod's controller. It is needed because a budget with an integer `minAvailable` expects
-/// only the pods that exist, although the controller may be replacing one.
+/// The `spec.replicas` of the pod's controller. For a budget with an integer `minAvailable`,
+/// `expectedPods` counts only the pods that exist. While a pod is being replaced, that is too low,
+/// and would make a temporary shortfall look permanent.
 fn wanted_replicas(cluster: &Cluster, pod: &Meta) -> Option<i32> {
     let owner = cluster.by_uid(&pod.controller()?.uid)?;
     serde_json::from_slice(caravel_codec::splice::find(
@@ -95,7 +98,8 @@ fn wanted_replicas(cluster: &Cluster, pod: &Meta) -> Option<i32> {
     .ok()
 }
 
-/// As for an eviction, a budget whose status is out of date allows nothing.
+/// Returns a shortfall unless the budget `name` allows `paused` more disruptions. As for an
+/// eviction, a budget whose status is out of date allows none.
 fn shortfall(cluster: &Cluster, name: ObjectName, paused: i32, replicas: i32) -> Option<Shortfall> {
     let budget = cluster.get::<PodDisruptionBudget>(&name).ok()??;
     let status = budget
@@ -105,7 +109,7 @@ fn shortfall(cluster: &Cluster, name: ObjectName, paused: i32, replicas: i32) ->
     if status.and_then(|status| status.disruptions_allowed) >= Some(paused) {
         return None;
     }
-    let most = status.and_then(|status| {
+    let max_disruptions = status.and_then(|status| {
         status
             .expected_pods?
             .max(replicas)
@@ -113,6 +117,6 @@ fn shortfall(cluster: &Cluster, name: ObjectName, paused: i32, replicas: i32) ->
     });
     Some(Shortfall {
         budget: name.name,
-        is_permanent: most.is_some_and(|most| most < paused),
+        is_permanent: max_disruptions.is_some_and(|max_disruptions| max_disruptions < paused),
     })
 }

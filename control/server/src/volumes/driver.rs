@@ -1,4 +1,10 @@
-//! Performs the steps of one operation. Each step may be repeated, and ends by recording the next phase.
+//! Performs the steps of one *operation* on a local volume: a backup, verification, listing,
+//! restore or move. It runs on the leader, which sends the work on the data to nodes as *jobs*.
+//!
+//! The operation's [`Record`] is an annotation on the PersistentVolume. Each step ends by writing
+//! the next phase to it, and is safe to repeat. A restore or a move writes a *copy* into a new
+//! directory, stops the pods, and then *switches* the volume from the old directory, the *source*,
+//! to the copy.
 
 use std::time::Duration;
 
@@ -123,7 +129,7 @@ async fn delete_pods(record: &Record, pods: &[Outline<Pod>]) -> Result<(), StepE
             time::now(),
         ));
         record
-            .verbs
+            .client
             .update_status(Pod::resource_type(), meta.namespace(), status)
             .await?;
         let options = DeleteOptions {
@@ -131,7 +137,7 @@ async fn delete_pods(record: &Record, pods: &[Outline<Pod>]) -> Result<(), StepE
             ..DeleteOptions::default()
         };
         match record
-            .verbs
+            .client
             .delete(
                 Pod::resource_type(),
                 meta.namespace(),
@@ -147,7 +153,8 @@ async fn delete_pods(record: &Record, pods: &[Outline<Pod>]) -> Result<(), StepE
     Ok(())
 }
 
-/// One write points the volume to the copy and lets pods use it again.
+/// Points the volume to the copy. The same write ends the phases in which pods cannot use the
+/// volume.
 async fn switch(
     record: &Record,
     operation: &Operation,
@@ -162,7 +169,7 @@ async fn switch(
         source,
         std::mem::replace(&mut jobs.volume.path, copy.path.clone()),
     );
-    // The node may have died since it verified the copy.
+    // Check that the copy still exists, because the node may have failed since it verified it.
     jobs.run(&operation.node, Work::Find).await?;
     let node = record
         .cluster()
@@ -201,15 +208,17 @@ async fn finish(
         .as_ref()
         .ok_or(StepError::Refused("no source is recorded"))?;
     let target = &observed.node;
-    // The scheduler may have bound a pod to the old node just as the volume was held.
+    // Delete any pod on another node. The scheduler may have bound one to the old node just before
+    // the operation began to keep pods away from the volume.
     let mut strays = observed.pods;
     strays.retain(|pod| node_of(pod) != target);
     delete_pods(record, &strays).await?;
     if operation.copy.as_ref().is_some_and(|copy| copy.has_quota) {
-        // The claim may have been expanded meanwhile.
+        // Apply the volume's size to the copy's disk quota again, since the PVC may have been
+        // expanded.
         Box::pin(
             record
-                .verbs
+                .client
                 .provision(target, caravel_codec::to_value(volume)),
         )
         .await?;
@@ -236,8 +245,8 @@ async fn finish(
         .await
 }
 
-/// Deletes the old directory if it is empty, as it is for a claim that was created for a restore. A node of 0.5.0
-/// refuses the job, and keeps the directory.
+/// Deletes the old directory if it is empty, as it is for a claim that was created for a restore. A
+/// node that runs release 0.5.0 refuses the job, and keeps the directory.
 async fn delete_if_empty(
     record: &Record,
     volume: &PersistentVolume,
@@ -265,7 +274,7 @@ async fn delete_source(
     for _ in 0..DELETE_ATTEMPTS {
         let has_copy = jobs.run(target, Work::Find).await.is_ok();
         if has_copy
-            && Box::pin(record.verbs.remove_directory(source, path))
+            && Box::pin(record.client.remove_directory(source, path))
                 .await
                 .is_ok()
         {
@@ -287,7 +296,8 @@ mod tests {
     use super::*;
     use crate::simulation::{Nodes, Server};
 
-    /// Its cluster has no nodes and no pods.
+    /// Returns a record in a cluster without nodes and pods. `epoch` is the leader's term for its
+    /// writes.
     async fn record(epoch: Option<Epoch>) -> Record {
         let store = Store::memory().await.unwrap();
         let server = Server::start(store.clone(), Nodes::default())
@@ -295,7 +305,7 @@ mod tests {
             .unwrap();
         Record {
             store,
-            verbs: server.api().internal(UserInfo::apiserver(), epoch),
+            client: server.api().internal(UserInfo::apiserver(), epoch),
             volume: "v".to_owned(),
             annotation: OPERATION,
             id: 1,

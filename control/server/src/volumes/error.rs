@@ -1,4 +1,5 @@
-//! The reasons why a step of an operation does not finish, and which of them are retried.
+//! The reasons why a step of a volume's backup, restore or move fails, and which of them are
+//! retried.
 
 use caravel_api::ApiError;
 use caravel_backup::{PolicyError, REPOSITORY};
@@ -20,6 +21,7 @@ pub(super) enum StepError {
     NoPolicy(String),
     #[error("the Secret kube-system/{0} must exist and have the key {1}")]
     Secret(String, String),
+    /// The work that was sent to a node has failed there.
     #[error("node {0}: {1}")]
     Job(String, String),
     /// A failure which shows that existing backups cannot be restored.

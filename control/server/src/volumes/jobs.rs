@@ -1,4 +1,9 @@
-//! Runs a job on a node, and copies its progress to the operation's record.
+//! Runs *jobs* on nodes. A job is one piece of work on a local volume's data, such as saving a
+//! backup or exporting the volume. It is one HTTP request, and the node responds with a JSON line
+//! for each progress report and a last one for the outcome.
+//!
+//! Progress is copied to the [`Record`], the annotation on the PersistentVolume that shows the
+//! state of the whole backup, restore or move.
 
 use std::time::Duration;
 
@@ -20,7 +25,8 @@ use super::record::Record;
 
 /// A job counts as interrupted after this long without a report. A node reports every second.
 const SILENCE: Duration = Duration::from_secs(30);
-/// An export sends nothing while it lists a huge directory.
+/// The same limit for the archive that a node exports. It is longer, because the node sends nothing
+/// while it lists a huge directory.
 const EXPORT_SILENCE: Duration = Duration::from_secs(120);
 const DEADLINE: Duration = Duration::from_secs(24 * 3600);
 
@@ -78,7 +84,8 @@ impl<'a> Jobs<'a> {
         .await
     }
 
-    /// Validates the path of the copy that a node reports. The node may choose only the leading data directory.
+    /// Validates the path of the copy that a node reports. The node may choose only the prefix,
+    /// which is its data directory.
     pub fn copy(&self, outcome: Outcome) -> Result<VerifiedCopy, StepError> {
         let suffix = format!(
             "{}/volumes/{}",
@@ -104,7 +111,7 @@ impl<'a> Jobs<'a> {
             StreamBody::new(BodyStream::new(full_body(line)).chain(BodyStream::new(archive)));
         let response = Box::pin(
             self.record
-                .verbs
+                .client
                 .post_to_node(node, PATH, body.boxed_unsync()),
         )
         .await;
@@ -148,7 +155,8 @@ impl<'a> Jobs<'a> {
                 Report::Progress(_) if started.elapsed() > DEADLINE => {
                     return Err(StepError::Refused("it took more than 24 hours"));
                 }
-                // Each report is a write to the store, so a long job shows fewer.
+                // Each report is a write to the store, so the longer a job runs, the fewer of its
+                // reports are recorded.
                 Report::Progress(progress) if Instant::now() >= next_write => {
                     next_write = Instant::now()
                         + (started.elapsed() / 20).clamp(Duration::from_millis(900), SILENCE);
@@ -164,7 +172,9 @@ impl<'a> Jobs<'a> {
     }
 }
 
-/// A node of 0.5.0 has one status for every job that it cannot start, so only the parser's message tells that a retry is futile.
+/// Whether the node does not know this kind of job, so that a retry is futile. Release 0.5.0
+/// responds with the same status to every job that it cannot start, so only serde's message shows
+/// this.
 async fn is_unknown_work(mut response: Body) -> bool {
     let Ok(Some(Ok(frame))) = timeout(SILENCE, response.frame()).await else {
         return false;

@@ -1,4 +1,14 @@
-//! Decides the next step of an operation from its record and the cluster's state. Pure.
+//! Decides the next step of an *operation* on a local volume (a backup, verification, listing,
+//! restore or move) from its phase and the cluster's state.
+//!
+//! A restore or a move writes a copy of the data on the node `operation.node`, and then switches
+//! the volume to that copy. The phases and their steps are:
+//!
+//! ```text
+//!           Running    Stopping  Copying   Switching  Cleaning
+//! move      CheckMove  StopPods  Transfer  Switch     Finish
+//! restore   Restore    StopPods  -         Switch     Finish
+//! ```
 
 use std::sync::Arc;
 
@@ -49,7 +59,9 @@ pub(super) fn next(operation: &Operation, observed: &Observed) -> Step {
     if let Some(why) = observed.refusal {
         return Step::Refuse(why);
     }
-    // A pod that came after `Stopping` cannot mount the volume. A restore does not wait for a dead node, whose data it does not read.
+    // Wait only for terminating pods. Any other pod was created after the `Stopping` phase, and
+    // cannot mount the volume. A restore does not read the old data, so it does not wait for the
+    // pods of a node that is not ready.
     let stopping = observed
         .pods
         .iter()
@@ -126,6 +138,7 @@ fn check(
         }
         let request = local_path::Request::of(&claim, &class).filter(|request| !request.overcommit);
         if request.is_some_and(|request| {
+            // The ledger sums up the sizes of the volumes on each node.
             Ledger::read(cluster, |_| true).fit(&operation.node, &request) == Fit::Overcommitted
         }) {
             return Err("the volumes on that node would add up to more than its disk");
@@ -174,6 +187,9 @@ mod tests {
         let restore = &Request::Restore { backup: "1".into() };
         let moving = &Request::Move;
         let pod = serde_json::json!({"metadata": {"name": "p", "deletionTimestamp": "2027-01-01T00:00:00Z"}, "spec": {"nodeName": "a", "containers": []}});
+        // The volume is on node a, and the target is b. The words of `facts` change that state:
+        // "dead" makes its node not ready, "switched" puts the volume on b, "unbound" removes its
+        // claim, and "terminating" adds a terminating pod.
         for (request, phase, facts, expected) in [
             (moving, Running, "", "CheckMove"),
             (moving, Running, "dead", "Refuse"),

@@ -1,4 +1,9 @@
-//! Reads and updates one operation's record. A write fails once the operation is cancelled or the leader's term is over.
+//! Reads and updates the *record* of one operation on a local volume, such as a backup, restore or
+//! move. The record is an annotation on the PersistentVolume, with the operation's phase and a
+//! message.
+//!
+//! A write fails once the operation is cancelled or replaced, or this server is no longer the
+//! leader.
 
 use caravel_api::{ApiError, Kind as _, ObjectName, time};
 use caravel_apiserver::Internal;
@@ -18,9 +23,13 @@ const MAX_CONFLICTS: usize = 8;
 #[derive(Clone)]
 pub(super) struct Record {
     pub store: Store,
-    pub verbs: Internal,
+    pub client: Internal,
+    /// The PersistentVolume's name.
     pub volume: String,
+    /// The annotation's key. A listing of backups has its own, and all other operations use
+    /// `OPERATION`.
     pub annotation: &'static str,
+    /// The operation's random ID, which tells it apart from a later one in the same annotation.
     pub id: u32,
 }
 
@@ -63,11 +72,13 @@ impl Record {
             operation.message = shortened(message).to_owned();
             operation.updated = Some(time::now());
             operation.record(&mut volume);
-            // The event comes first, because finishing the record aborts this task. Its name prevents a duplicate.
+            // Create the Event before the write, because this task is aborted as soon as the record
+            // says that the operation has finished. The Event's name is fixed, so a retry adds no
+            // duplicate.
             if !operation.is_active() && self.annotation == OPERATION {
                 self.emit(&volume, &operation).await;
             }
-            match self.verbs.replace_volume(&volume).await {
+            match self.client.replace_volume(&volume).await {
                 Err(error) if error.code == 409 => continue,
                 written => written?,
             };
@@ -76,7 +87,8 @@ impl Record {
         Err(ApiError::internal("the PersistentVolume keeps changing").into())
     }
 
-    /// Tenants read events, so the details of a failure, such as the repository's address, stay in the record.
+    /// Creates the Events about a finished operation. Tenants can read them, so the details of a
+    /// failure, such as the backup repository's address, stay in the record.
     async fn emit(&self, volume: &PersistentVolume, operation: &Operation) {
         let (level, message) = match operation.phase {
             Phase::Failed => {
@@ -97,7 +109,8 @@ impl Record {
         if (&operation.request, operation.phase) == (&Request::Backup, Phase::Succeeded)
             && let Some(warning) = Status::of(volume).warning
         {
-            // A warning quotes restic, or names a location, only after a colon.
+            // Cut the warning at its first colon. Only the text after that can have details that
+            // tenants must not see, such as restic's output or the repository's location.
             let message = match warning.split_once(':') {
                 Some((summary, _)) => format!("{summary}: `caravel doctor` shows the rest"),
                 None => warning,
@@ -139,7 +152,7 @@ impl Record {
         });
         let namespace = claim.namespace.as_deref().unwrap_or_default();
         if let Err(error) = self
-            .verbs
+            .client
             .create(Event::resource_type(), namespace, event)
             .await
         {

@@ -1,4 +1,5 @@
-//! The state of the volumes' backups, for the metrics. It follows from stored objects, so every server reports the same.
+//! Reports the state of the backups of local volumes, for the metrics. It is derived from stored
+//! objects, so every server reports the same.
 
 use std::collections::BTreeMap;
 
@@ -19,15 +20,19 @@ const MAX_REPORTED: usize = 500;
 
 pub(crate) struct ClaimReport {
     pub claim: ObjectName,
+    /// The time of the last backup.
     pub saved: Option<Timestamp>,
+    /// When a node last found all the data that this backup needs.
     pub checked: Option<Timestamp>,
+    /// When a node last read back a part of the backup repository.
     pub read: Option<Timestamp>,
     pub faults: Vec<Reason>,
 }
 
-/// The bound claims of the classes with backups.
+/// Reports on the bound PersistentVolumeClaims of the StorageClasses that have backups configured.
 pub(crate) fn claims(cluster: &Cluster, now: Timestamp) -> Vec<ClaimReport> {
     let mut reports = Vec::new();
+    // `small` lists all objects of a kind whose objects are small.
     for class in cluster.small::<StorageClass>(None) {
         let Ok(Some(policy)) = Policy::of(&class) else {
             continue;
@@ -55,23 +60,24 @@ pub(crate) fn claims(cluster: &Cluster, now: Timestamp) -> Vec<ClaimReport> {
     most_urgent(reports)
 }
 
-/// Claims with faults come first. Namespaces take turns, so that one cannot hide the others.
+/// Selects up to [`MAX_REPORTED`] claims, those with faults first. They are taken round-robin from
+/// the namespaces, so that one with many cannot crowd out the others.
 fn most_urgent(mut reports: Vec<ClaimReport>) -> Vec<ClaimReport> {
-    // Two volumes may name one claim, and a series must be unique.
+    // Two volumes may name one claim, and a metric's series must be unique.
     reports.sort_by(|a, b| a.claim.cmp(&b.claim));
     reports.dedup_by(|a, b| a.claim == b.claim);
     let mut turns = BTreeMap::<_, usize>::new();
     let mut ranked = Vec::new();
     for report in reports {
-        let is_calm = report
+        let has_only_warnings = report
             .faults
             .iter()
             .all(|reason| *reason == Reason::BackupWarning);
         let turn = turns
-            .entry((is_calm, report.claim.namespace.clone()))
+            .entry((has_only_warnings, report.claim.namespace.clone()))
             .or_default();
         *turn += 1;
-        ranked.push(((is_calm, *turn), report));
+        ranked.push(((has_only_warnings, *turn), report));
     }
     ranked.sort_by_key(|(rank, _)| *rank);
     ranked

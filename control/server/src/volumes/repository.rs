@@ -1,4 +1,8 @@
-//! Derives a claim's repository and password from its class. The class's own password never leaves the servers.
+//! Derives the restic repository in which a PersistentVolumeClaim is backed up, from the settings
+//! of its StorageClass and the Secret that those name.
+//!
+//! Each claim has its own repository. Its password is an HMAC of the claim's name, keyed with the
+//! Secret's password. A node is sent only that, so it cannot read the backups of other claims.
 
 use caravel_api::ObjectName;
 use caravel_api::storage::volume_class;
@@ -16,6 +20,7 @@ use super::error::StepError;
 /// The settings of a volume's class.
 pub(super) struct Class {
     pub policy: Policy,
+    /// A digest of the Secret's password, by which a later change of the password is noticed.
     pub password_digest: String,
 }
 
@@ -61,7 +66,9 @@ fn derive(policy: &Policy, secret: &Secret, claim: &ObjectName) -> Result<Reposi
     if policy.repository.starts_with("s3:") {
         let [id, key, token, region] = S3_VARIABLES;
         let own = |name: &str| format!("{}.{name}", claim.namespace);
-        // These three are valid only together, so a namespace has all of its own or all of the general ones.
+        // The Secret may override a variable for one namespace, with the key `NAMESPACE.VARIABLE`.
+        // The access key ID, the secret key and the session token are valid only together, so a
+        // namespace that overrides one of them inherits none of the three.
         let has_own = [id, key, token]
             .into_iter()
             .any(|name| value(&own(name)).is_some());

@@ -1,5 +1,6 @@
-//! Decides which part of a repository's data a backup also reads back, so that all of it is checked once in the class's
-//! period. Pure.
+//! Decides which part of a restic repository a volume's backup also reads back, to detect damage.
+//! The parts rotate, so that all data is read once in the `read_period` of the volume's
+//! StorageClass.
 //!
 //! With daily backups and a period of a week, they read the parts 1/7, 2/7 and so on to 7/7, and then start again.
 
@@ -11,12 +12,14 @@ use caravel_backup::job::Subset;
 use caravel_backup::status::Status;
 use k8s_openapi::jiff::Timestamp;
 
-/// Each read also loads the whole index, so frequent backups do not read ever smaller parts.
+/// The most parts that a repository is divided into. Each read also loads restic's whole index, so
+/// many tiny reads would be wasteful. If there are more backups in a period, some read nothing.
 const MAX_PARTS: u64 = 30;
 /// The assumed interval of backups that are made only on request.
 const DAY: Duration = Duration::from_secs(86_400);
 pub(super) const ALL: Subset = Subset { index: 1, of: 1 };
 
+/// Returns the part that a backup at `now` reads, if any. A damaged repository is read completely.
 pub(super) fn next(status: &Status, policy: &Policy, now: Timestamp) -> Option<Subset> {
     if status.damage.is_some() {
         return Some(ALL);
@@ -39,14 +42,17 @@ pub(super) fn next(status: &Status, policy: &Policy, now: Timestamp) -> Option<S
     else {
         return Some(Subset { index: 1, of });
     };
-    // The wait is a whole number of intervals, so that no scheduled backup just misses it.
+    // The wait between reads is a whole number of backup intervals. Otherwise a read could become
+    // due just after a scheduled backup, and be delayed by almost an interval.
     let due = time::after(read.time, (backups / parts * interval).cast_signed());
-    // restic assigns a pack to a part by its ID modulo `of`, so another `of` starts the rotation again.
+    // `of` is the number of parts. restic assigns each pack file to a part by its ID modulo that
+    // number, so if the number has changed, the parts have too, and the rotation starts again.
     let index = if read.subset.of == of {
         read.subset.index % of + 1
     } else {
         1
     };
+    // A last read that is far in the future comes from a wrong clock, and must not delay this one.
     (due <= now || read.time > time::after(now, 3600)).then_some(Subset { index, of })
 }
 
@@ -94,6 +100,8 @@ mod tests {
 
     #[test]
     fn a_read_depends_on_the_last_one() {
+        // All times are in hours, and now is hour 100. The inner tuple is the last read, and
+        // `expected` is the next part as `(index, of)`.
         for (interval, period, (read_at, index, of), is_damaged, expected) in [
             (24, 720, (99, 1, 30), false, None),
             (0, 720, (76, 1, 30), false, Some((2, 30))),

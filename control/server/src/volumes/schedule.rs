@@ -1,4 +1,8 @@
-//! Finds the active operations, and the volumes whose backup is due.
+//! Finds the local volumes whose scheduled backup is due, and the operations that are active.
+//!
+//! An *operation* is a backup, verification, listing, restore or move of one volume, and is stored
+//! as an annotation on its PersistentVolume. The volume's StorageClass sets the backup interval and
+//! the restic *repository* that receives the backups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,11 +24,13 @@ use k8s_openapi::jiff::Timestamp;
 
 use super::plan;
 
-/// No backup is scheduled on a node that has this many operations for its repository, or one of the same namespace. Each repository
-/// has its own count, so that one that hangs does not stop the backups to another.
+/// No backup is started while its node runs this many operations for the same repository. Each
+/// repository is counted separately, so that one that hangs does not stop the backups to another.
 const MAX_PER_NODE: usize = 2;
+/// The most backups that one call of [`begin_due`] starts.
 const MAX_PER_ROUND: usize = 32;
-/// The first wait after a failure. It doubles up to the interval, because each attempt may pause pods.
+/// The wait after a first failed backup. It doubles with each failure, up to the backup interval,
+/// because each attempt may pause the volume's pods.
 const RETRY: Duration = Duration::from_secs(3600);
 
 static ACTIVE: Index<PersistentVolume> =
@@ -61,12 +67,15 @@ pub(super) fn of_class<'a>(
 #[derive(Default)]
 struct Load {
     running: usize,
+    /// The namespaces that have an operation. No second one is started for any of them.
     namespaces: BTreeSet<String>,
 }
 
 /// The volumes to update, each with a new backup operation. The most overdue come first.
 ///
-/// The backups of the volumes in `waiting` wait for their turn or a budget, which tenants control, so they delay only their namespace.
+/// `waiting` names the volumes whose backups are active, but wait for another replica's backup or
+/// for a PodDisruptionBudget. A tenant can prolong that wait, so these do not count towards
+/// [`MAX_PER_NODE`], and delay only the backups of their own namespace.
 pub(super) fn begin_due(
     cluster: &Cluster,
     active: &[(String, Operation)],
@@ -75,11 +84,13 @@ pub(super) fn begin_due(
 ) -> Vec<PersistentVolume> {
     let mut overdue = Vec::new();
     let mut repositories = BTreeMap::new();
+    // `small` lists all objects of a kind whose objects are small.
     for class in cluster.small::<StorageClass>(None) {
         let (interval, repository) = match Policy::of(&class) {
             Ok(None) => continue,
             Ok(Some(policy)) => (policy.interval, Some(policy.repository)),
-            // The attempt fails, and so reports the mistake on each claim.
+            // The class's settings are invalid. Start backups anyway: they fail, and so report the
+            // mistake on each claim.
             Err(_) => (RETRY, None),
         };
         overdue.extend(of_class(cluster, &class).filter_map(|volume| {
@@ -143,10 +154,12 @@ fn overdue_since(
         return None;
     }
     let status = Status::of(volume);
-    let is_elsewhere =
+    let has_repository_changed =
         repository.is_some_and(|repository| status.other_repository(repository).is_some());
-    // A volume without a usable backup does not wait for the interval.
-    let regular = if is_elsewhere || (status.damage.is_some() && status.is_in_doubt) {
+    // A volume without a usable backup does not wait for the interval. That is so if its class now
+    // names another repository, or if the repository is damaged and no backup has succeeded since,
+    // which `is_in_doubt` says.
+    let regular = if has_repository_changed || (status.damage.is_some() && status.is_in_doubt) {
         status.failure.map_or(last, |failure| failure.since)
     } else {
         due(last, interval)?
@@ -180,6 +193,9 @@ mod tests {
     #[test]
     fn a_backup_is_due_an_interval_after_the_last() {
         let hour = |hour: i64| Timestamp::from_second(hour * 3600).unwrap();
+        // All times are hours since the volume was created, and now is hour 100. The columns: the
+        // interval, the last backup, the latest operation's phase and update, and since when a
+        // backup is due.
         for (interval, last, operation, expected) in [
             (24, None, None, Some(24)),
             (0, None, None, None),
@@ -226,7 +242,8 @@ mod tests {
             ("/a", None, true, false),
             ("/b", None, false, true),
             ("/a", Some("lost"), true, true),
-            // A node of 0.5.0 has made a backup since, and cannot repair anything.
+            // A backup has succeeded since the damage, but did not repair it, because the node runs
+            // release 0.5.0. Another one would not help either, so it waits for the interval.
             ("/a", Some("lost"), false, false),
         ] {
             let last = json!({"id": "1", "time": time, "repository": "/a", "passwordDigest": ""});

@@ -1,4 +1,8 @@
-//! Runs the leader's side of backups against scripted nodes, on a paused clock.
+//! Runs the leader's side of volume backups against a fake node, on a paused clock.
+//!
+//! The leader carries out an *operation*, such as a backup, by sending a *job* to the node, which
+//! responds with JSON lines. A backup pauses the volume's pods, so the replicas of a workload take
+//! *turns*. A backup is *checked* if the node has found all the data that it needs.
 
 use std::io;
 
@@ -22,9 +26,11 @@ use crate::simulation::{Nodes, Server};
 
 const JOB_DURATION: Duration = Duration::from_secs(10);
 
+/// The responses of the fake node, and what it has observed.
 #[derive(Default)]
 struct Script {
-    /// The lines of each response. Without any, the node responds as 0.5.0 does to a job that it does not know.
+    /// The lines of each response. Without any, the node responds as release 0.5.0 does to a job
+    /// that it does not know.
     reports: Vec<Value>,
     jobs: Vec<Job>,
     running: usize,
@@ -112,13 +118,14 @@ impl Fixture {
         self.server.api().store().snapshot().into()
     }
 
+    /// Sets the backup repository of the volumes' StorageClass.
     async fn point_to(&self, repository: &str) {
         let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "provisioner": LOCAL_PATH, "metadata": {"name": "local",
             "annotations": {"caravel.io/backup-repository": repository, "caravel.io/backup-secret": "s"}}});
         self.executor.put(&class).await.unwrap();
     }
 
-    /// The ready pod `name` belongs to the StatefulSet `owner`.
+    /// Stores a ready pod `name` that belongs to the StatefulSet `owner`.
     async fn put_pod(&self, name: &str, owner: &str, claims: &[&str]) {
         let volumes =
             Vec::from_iter(claims.iter().map(
@@ -131,14 +138,14 @@ impl Fixture {
         self.executor.put(&pod).await.unwrap();
     }
 
-    /// It selects all pods, and needs two.
+    /// Stores a PodDisruptionBudget that selects all pods, and requires two of them to be healthy.
     async fn put_budget(&self, expected: i32, allowed: i32) {
         let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"namespace": "default", "name": "db"}, "spec": {"selector": {}},
             "status": {"observedGeneration": 9, "expectedPods": expected, "desiredHealthy": 2, "disruptionsAllowed": allowed}});
         self.executor.put(&budget).await.unwrap();
     }
 
-    /// Returns the finished operation.
+    /// Runs an operation on the volume `name`, and returns it when it has finished.
     async fn perform(&self, name: &str, request: Request) -> Operation {
         let read = || {
             self.cluster()
@@ -152,19 +159,19 @@ impl Fixture {
         let api = self.server.api();
         let record = Record {
             store: api.store().clone(),
-            verbs: api.internal(UserInfo::apiserver(), None),
+            client: api.internal(UserInfo::apiserver(), None),
             volume: name.to_owned(),
             annotation: operation.request.annotation(),
             id: operation.id,
         };
-        record.verbs.replace_volume(&volume).await.unwrap();
+        record.client.replace_volume(&volume).await.unwrap();
         driver::run((record, self.turns.clone()))
             .boxed_local()
             .await;
         Operation::of(&read(), operation.request.annotation()).unwrap()
     }
 
-    /// Those of the claim `a`.
+    /// The backup faults that the metrics report for the claim `a`, without their prefix `Backup`.
     fn faults(&self) -> String {
         let faults = &report::claims(&self.cluster(), time::now())[0].faults;
         Vec::from_iter(
@@ -189,7 +196,12 @@ async fn a_backup_counts_while_it_is_known_to_be_restorable() {
     let listed = |id| vec![json!({"Done": {"Listed": [backup(id)]}})];
     let failed = || vec![json!({"Failed": "refused"})];
     let damaged = || vec![json!("Damaged"), json!({"Failed": "lost"})];
-    // `sent` is a backup's `has_backups`, `read_data` and `saves_all_files`.
+    // The steps run in order on one volume. The columns: the class's repository, the request, the
+    // node's response, the backup job that the leader must send, and the claim's faults afterwards.
+    //
+    // A backup job is written as whether the volume has earlier backups, then the part of the
+    // repository to read back (if any), then "all" if every file must be saved again. Other jobs
+    // are "".
     let steps = [
         (
             "/first",
@@ -284,7 +296,7 @@ async fn a_backup_counts_while_it_is_known_to_be_restorable() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_warning_reaches_the_command_and_without_its_details_the_tenant() {
+async fn a_warning_is_complete_in_the_operation_and_shortened_in_the_event() {
     let fixture = Fixture::start().boxed_local().await;
     fixture.script.lock().reports = saved(false, Some("/first is locked"));
     let operation = fixture.perform("a", Request::Backup).boxed_local().await;
@@ -364,7 +376,9 @@ async fn replicas_pause_in_turn() {
 
 #[tokio::test(start_paused = true)]
 async fn a_budget_delays_a_backup_for_a_limited_time() {
-    // Whether the backup waits, whether the budget allows a disruption a minute later, and whether it is exceeded.
+    // The columns: the StatefulSet's replicas, the budget's `expectedPods`, whether the backup
+    // waits, whether the budget allows a disruption a minute later, and whether the backup finally
+    // violates it.
     for (replicas, expected_pods, waits, recovers, is_exceeded) in [
         (3, 3, true, true, false),
         (3, 3, true, false, true),

@@ -2,8 +2,11 @@
 //! use the volume, and a *turn* is its permission to do so. For example, the backup of `data-db-1` waits while that of
 //! `data-db-0` runs.
 //!
-//! A node decides by itself when to pause, so a turn lasts for the whole backup. Turns are only in the leader's memory: its jobs end
-//! with its term, and the next leader repeats them.
+//! The volume's node decides by itself when to pause the pods, so a turn lasts for the whole
+//! backup.
+//!
+//! Turns are kept only in the leader's memory. That is enough, because running backups are aborted
+//! when the leader changes, and the next leader starts them again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,17 +20,19 @@ use super::disruption::Disruption;
 use super::record::Record;
 
 const POLL: Duration = Duration::from_millis(500);
-/// A backup waits this long for a budget, and then exceeds it: a workload that has lost a replica needs its backups most.
+/// A backup waits this long for a budget, and then runs although the budget does not allow it. A
+/// workload that has lost a replica needs its backups most.
 const BUDGET_PATIENCE: Duration = Duration::from_secs(600);
 
 /// The backups that wait or run, in their order of arrival.
 #[derive(Clone, Default)]
-pub(super) struct Turns(Arc<Mutex<Vec<Place>>>);
+pub(super) struct Turns(Arc<Mutex<Vec<QueueEntry>>>);
 
-struct Place {
+struct QueueEntry {
     /// The volume's name and the operation's ID.
     key: (String, u32),
-    /// What the backup would pause. It is empty while the backup waits for a budget, so that others may pass.
+    /// What the backup would pause. It is empty while the backup waits for a budget, so that it
+    /// does not block later backups.
     disruption: Disruption,
     is_running: bool,
 }
@@ -36,26 +41,28 @@ struct Place {
 pub(super) struct Turn {
     turns: Turns,
     key: (String, u32),
-    /// The name of a budget that a pause exceeds.
+    /// The name of a PodDisruptionBudget that does not allow this backup's pause, if the turn was
+    /// granted in spite of one.
     pub exceeded_budget: Option<String>,
 }
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        self.turns.0.lock().retain(|place| place.key != self.key);
+        self.turns.0.lock().retain(|entry| entry.key != self.key);
     }
 }
 
 impl Turns {
-    /// The volumes whose backups have not reached their node yet.
+    /// The names of the volumes whose backups are still waiting for their turn.
     pub fn waiting(&self) -> BTreeSet<String> {
-        let places = self.0.lock();
-        let waiting = places.iter().filter(|place| !place.is_running);
-        waiting.map(|place| place.key.0.clone()).collect()
+        let queue = self.0.lock();
+        let waiting = queue.iter().filter(|entry| !entry.is_running);
+        waiting.map(|entry| entry.key.0.clone()).collect()
     }
 
-    /// Waits for a backup's turn. The progress messages count minutes, so that a waiting backup is not reported as
-    /// stuck.
+    /// Waits for a backup's turn. Meanwhile it writes progress messages to `record`, the backup's
+    /// annotation on the volume. They count minutes, because a backup whose message never changes
+    /// is reported as stuck.
     pub async fn wait(&self, record: &Record, claim: &ObjectName, node: &str) -> Turn {
         let mut turn = Turn {
             turns: self.clone(),
@@ -68,7 +75,10 @@ impl Turns {
             let disruption =
                 caravel_host::blocking(|| Disruption::of(&record.cluster(), claim, node));
             let message = match disruption.shortfall.clone() {
-                // While a pod is replaced, a temporary shortfall can look permanent for a moment.
+                // A budget does not allow the pause now. Wait, unless it would not allow it even
+                // with all pods ready (`is_permanent`). That counts only before the wait has begun,
+                // because a temporary shortfall can look permanent for a moment while a pod is
+                // replaced.
                 Some(shortfall)
                     if waited_for_budget < BUDGET_PATIENCE
                         && !(shortfall.is_permanent && waited_for_budget.is_zero()) =>
@@ -106,30 +116,30 @@ impl Turns {
 
     /// Starts the turn if possible. The error names a conflicting claim whose backup runs, or has waited longer.
     fn take(&self, key: &(String, u32), disruption: Disruption) -> Result<(), String> {
-        let mut places = self.0.lock();
-        let own = put(&mut places, key, disruption);
-        let ahead = places.iter().enumerate().find(|(index, place)| {
-            (*index < own || place.is_running)
-                && place.disruption.conflicts_with(&places[own].disruption)
+        let mut queue = self.0.lock();
+        let own = put(&mut queue, key, disruption);
+        let ahead = queue.iter().enumerate().find(|(index, entry)| {
+            (*index < own || entry.is_running)
+                && entry.disruption.conflicts_with(&queue[own].disruption)
         });
-        if let Some((_, place)) = ahead {
-            return Err(place.disruption.claim.name.clone());
+        if let Some((_, entry)) = ahead {
+            return Err(entry.disruption.claim.name.clone());
         }
-        places[own].is_running = true;
+        queue[own].is_running = true;
         Ok(())
     }
 }
 
 /// Updates or appends a waiting backup, and returns its index.
-fn put(places: &mut Vec<Place>, key: &(String, u32), disruption: Disruption) -> usize {
-    if let Some(index) = places.iter().position(|place| place.key == *key) {
-        places[index].disruption = disruption;
+fn put(queue: &mut Vec<QueueEntry>, key: &(String, u32), disruption: Disruption) -> usize {
+    if let Some(index) = queue.iter().position(|entry| entry.key == *key) {
+        queue[index].disruption = disruption;
         return index;
     }
-    places.push(Place {
+    queue.push(QueueEntry {
         key: key.clone(),
         disruption,
         is_running: false,
     });
-    places.len() - 1
+    queue.len() - 1
 }
