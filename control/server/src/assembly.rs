@@ -1,4 +1,6 @@
-//! Builds a server's API and the inputs of its components from an open store. The program and the simulation share it.
+//! Builds a server's API server from an open store, together with the inputs of its *components*:
+//! the supervised loops, such as the controllers and the scheduler. The real server and the
+//! simulated one of the tests both use it.
 
 use crate::cluster::ClusterService;
 use crate::config::ServerConfig;
@@ -33,8 +35,11 @@ pub(crate) struct Assembly {
     pub config: ServerConfig,
     pub api: Arc<ApiServer>,
     pub authority: Arc<Authority>,
+    /// Collects metrics from the nodes, and serves the metrics API groups.
     pub gathering: Gathering,
+    /// Streams Services, EndpointSlices and Nodes to the nodes.
     pub node_feed: Arc<NodeFeed>,
+    /// The warnings about nodes whose certificate renewal was refused.
     pub refusals: Arc<Refusals>,
     pub registry: Registry,
     pub controller_settings: Settings,
@@ -99,6 +104,7 @@ impl Assembly {
             api: api.clone(),
         }));
         settings.busy_pods = gathering.signals().busy_pods.clone();
+        // Tell the controllers which API groups this server answers itself.
         for group in gathering.apis(&config.cluster) {
             let versions = group.versions().iter();
             settings
@@ -129,7 +135,8 @@ impl Assembly {
         registry.register(controllers.metrics.families.clone())?;
         controllers.queues.register(registry)?;
         for controller in CONTROLLERS {
-            // A follower exports empty queues.
+            // Create each work queue's metrics now, so that a follower, which runs no controllers,
+            // exports them too.
             drop(controllers.queues.of(controller.name));
         }
         Ok(())
@@ -258,7 +265,8 @@ fn controller_settings(
         load_balancer: config.cluster.load_balancer().map(|pools| LoadBalancer {
             pools: pools.to_vec(),
             api_address: config.cluster.api_address,
-            // These are reserved even while nothing listens on them, because a program that restarts must find its port free.
+            // No LoadBalancer Service may take these ports of a node. They are reserved even while
+            // nothing listens on them, because a program that restarts must find its port free.
             reserved_ports: vec![
                 (Port::tcp(22), "SSH"),
                 (Port::tcp(config.listen.port()), "the API server"),

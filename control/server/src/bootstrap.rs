@@ -37,30 +37,30 @@ pub(crate) async fn bootstrap(
     config: &ServerConfig,
     authority: &Authority,
 ) -> Result<()> {
-    let verbs = api.internal(UserInfo::apiserver(), None).manager(MANAGER);
+    let client = api.internal(UserInfo::apiserver(), None).manager(MANAGER);
     warn_of_overlap(config);
     for name in NAMESPACES {
         let object =
             json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } });
-        ensure(&verbs, "", "namespaces", "", object).await?;
+        ensure(&client, "", "namespaces", "", object).await?;
     }
-    default_policy(&verbs, api.store()).await?;
-    service_cidr(&verbs, api.store(), config).await?;
+    default_policy(&client, api.store()).await?;
+    service_cidr(&client, api.store(), config).await?;
     let (api_service, dns_service) = services(config);
-    ensure(&verbs, "", "services", "default", api_service).await?;
+    ensure(&client, "", "services", "default", api_service).await?;
     if config.cluster.is_enabled(Component::Dns) {
-        ensure(&verbs, "", "services", "kube-system", dns_service).await?;
+        ensure(&client, "", "services", "kube-system", dns_service).await?;
     } else {
         let name = ObjectName::new("kube-system", "kube-dns");
-        disabled::delete::<Service>(&verbs, api.store(), &name).await?;
+        disabled::delete::<Service>(&client, api.store(), &name).await?;
     }
-    dns_settings_reader(&verbs).await?;
+    dns_settings_reader(&client).await?;
     for (name, value) in caravel_registry::policy::priority_class::SYSTEM {
         let class = json!({ "metadata": { "name": name }, "value": value });
-        ensure(&verbs, "scheduling.k8s.io", "priorityclasses", "", class).await?;
+        ensure(&client, "scheduling.k8s.io", "priorityclasses", "", class).await?;
     }
     ensure(
-        &verbs,
+        &client,
         "",
         "configmaps",
         "kube-system",
@@ -69,7 +69,7 @@ pub(crate) async fn bootstrap(
     .await?;
     let bundle = trust_bundle(authority);
     ensure(
-        &verbs,
+        &client,
         "certificates.k8s.io",
         "clustertrustbundles",
         "",
@@ -77,12 +77,12 @@ pub(crate) async fn bootstrap(
     )
     .await?;
     if config.cluster.is_enabled(Component::LocalStorage) {
-        local_path(&verbs, api.store()).await?;
+        local_path(&client, api.store()).await?;
     } else {
         let name = ObjectName::cluster(LOCAL_PATH_CLASS);
-        disabled::delete::<StorageClass>(&verbs, api.store(), &name).await?;
+        disabled::delete::<StorageClass>(&client, api.store(), &name).await?;
     }
-    class_reader(&verbs).await
+    class_reader(&client).await
 }
 
 const TRUST_BUNDLE: &str = "kubernetes.io:kube-apiserver-serving:";
@@ -96,12 +96,12 @@ fn trust_bundle(authority: &Authority) -> Value {
 
 /// Updates the published CAs after a step of a rotation. Nodes renew their certificates when the trust bundle changes.
 pub(crate) async fn publish_cas(api: &Arc<ApiServer>, authority: &Authority) -> Result<()> {
-    let verbs = api.internal(UserInfo::apiserver(), None).manager(MANAGER);
+    let client = api.internal(UserInfo::apiserver(), None).manager(MANAGER);
     let snapshot = api.store().snapshot();
     let mut wanted: ConfigMap = caravel_codec::from_value(&extension_authentication(authority))?;
     wanted.metadata.namespace = Some("kube-system".to_owned());
     let found = snapshot.get::<ConfigMap>(&name(&wanted))?;
-    create_or_update(&verbs, &wanted, found.as_deref(), |found| {
+    create_or_update(&client, &wanted, found.as_deref(), |found| {
         let (before, data) = (found.data.clone(), found.data.get_or_insert_default());
         let all = wanted.data.clone().into_iter().flatten();
         data.extend(all.filter(|(key, _)| key.ends_with("ca-file")));
@@ -119,7 +119,7 @@ pub(crate) async fn publish_cas(api: &Arc<ApiServer>, authority: &Authority) -> 
     };
     annotate(&mut wanted);
     let found = snapshot.get::<ClusterTrustBundle>(&name(&wanted))?;
-    create_or_update(&verbs, &wanted, found.as_deref(), |found| {
+    create_or_update(&client, &wanted, found.as_deref(), |found| {
         let before = found.clone();
         found.spec = wanted.spec.clone();
         annotate(found);
@@ -135,7 +135,7 @@ pub(crate) async fn publish_cas(api: &Arc<ApiServer>, authority: &Authority) -> 
                 <ClusterTrustBundle as Kind>::resource_type(),
                 DeleteOptions::default(),
             );
-            verbs
+            client
                 .delete(resource_type, "", &other.name, &options)
                 .await?;
         }
@@ -145,7 +145,7 @@ pub(crate) async fn publish_cas(api: &Arc<ApiServer>, authority: &Authority) -> 
 
 /// Reconciles the default ServiceCIDR. A second IP family may be added, but the first cannot change. Its annotations
 /// carry cluster-wide settings to the nodes, such as pod encryption.
-async fn service_cidr(verbs: &Internal, store: &Store, config: &ServerConfig) -> Result<()> {
+async fn service_cidr(client: &Internal, store: &Store, config: &ServerConfig) -> Result<()> {
     let wanted = Vec::from_iter(
         config
             .cluster
@@ -154,20 +154,20 @@ async fn service_cidr(verbs: &Internal, store: &Store, config: &ServerConfig) ->
             .map(|range| range.to_string()),
     );
     let stored = (store.snapshot()).get::<ServiceCIDR>(&ObjectName::cluster("kubernetes"))?;
-    let has = stored
+    let stored_cidrs = stored
         .as_ref()
         .and_then(|object| object.spec.as_ref()?.cidrs.clone());
     let families = |all: &[String]| Vec::from_iter(all.iter().map(|cidr| cidr.contains(':')));
-    if let Some(has) = has.filter(|has| !wanted.starts_with(has)) {
+    if let Some(existing) = stored_cidrs.filter(|existing| !wanted.starts_with(existing)) {
         anyhow::ensure!(
-            families(&has[..1]) == families(&wanted[..1]),
+            families(&existing[..1]) == families(&wanted[..1]),
             "this cluster's service-cidr is {}, and its primary IP family cannot change: give every server the same cluster-cidr and service-cidr",
-            has.join(",")
+            existing.join(",")
         );
         let message = format!(
             "this server's service-cidr {} is not the cluster's, {}",
             config.cluster.service_cidr,
-            has.join(",")
+            existing.join(",")
         );
         caravel_exporter::warnings::Warning::problem(
             message,
@@ -187,7 +187,7 @@ async fn service_cidr(verbs: &Internal, store: &Store, config: &ServerConfig) ->
     };
     set_encryption(&mut object);
     set_node_settings(&mut object, store);
-    create_or_update(verbs, &object, stored.as_deref(), |found| {
+    create_or_update(client, &object, stored.as_deref(), |found| {
         let has_changed = set_embedded_registry(found, config.cluster.embedded_registry);
         let is_switched = set_encryption(found);
         let is_published = set_node_settings(found, store);
@@ -203,7 +203,8 @@ async fn service_cidr(verbs: &Internal, store: &Store, config: &ServerConfig) ->
     .await
 }
 
-/// Tells nodes which settings are stored, so that they refresh theirs. Returns whether that changed the object.
+/// Annotates the ServiceCIDR with the cluster's stored network settings. A node refreshes its own
+/// settings when these annotations change. Returns whether that changed the object.
 fn set_node_settings(object: &mut ServiceCIDR, store: &Store) -> bool {
     let Some(stored) = crate::settings::for_node(&store.snapshot(), None) else {
         return false;
@@ -220,7 +221,8 @@ fn set_node_settings(object: &mut ServiceCIDR, store: &Store) -> bool {
     *annotations != before
 }
 
-/// Publishes the setting on the default ServiceCIDR, which every node watches. Returns whether that changed the object.
+/// Publishes `embedded-registry` on the default ServiceCIDR, which every node watches. Returns
+/// whether that changed the object.
 fn set_embedded_registry(object: &mut ServiceCIDR, is_on: bool) -> bool {
     let key = caravel_net::node::EMBEDDED_REGISTRY;
     let annotations = &mut object.metadata.annotations;
@@ -233,7 +235,7 @@ fn set_embedded_registry(object: &mut ServiceCIDR, is_on: bool) -> bool {
 }
 
 /// Creates the `local-path` StorageClass, as the default unless the cluster already has one.
-async fn local_path(verbs: &Internal, store: &Store) -> Result<()> {
+async fn local_path(client: &Internal, store: &Store) -> Result<()> {
     let mut default = true;
     for class in store.snapshot().all::<StorageClass>(None) {
         default &= !is_default(&class?.metadata);
@@ -247,35 +249,35 @@ async fn local_path(verbs: &Internal, store: &Store) -> Result<()> {
         "provisioner": LOCAL_PATH, "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer",
         "allowVolumeExpansion": true,
     });
-    ensure(verbs, "storage.k8s.io", "storageclasses", "", class).await
+    ensure(client, "storage.k8s.io", "storageclasses", "", class).await
 }
 
 /// Lets nodes read the StorageClasses, to report the free space of each class's directory.
-async fn class_reader(verbs: &Internal) -> Result<()> {
+async fn class_reader(client: &Internal) -> Result<()> {
     let (group, name) = ("rbac.authorization.k8s.io", "system:local-path-node");
     let rule = json!({"apiGroups": ["storage.k8s.io"], "resources": ["storageclasses"], "verbs": ["list", "watch"]});
     let role = json!({"metadata": {"name": name}, "rules": [rule]});
-    ensure(verbs, group, "clusterroles", "", role).await?;
+    ensure(client, group, "clusterroles", "", role).await?;
     let binding = json!({
         "metadata": {"name": name},
         "roleRef": {"apiGroup": group, "kind": "ClusterRole", "name": name},
         "subjects": [{"apiGroup": group, "kind": "Group", "name": "system:nodes"}],
     });
-    ensure(verbs, group, "clusterrolebindings", "", binding).await
+    ensure(client, group, "clusterrolebindings", "", binding).await
 }
 
 /// Lets nodes read the `kube-dns` ConfigMap, which has the stub zones and fixed hosts of cluster DNS.
-async fn dns_settings_reader(verbs: &Internal) -> Result<()> {
+async fn dns_settings_reader(client: &Internal) -> Result<()> {
     let (group, name) = ("rbac.authorization.k8s.io", "caravel:node-dns");
     let rule = json!({"apiGroups": [""], "resources": ["configmaps"], "resourceNames": ["kube-dns"], "verbs": ["get", "list", "watch"]});
     let role = json!({"metadata": {"name": name}, "rules": [rule]});
-    ensure(verbs, group, "roles", "kube-system", role).await?;
+    ensure(client, group, "roles", "kube-system", role).await?;
     let binding = json!({
         "metadata": {"name": name},
         "roleRef": {"apiGroup": group, "kind": "Role", "name": name},
         "subjects": [{"apiGroup": group, "kind": "Group", "name": "system:nodes"}],
     });
-    ensure(verbs, group, "rolebindings", "kube-system", binding).await
+    ensure(client, group, "rolebindings", "kube-system", binding).await
 }
 
 /// Warns, until the next restart, if the server's own address is in the pod or Service range.
@@ -327,7 +329,7 @@ pub(crate) fn is_temporary(error: &anyhow::Error) -> bool {
 
 /// Creates an object unless it exists.
 pub(crate) async fn ensure(
-    verbs: &Internal,
+    client: &Internal,
     group: &str,
     plural: &str,
     namespace: &str,
@@ -338,7 +340,7 @@ pub(crate) async fn ensure(
         .and_then(Value::as_str)
         .unwrap_or_default()
         .to_owned();
-    match verbs
+    match client
         .create(resource_type(group, plural)?, namespace, object)
         .await
     {
@@ -358,7 +360,8 @@ fn services(config: &ServerConfig) -> (Value, Value) {
             "ports": [{ "name": "https", "protocol": "TCP", "port": 443, "targetPort": port }],
         },
     });
-    // Every node answers on this address itself. The endpoints are for proxies and scrapers that look for CoreDNS's pods.
+    // Every node serves DNS on this Service's address itself, so queries need no endpoints. The
+    // selector and the labels are for proxies and scrapers that expect CoreDNS's pods.
     let dns = json!({
         "apiVersion": "v1", "kind": "Service",
         "metadata": {
@@ -379,32 +382,32 @@ fn services(config: &ServerConfig) -> (Value, Value) {
 }
 
 /// Creates upstream's default roles and bindings, and restores rules and subjects that were removed from them.
-async fn default_policy(verbs: &Internal, store: &Store) -> Result<()> {
+async fn default_policy(client: &Internal, store: &Store) -> Result<()> {
     let wanted = policy::bootstrap();
     for role in &wanted.cluster_roles {
         let found = store.snapshot().get::<ClusterRole>(&name(role))?;
-        create_or_update(verbs, role, found.as_deref(), |found| {
+        create_or_update(client, role, found.as_deref(), |found| {
             add_rules(&mut found.rules, &role.rules)
         })
         .await?;
     }
     for role in &wanted.roles {
         let found = store.snapshot().get::<Role>(&name(role))?;
-        create_or_update(verbs, role, found.as_deref(), |found| {
+        create_or_update(client, role, found.as_deref(), |found| {
             add_rules(&mut found.rules, &role.rules)
         })
         .await?;
     }
     for binding in &wanted.cluster_role_bindings {
         let found = store.snapshot().get::<ClusterRoleBinding>(&name(binding))?;
-        create_or_update(verbs, binding, found.as_deref(), |found| {
+        create_or_update(client, binding, found.as_deref(), |found| {
             add_subjects(&mut found.subjects, &binding.subjects)
         })
         .await?;
     }
     for binding in &wanted.role_bindings {
         let found = store.snapshot().get::<RoleBinding>(&name(binding))?;
-        create_or_update(verbs, binding, found.as_deref(), |found| {
+        create_or_update(client, binding, found.as_deref(), |found| {
             add_subjects(&mut found.subjects, &binding.subjects)
         })
         .await?;
@@ -417,17 +420,19 @@ fn name<K: Kind>(object: &K) -> ObjectName {
     ObjectName::new(meta.namespace().to_owned(), meta.name().to_owned())
 }
 
+/// Creates `wanted` if `found` is `None`. Otherwise `change` edits a copy of `found`, and returns
+/// whether it must be written. An object whose `autoupdate` annotation is "false" is left alone.
 async fn create_or_update<K: Kind>(
-    verbs: &Internal,
+    client: &Internal,
     wanted: &K,
     found: Option<&K>,
-    add: impl FnOnce(&mut K) -> bool,
+    change: impl FnOnce(&mut K) -> bool,
 ) -> Result<()> {
     let name = name(wanted);
     let resource_type = <K as Kind>::resource_type();
     let outcome: Result<_, ApiError> = match found {
         None => {
-            verbs
+            client
                 .create(
                     resource_type,
                     &name.namespace,
@@ -436,17 +441,17 @@ async fn create_or_update<K: Kind>(
                 .await
         }
         Some(found) => {
-            let off = found
+            let is_opted_out = found
                 .metadata()
                 .annotations
                 .as_ref()
                 .and_then(|all| all.get(AUTOUPDATE))
                 .is_some_and(|value| value == "false");
             let mut found = found.clone();
-            if off || !add(&mut found) {
+            if is_opted_out || !change(&mut found) {
                 return Ok(());
             }
-            verbs
+            client
                 .update(
                     resource_type,
                     &name.namespace,
@@ -474,7 +479,7 @@ fn add_subjects(found: &mut Option<Vec<Subject>>, wanted: &Option<Vec<Subject>>)
 fn add_missing<T: PartialEq + Clone>(found: &mut Option<Vec<T>>, wanted: &[T]) -> bool {
     let missing: Vec<T> = wanted
         .iter()
-        .filter(|one| !found.iter().flatten().any(|have| have == *one))
+        .filter(|item| !found.iter().flatten().any(|present| present == *item))
         .cloned()
         .collect();
     let any = !missing.is_empty();
@@ -490,12 +495,12 @@ mod tests {
 
     #[test]
     fn losing_the_leader_is_a_temporary_error() {
-        let of = |code: u16| {
+        let is_temporary_code = |code: u16| {
             let error: Result<(), ApiError> = Err(ApiError::new(code, "Reason", "message"));
             is_temporary(&error.context("create namespaces default").unwrap_err())
         };
-        assert!(of(504) && of(503) && of(409));
-        assert!(!of(422) && !of(403));
+        assert!(is_temporary_code(504) && is_temporary_code(503) && is_temporary_code(409));
+        assert!(!is_temporary_code(422) && !is_temporary_code(403));
         assert!(is_temporary(&NoQuorum.into()));
         assert!(!is_temporary(&anyhow::anyhow!("another")));
     }

@@ -1,7 +1,9 @@
-//! Keeps this server on the CAs in the datastore, and renews certificates that are due. On the leader, it also updates
-//! the published copies of the CAs.
+//! Switches this server to the CAs in the datastore when they change, and renews certificates that
+//! are due. On the leader, it also updates the ConfigMap and the ClusterTrustBundle that publish
+//! the CAs.
 //!
-//! The peer certificate is replaced last, after it is on disk: other servers take it as proof that this one has switched.
+//! The *peer certificate* authenticates this server to the other servers. A new one is put to use
+//! last, after it is on disk, because a CA rotation counts this server as switched from then on.
 
 use crate::authority::renewal::{self, PeerCertificate};
 use crate::join::refusals::Refusals;
@@ -27,7 +29,9 @@ pub(crate) struct CaFollower {
     pub api: Arc<ApiServer>,
     pub authority: Arc<Authority>,
     pub peer: PeerCertificate,
+    /// The warnings about nodes whose certificate renewal was refused. This loop expires old ones.
     pub refusals: Arc<Refusals>,
+    /// The file with the join token for nodes, which contains the CA's hash.
     pub node_token: PathBuf,
 }
 
@@ -41,16 +45,17 @@ impl CaFollower {
             renewal::check_clock(&mut clock_warning);
             self.refusals.expire();
             let followed = Box::pin(self.reconcile(&mut adopted, &mut published)).await;
-            let round = caravel_supervisor::busy();
+            let stall_guard = caravel_supervisor::busy();
             let renewed = self.peer.renew_if_due().await;
-            drop(round);
+            drop(stall_guard);
             let _warning = followed.and(renewed).err().map(|error| {
                 let message = format!("the server's certificates cannot be updated: {}", describe(&error));
                 let remedy = "check that etc-dir is writable and that the cluster accepts writes; the server retries by itself";
                 tracing::warn!("{message}: {remedy}");
                 Warning::problem(message, remedy)
             });
-            // Wake as soon as the record changes, because another server may already sign tokens with a new key.
+            // Wake as soon as the stored CAs or the token key change, because another server may
+            // already sign tokens with a new key.
             let _ = tokio::time::timeout(PERIOD, authority::changed(store, seen)).await;
         }
     }
@@ -81,7 +86,7 @@ impl CaFollower {
     }
 
     async fn adopt(&self) -> Result<()> {
-        let _round = caravel_supervisor::busy();
+        let _stall_guard = caravel_supervisor::busy();
         let store = self.api.store();
         let record = authority::stored(&store.snapshot())?;
         let (pem, _) = record.context("the cluster has no CA")?;
@@ -95,7 +100,9 @@ impl CaFollower {
         let ca = self.authority.ca_pem();
         let tls = match old.ca == ca {
             true => None,
-            // Only the CA bundle changes, so a power failure cannot leave a certificate without its key.
+            // The signing CA is the same, so keep the certificate and its key. Only the file with
+            // the CA bundle then changes, and a power failure cannot leave a certificate without
+            // its key.
             false if hash_of_first(&old.ca) == hash_of_first(&ca) => Some(PeerTls { ca, ..old }),
             false => Some(authority::peer(&self.authority, store.identity().node)?),
         };

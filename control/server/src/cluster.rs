@@ -1,5 +1,6 @@
-//! The `Cluster` gRPC service, which the CLI calls: members, health, events, snapshots, join tokens and key rotations.
-//! The leader carries out membership changes.
+//! The `Cluster` gRPC service, which the CLI calls: members, health, events, snapshots, join tokens
+//! and key rotations. The leader carries out membership changes. In the names of the protocol's
+//! messages, *sealing* means encryption at rest.
 
 mod diagnosis;
 mod events;
@@ -54,10 +55,14 @@ pub(crate) struct ClusterService {
     name: String,
     /// The server's data directory.
     data_dir: PathBuf,
+    /// The flags that another server must be given to have the same cluster-wide settings.
     shared_flags: Vec<String>,
+    /// The URL of the API's virtual IP, if the cluster has one.
     shared_url: Option<String>,
     server_token: Option<JoinToken>,
+    /// Computes the recent mean duration of disk flushes.
     flushes: Arc<Recent>,
+    /// Runs the checks of `caravel doctor`.
     doctor: Arc<Doctor>,
     watches: Arc<Semaphore>,
     /// Stops the watches when the server shuts down.
@@ -94,14 +99,14 @@ impl ClusterService {
 
     /// The replication progress of each server, according to the leader. Empty if the leader cannot be reached.
     async fn replication(&self) -> Vec<Replication> {
-        let seen = self.store().status();
-        if seen.leads {
+        let status = self.store().status();
+        if status.leads {
             let replicas = self.store().members().list().into_iter();
             return replicas
                 .map(|replica| Replication {
                     id: replica.id,
-                    lag: replica.lag(seen.last_log),
-                    silent_ms: replica.silent_ms(seen.led),
+                    lag: replica.lag(status.last_log),
+                    silent_ms: replica.silent_ms(status.led),
                 })
                 .collect();
         }
@@ -128,50 +133,52 @@ impl ClusterService {
     /// The current state of the cluster. `lags` comes from the leader.
     fn view(&self, lags: &[Replication]) -> Result<View, Status> {
         let snapshot = self.store().snapshot();
+        // The roster records every server that has ever joined, including removed ones.
         let known = roster::all(&snapshot).map_err(|error| Status::internal(error.to_string()))?;
         let members = view::members(known, &self.store().members().list(), lags);
-        let agreed =
-            rotation::agreed(&snapshot).map_err(|error| Status::internal(error.to_string()))?;
-        let agreed = agreed.map(|(agreed, _)| agreed);
-        let seen = self.store().status();
-        let in_touch = *self.store().contact().borrow();
+        let cluster_keys = rotation::cluster_keys(&snapshot)
+            .map_err(|error| Status::internal(error.to_string()))?;
+        let cluster_keys = cluster_keys.map(|(keys, _)| keys);
+        let status = self.store().status();
+        let has_quorum_contact = *self.store().contact().borrow();
         let (disk_bytes, disk_free) = self.disk();
         let own = LocalStatus {
-            id: seen.node_id,
-            stopped: !seen.healthy,
-            full: seen.full.clone(),
-            leader: seen.leader.filter(|_| in_touch).unwrap_or(0),
-            flush: self.flushes.mean(&seen.flushes),
-            disk_busy: seen.disk_busy,
-            distant: seen.distant.clone(),
+            id: status.node_id,
+            stopped: !status.healthy,
+            full: status.full.clone(),
+            leader: status.leader.filter(|_| has_quorum_contact).unwrap_or(0),
+            flush: self.flushes.mean(&status.flushes),
+            disk_busy: status.disk_busy,
+            distant: status.distant.clone(),
             disk_bytes,
             disk_free,
-            next_key: agreed
+            next_key: cluster_keys
                 .as_ref()
-                .and_then(|agreed| Some(agreed.next.as_ref()?.id)),
+                .and_then(|cluster_keys| Some(cluster_keys.next.as_ref()?.id)),
         };
         Ok(View {
             leader: own.leader,
-            term: seen.term,
+            term: status.term,
             alarms: view::alarms(&members, &own),
             members,
             snapshots: last_backup::all(&snapshot),
-            key: agreed.map_or_else(
+            key: cluster_keys.map_or_else(
                 || self.store().encryption_status().key,
-                |agreed| agreed.current.id,
+                |cluster_keys| cluster_keys.current.id,
             ),
         })
     }
 
     /// The total and free bytes of the data directory's file system, or zeros if they cannot be read.
     fn disk(&self) -> (u64, u64) {
-        let Ok(seen) = caravel_host::blocking(|| nix::sys::statvfs::statvfs(&self.data_dir)) else {
+        let Ok(stats) = caravel_host::blocking(|| nix::sys::statvfs::statvfs(&self.data_dir))
+        else {
             return (0, 0);
         };
-        let block = seen.fragment_size();
+        let block = stats.fragment_size();
         (
-            seen.blocks().saturating_mul(block),
-            seen.blocks_available().saturating_mul(block),
+            stats.blocks().saturating_mul(block),
+            stats.blocks_available().saturating_mul(block),
         )
     }
 }
@@ -180,7 +187,8 @@ fn now() -> u64 {
     caravel_api::time::now().as_second().unsigned_abs()
 }
 
-/// By the machine's clock, which `doctor` checks.
+/// The Unix time in milliseconds by the machine's own clock, even if the server knows that to be
+/// wrong. `caravel doctor` uses it to check the clock.
 fn now_ms() -> u64 {
     u64::try_from(caravel_api::time::now_micro().as_millisecond()).unwrap_or(0)
 }
@@ -343,33 +351,33 @@ impl Cluster for ClusterService {
     async fn health(&self, _: Request<HealthRequest>) -> Result<Response<HealthResponse>, Status> {
         let replicas = self.replication().await;
         let view = self.view(&replicas)?;
-        let seen = self.store().status();
-        let voters = u32::try_from(seen.voters.len()).unwrap_or(u32::MAX);
+        let status = self.store().status();
+        let voters = u32::try_from(status.voters.len()).unwrap_or(u32::MAX);
         let (disk_bytes, disk_free_bytes) = self.disk();
         Ok(Response::new(HealthResponse {
-            id: seen.node_id,
+            id: status.node_id,
             name: self.name.clone(),
-            leads: seen.leads,
+            leads: status.leads,
             leader: view.leader,
-            term: seen.term,
+            term: status.term,
             voters,
             quorum: voters / 2 + 1,
-            revision: seen.revision.0,
-            objects: seen.objects as u64,
-            last_log: seen.last_log,
-            applied: seen.applied,
-            log_bytes: seen.log_bytes,
+            revision: status.revision.0,
+            objects: status.objects as u64,
+            last_log: status.last_log,
+            applied: status.applied,
+            log_bytes: status.log_bytes,
             alarms: view.alarms,
             replicas,
-            flush: Some(latency(&seen.flushes)),
-            commit: Some(latency(&seen.commits)),
+            flush: Some(latency(&status.flushes)),
+            commit: Some(latency(&status.commits)),
             unix_ms: now_ms(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             disk_bytes,
             disk_free_bytes,
             last_snapshot: view.snapshots.into_iter().max_by_key(|saved| saved.created),
-            level: seen.level.0,
-            supports: seen.supports.0,
+            level: status.level.0,
+            supports: status.supports.0,
         }))
     }
 
@@ -499,9 +507,9 @@ impl Cluster for ClusterService {
         _: Request<SealingRequest>,
     ) -> Result<Response<SealingResponse>, Status> {
         let view = self.view(&[])?;
-        let agreed = rotation::agreed(&self.store().snapshot())
+        let cluster_keys = rotation::cluster_keys(&self.store().snapshot())
             .map_err(|error| Status::internal(error.to_string()))?;
-        let next = agreed.and_then(|(agreed, _)| Some(agreed.next?.id));
+        let next = cluster_keys.and_then(|(cluster_keys, _)| Some(cluster_keys.next?.id));
         let replicas = self.store().members().list();
         let requests = replicas.into_iter().map(|replica| {
             let name = view
@@ -535,13 +543,13 @@ impl ClusterService {
         }
         let target = Target { id, address };
         match self.membership.transport().observe(&target).await {
-            Ok(seen) => MemberSealing {
+            Ok(status) => MemberSealing {
                 id,
                 name,
                 reached: true,
-                key: seen.key,
-                holds: seen.holds,
-                resealing: seen.resealing,
+                key: status.key,
+                holds: status.holds,
+                resealing: status.resealing,
             },
             Err(_) => MemberSealing {
                 id,

@@ -1,7 +1,11 @@
-//! Lists the components of a server in two parts. The simulation runs only the first, [`in_memory`].
+//! Lists a server's *components*: the named loops that the supervisor runs. The list has two parts,
+//! and the simulated cluster of the tests runs only the first, [`in_memory`].
 //!
-//! The server exits if an *essential* component fails. So a loop that reads API objects is never essential: one bad object could
-//! stop every server.
+//! A component that fails is restarted, unless it is *essential*: then the server exits. So a loop
+//! that reads API objects is never essential, because one bad object could stop every server.
+//!
+//! A `while_leader` component runs only on the Raft leader, and gets that leader's term as its
+//! `epoch`. A `graceful` one is given time to finish at shutdown, and a `finite` one may return.
 
 use crate::assembly::Assembly;
 use crate::authority::renewal::PeerCertificate;
@@ -195,6 +199,8 @@ pub(crate) fn with_io(
             |(store, contact)| contact::follow(store, contact),
         ));
     }
+    // During an upgrade, a new binary first runs on trial, and must show that it works before it
+    // replaces the old one.
     if caravel_upgrade::trial::Trial::current().is_some() {
         let progress = [
             (

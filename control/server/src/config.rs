@@ -35,7 +35,9 @@ pub struct ServerConfig {
     /// The servers of a cluster to join, as `https://IP:6443`. `None` creates a new cluster. Only the first start uses
     /// it.
     pub join: Option<Vec<String>>,
-    /// The token to join with. If it is the chosen secret of the cluster, it also admits other machines.
+    /// The setting `token`: the token to join with. It may be a *chosen secret*, which is a
+    /// password that the administrator picked instead of a generated token. If the cluster was
+    /// created with that secret, this server also admits other machines that present it.
     pub join_token: Option<String>,
     /// A chosen secret that admits only nodes.
     pub agent_token: Option<String>,
@@ -43,26 +45,29 @@ pub struct ServerConfig {
     pub snapshot_interval: std::time::Duration,
     pub snapshot_retention: usize,
     pub snapshot_dir: Option<PathBuf>,
-    /// The address at which nodes and pods reach this server. The default, loopback, is refused: the program finds the machine's own.
+    /// The address at which nodes and pods reach this server. The default is loopback, which
+    /// `check` refuses, so the caller must set an address of the machine.
     pub advertise: IpAddr,
     /// This server's name.
     pub name: String,
     /// Further names and addresses of the serving certificate.
     pub tls_sans: Vec<String>,
-    /// A join token chosen by the administrator (`K10<hash>::<id>:<secret>`, `<id>:<secret>` or a secret); one is made otherwise.
+    /// The setting `server-token`: a join token that the administrator picked, as
+    /// `K10<hash>::<id>:<secret>`, `<id>:<secret>` or a bare secret. Without it, a token is
+    /// generated.
     pub token: Option<String>,
     /// Whether this machine also runs a node, which joins with the token in [`ServerConfig::node_token_path`].
     pub node_beside: bool,
     /// Where the administrator's kubeconfig is written; `<etc>/kubeconfig.yaml` by default.
     pub kubeconfig: Option<PathBuf>,
     pub kubeconfig_access: FileAccess,
-    /// The server's URL in that file; `https://127.0.0.1:<port>` by default where the server listens there.
+    /// The server's URL in the kubeconfig. See [`ServerConfig::local_url`] for the default.
     pub kubeconfig_server: Option<String>,
     /// OIDC providers.
     pub authentication: caravel_apiserver::AuthenticationSettings,
     /// Where scheduled backups are uploaded.
     pub snapshot_s3: Option<crate::backups::S3Config>,
-    /// `<data>/manifests` by default.
+    /// The directory whose manifests are applied automatically; `<data>/manifests` by default.
     pub manifests_dir: Option<PathBuf>,
     pub ui: UiConfig,
     /// Where each request is recorded (`--audit-log-path`); nowhere by default.
@@ -73,15 +78,17 @@ pub struct ServerConfig {
     pub datastore_quota: Option<u64>,
     /// The CA for automatic certificates (`--acme-*`).
     pub acme: Option<caravel_acme::Config>,
-    /// With `api_address`, the server reports here when a quorum last confirmed it.
+    /// If the API has a virtual IP (`api_address`), the server publishes here when it last reached
+    /// a quorum. Only a server with a quorum may hold that IP.
     pub quorum_contact: watch::Sender<Option<crate::QuorumContact>>,
-    /// The health of the components, including those that the caller runs beside the server.
+    /// The health of the supervised loops, including those that the caller runs beside the server.
     pub components: caravel_supervisor::Statuses,
     /// Profiles and extenders (`--scheduler-config`).
     pub scheduler: Arc<caravel_scheduler::Config>,
     /// The cluster-wide settings that this server runs with.
     pub cluster: ClusterSettings,
-    /// Set by [`ServerConfig::inheriting`].
+    /// The same settings as text, with those that this server was given explicitly.
+    /// [`ServerConfig::inheriting`] sets it.
     pub settings: LocalSettings,
 }
 
@@ -117,9 +124,11 @@ pub type Check =
 #[derive(Clone, Debug, Default)]
 pub struct UiConfig {
     pub files: &'static [caravel_apiserver::ui::File],
+    /// Reports the state of the cluster's servers.
     pub servers: Option<Check>,
+    /// Runs the checks of `caravel doctor` for the web UI.
     pub doctor: Option<Check>,
-    /// Like `doctor`, but it also checks all objects, whatever the caller may list.
+    /// Like `doctor`, but it also checks all API objects, even those that the user may not list.
     pub diagnosis: Option<Check>,
 }
 

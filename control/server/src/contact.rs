@@ -1,5 +1,9 @@
-//! Confirms several times a second that this server can serve a linearizable read. `Store::contact` takes ten seconds to turn false,
-//! and the API's shared address has to move within three.
+//! Confirms several times a second that this server can serve a linearizable read, which shows that
+//! it is in contact with a quorum.
+//!
+//! The API's virtual IP is held by one server with a quorum, and has to move to another within
+//! three seconds. The store's own signal, `Store::contact`, is too slow for that: it takes ten
+//! seconds to turn false.
 
 use caravel_store::Store;
 use std::time::Duration;
@@ -14,13 +18,14 @@ const READ_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Clone, Copy, Debug)]
 pub struct QuorumContact {
     pub began: Instant,
-    /// How much longer a read may take because servers are distant.
+    /// The extra time that a read may take because of high network latency between the servers.
     pub allowance: Duration,
-    /// The cluster's generation (ADR 52).
+    /// The cluster's generation, a number that rises when the cluster is restored or reset (ADR
+    /// 52).
     pub generation: u64,
 }
 
-/// Withdraws the contact when the loop stops, so that the address moves at once.
+/// Publishes `None` when the loop stops, so that the virtual IP moves at once.
 struct Reporter(watch::Sender<Option<QuorumContact>>);
 
 impl Drop for Reporter {

@@ -1,4 +1,6 @@
-//! Restarts the controllers at each step of a CA rotation, so that they publish the current CAs.
+//! Runs the controllers, and restarts them whenever the cluster's CAs or its token key change.
+//! Controllers copy these into objects such as `kube-root-ca.crt`, and read them only at their
+//! start.
 
 use caravel_auth::Authority;
 use caravel_controllers::{Executor, Settings};
@@ -15,6 +17,8 @@ pub(crate) struct Controllers {
 }
 
 impl Controllers {
+    /// Runs the controllers until one of their tasks exits. `epoch` is this leader's term, and
+    /// their writes are refused once it has ended.
     pub async fn run(self, epoch: Epoch) -> TaskEnded {
         let mut cas = self.authority.changes();
         loop {

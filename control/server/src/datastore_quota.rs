@@ -1,4 +1,8 @@
-//! Publishes this server's datastore quota, applies that of the smallest voter, and warns before it is reached (ADR 73).
+//! Maintains the *datastore quota*, the limit on the total bytes of stored objects (ADR 73).
+//!
+//! Every server keeps all objects in memory, so each derives its own quota from its memory and
+//! publishes that in the datastore. All servers enforce the smallest quota of any voter, and warn
+//! before it is reached.
 
 use crate::config::ServerConfig;
 use anyhow::Result;
@@ -23,7 +27,9 @@ const WARN_PERCENT: u64 = 60;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Record {
     bytes: u64,
-    /// See [`Limit::baseline`]. It is stored, because otherwise each restart would allow more growth.
+    /// The bytes that were in use when this quota took effect, or 0 if they were well below it. A
+    /// cluster that was already large may grow somewhat beyond its baseline. The baseline is
+    /// stored, because otherwise each restart would allow more growth.
     baseline: u64,
 }
 
@@ -50,7 +56,11 @@ impl Record {
         }
     }
 
-    /// This server's record. If the quota is new, it is chosen within `range` so that the existing data can still grow.
+    /// Returns this server's record, given the stored one and the bytes in use.
+    ///
+    /// With little data, the quota is the minimum of `range`. Otherwise the stored record stays,
+    /// unless `range` has changed or the usage is far above it. A new quota is one and a half times
+    /// the usage, within `range`, so that the existing data can still grow.
     fn next(stored: Option<Self>, range: RangeInclusive<u64>, used: u64) -> Self {
         let (min, max) = range.into_inner();
         let with_baseline = |baseline: u64| Self {
@@ -149,12 +159,12 @@ impl QuotaMonitor {
         let snapshot = store.snapshot();
         let server = store.identity().node;
         let used = snapshot.usage().total();
-        // In whole MiB, since a machine's memory differs a little from boot to boot.
+        // Round to whole MiB, since a machine's memory differs a little from boot to boot.
         let default = (STORED_OBJECTS.bytes() as u64).next_multiple_of(1 << 20);
         let stored = Record::load(&snapshot, server);
         let range = match self.configured {
             Some(bytes) => bytes..=bytes,
-            // Up to 40 % of the memory.
+            // The default is 25 % of the memory, and existing data can raise it to 40 %.
             None => default..=default / 5 * 8,
         };
         let own = Record::next(stored, range, used);
@@ -175,7 +185,7 @@ impl QuotaMonitor {
     }
 
     async fn publish(&self, record: Record) -> Result<()> {
-        let _round = caravel_supervisor::busy();
+        let _stall_guard = caravel_supervisor::busy();
         let store = self.api.store();
         let put = Change::Put {
             key: Record::key(store.identity().node),
@@ -205,7 +215,8 @@ mod tests {
             ),
             (Record::key(3), record(1 << 20, 0).encode().unwrap()),
         ]);
-        // Server 4 has no record.
+        // Server 2 has 128 MiB with a baseline of 200 MiB, server 3 has 1 MiB, and server 4 has no
+        // record. `expected` is the quota and the baseline in MiB, and the number of servers.
         for (others, expected) in [
             (&[4][..], (1024, 0, 2)),
             (&[2, 4], (128, 200, 3)),

@@ -1,6 +1,7 @@
 //! Records Events in `kube-system` about things that are not API objects, such as a manifest file or a backup.
 //!
-//! Every server records its own. The controllers' recorder writes only on the leader.
+//! Every server must be able to record these, so this module cannot use the controllers' event
+//! recorder, which runs only on the leader.
 
 use caravel_api::Kind;
 use caravel_apiserver::ApiServer;
@@ -33,20 +34,21 @@ impl Recorder {
         self.record("Warning", name, reason, message).await;
     }
 
-    /// One Event per name and reason, which holds the latest message.
+    /// Creates or updates the Event. There is one for each server, subject (`about`) and reason,
+    /// and it holds the latest message.
     async fn record(&self, level: &str, about: &str, reason: &str, message: &str) {
         let component = self.kind.to_ascii_lowercase();
         let hash = Sha256::digest(format!("{}\0{about}\0{reason}", self.server));
         let name = format!("{component}.{}", hex::encode(&hash[..8]));
         let message = &message[..message.floor_char_boundary(MAX_MESSAGE)];
         let now = caravel_api::time::rfc3339(caravel_api::time::now());
-        let verbs = self.api.internal(UserInfo::apiserver(), None);
+        let client = self.api.internal(UserInfo::apiserver(), None);
         let id = caravel_api::ObjectName::new(NAMESPACE, name.as_str());
         let earlier = self.api.store().snapshot().get::<Event>(&id).ok().flatten();
         let written = if let Some(earlier) = earlier {
             let count = earlier.count.unwrap_or(1).saturating_add(1);
             let patch = json!({"message": message, "count": count, "lastTimestamp": now});
-            Box::pin(verbs.merge(Event::resource_type(), NAMESPACE, &name, "", &patch)).await
+            Box::pin(client.merge(Event::resource_type(), NAMESPACE, &name, "", &patch)).await
         } else {
             let event = json!({
                 "metadata": {"name": name, "namespace": NAMESPACE},
@@ -55,7 +57,7 @@ impl Recorder {
                 "type": level, "reason": reason, "message": message,
                 "count": 1, "firstTimestamp": now, "lastTimestamp": now,
             });
-            Box::pin(verbs.create(Event::resource_type(), NAMESPACE, event)).await
+            Box::pin(client.create(Event::resource_type(), NAMESPACE, event)).await
         };
         if let Err(error) = written {
             tracing::warn!(reason, "cannot record an event: {}", error.message);

@@ -1,5 +1,8 @@
-//! Applies the actions of controllers and the scheduler through the API server's verbs, each under
-//! its own identity and fenced by the leader's epoch. Also makes the autoscaler's API requests.
+//! Carries out the actions of controllers and the scheduler, as calls to the in-process API server
+//! under each one's own identity. It also makes the autoscaler's API requests.
+//!
+//! Every write carries an *epoch*, the term of the leader that decided on it. The write is refused
+//! if another leader has begun since.
 
 use async_trait::async_trait;
 use caravel_api::percent;
@@ -18,6 +21,7 @@ pub(crate) struct ApiExecutor {
 }
 
 impl ApiExecutor {
+    /// Returns an in-process API client that acts as the controller or scheduler named `identity`.
     fn verbs(&self, epoch: Epoch, identity: &str) -> Internal {
         match identity {
             "kube-scheduler" | "scheduler" | "default-scheduler" | "system:kube-scheduler" => self
@@ -133,6 +137,7 @@ impl Executor for ApiExecutor {
                 resource_type,
                 name,
             } => {
+                // An empty patch stores the object again, in its kind's current storage version.
                 let nothing = Value::Object(serde_json::Map::new());
                 verbs
                     .merge(resource_type, &name.namespace, &name.name, "", &nothing)

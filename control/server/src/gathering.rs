@@ -1,4 +1,5 @@
-//! Scrapes the nodes' metrics while this server is the leader, for the metrics APIs (`caravel_metrics_api`).
+//! Scrapes the nodes' metrics while this server is the leader, and serves the resource, custom and
+//! external metrics APIs from them. A *round* is one scrape of all nodes.
 
 mod changes;
 mod inventory;
@@ -28,9 +29,12 @@ use tokio::sync::Notify;
 #[derive(Clone)]
 pub(crate) struct Gathering {
     store: Store,
+    /// Whether the first round has finished, so that the APIs have data.
     progress: Arc<Progress>,
+    /// The CPU and memory usage of nodes and pods.
     usages: Arc<Usages>,
     adapter: Arc<Adapter>,
+    /// Notifying this starts an extra round, as when a query needs new series.
     hurry: Arc<Notify>,
     timelines: Arc<Timelines>,
     signals: Arc<Signals>,
@@ -104,7 +108,8 @@ impl Gathering {
         readings
     }
 
-    /// Gathers for one leadership. Dropping it forgets what the nodes have reported.
+    /// Scrapes the nodes during `epoch`, one term of this server as the leader. Dropping the future
+    /// discards the scraped metrics.
     pub(crate) async fn run(
         self,
         executor: Arc<dyn Executor>,
@@ -125,12 +130,15 @@ impl Gathering {
         let mut tasks = Tasks::default();
         let events = recorder::start(&mut tasks, &self.store, executor, epoch);
         let mut monitoring = Monitoring::new(self.store.clone(), self.adapter.clone(), events);
-        // This precedes the first round, since a node forgets the values of endpoints that it is not told to scrape.
+        // Evaluate the ServiceMonitors and PodMonitors before the first round. Each round tells the
+        // nodes which pod endpoints to scrape, and a node discards the samples of all other
+        // endpoints.
         monitoring.refresh().await;
         tasks.spawn("monitors", monitoring.follow());
         let adapter = self.adapter;
         tasks.spawn("prometheus", async move { adapter.follow().await });
-        // The gatherer is not spawned as a task, so that it has stopped before the next leadership starts another.
+        // The gatherer runs in this future and not in its own task, so it has certainly stopped
+        // before the next term starts another.
         tokio::select! {
             never = gatherer.run(nodes(&self.store)) => match never {},
             ended = tasks.first_end() => ended,

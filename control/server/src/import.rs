@@ -1,4 +1,5 @@
-//! Creates a datastore from another cluster's objects, for `caravel migrate` (ADR 102). They pass no admission, and keep their metadata.
+//! Creates a datastore from another cluster's objects, for `caravel migrate` (ADR 102). The objects
+//! bypass admission, and keep their metadata.
 
 use crate::config::ServerConfig;
 use crate::datastore::Datastore;
@@ -10,10 +11,11 @@ use caravel_store::backup::Backup;
 use k8s_openapi::api::core::v1::Service;
 use serde_json::Value;
 
-/// The records that store `object`, whose resource is named `plural`. A Service also reserves its cluster IPs and node ports.
+/// Returns the datastore records for `object`, whose resource is named `plural`. A Service also
+/// reserves its cluster IPs and node ports.
 ///
 /// # Errors
-/// The object is not of its kind, or is too large.
+/// The object cannot be decoded as its kind, or is too large.
 pub fn records(plural: &str, object: &Value) -> Result<Vec<(Key, Encoded)>> {
     let text = |pointer: &str| {
         let found = object.pointer(pointer).and_then(Value::as_str);
@@ -22,6 +24,7 @@ pub fn records(plural: &str, object: &Value) -> Result<Vec<(Key, Encoded)>> {
     let (namespace, name) = (text("/metadata/namespace"), text("/metadata/name"));
     let (group, version) = kinds::split_api_version(text("/apiVersion"));
     let Some(resource_type) = kinds::by_resource(group, version, plural) else {
+        // A custom resource is stored as it is.
         let parts = [group, plural, namespace, name];
         let parts = Vec::from_iter(parts.into_iter().filter(|part| !part.is_empty()));
         let key = Key::from(format!("{ROOT}{}", parts.join("/")));

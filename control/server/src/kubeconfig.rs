@@ -1,5 +1,6 @@
-//! Writes the admin kubeconfig and keeps it current. Like the join token's file, it is written atomically, by default
-//! with mode 0600.
+//! Writes the admin kubeconfig and keeps it current. It is written atomically, by default with
+//! mode 0600. Besides its main server, it lists the URLs of the other servers for clients to fail
+//! over to.
 
 use crate::config::{FileAccess, ServerConfig};
 use anyhow::{Context, Result};
@@ -23,7 +24,7 @@ pub(crate) struct Written {
     path: PathBuf,
     access: FileAccess,
     kubeconfig: Kubeconfig,
-    /// This server's own URL, if the file's main server is the shared `api-address`.
+    /// This server's own URL, if the file's main server is the API's virtual IP (`api-address`).
     own: Option<String>,
     issued_at: SystemTime,
 }
@@ -63,7 +64,8 @@ pub(crate) fn write(
     Ok(written)
 }
 
-/// The fallback URLs: `own`, and those of the other servers. The latter are left out if the roster cannot be read.
+/// The fallback URLs: `own`, and those of the other servers. The latter are left out if the list of
+/// members cannot be read.
 fn others(own: Option<&String>, store: &Store) -> Vec<String> {
     let members = roster::living(&store.snapshot()).unwrap_or_default();
     let me = store.identity().node;
@@ -90,7 +92,7 @@ pub(crate) async fn follow(
         }
         let result = caravel_host::blocking(|| {
             let renewed = written.renew(&authority);
-            renewed.and(written.change(others))
+            renewed.and(written.set_fallback_urls(others))
         });
         drop(warning.take());
         if let Err(error) = result {
@@ -132,7 +134,7 @@ impl Written {
         Ok(())
     }
 
-    fn change(&mut self, others: Vec<String>) -> Result<()> {
+    fn set_fallback_urls(&mut self, others: Vec<String>) -> Result<()> {
         let new = Kubeconfig {
             others,
             ..self.kubeconfig.clone()
@@ -158,7 +160,7 @@ fn save(path: &Path, text: &str, access: FileAccess) -> std::io::Result<()> {
     }
     let mut new = caravel_host::files::Replacement::new(path, FileAccess::PRIVATE.mode)?;
     new.write_all(text.as_bytes())?;
-    // The group comes first, so that the mode never applies to another group.
+    // Change the group before widening the mode, so that the wrong group can never read the file.
     if access.group.is_some() {
         fchown(new.file(), None, access.group)?;
     }
@@ -199,14 +201,14 @@ mod tests {
         let read = || fs::read_to_string(&path).unwrap();
         private(&path, &written.kubeconfig.to_yaml().unwrap()).unwrap();
         written
-            .change(vec!["https://192.0.2.2:6443".into()])
+            .set_fallback_urls(vec!["https://192.0.2.2:6443".into()])
             .unwrap();
         assert!(read().contains("https://192.0.2.2:6443"));
         assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o664);
         fs::write(&path, "theirs").unwrap();
-        written.change(Vec::new()).unwrap();
+        written.set_fallback_urls(Vec::new()).unwrap();
         written
-            .change(vec!["https://192.0.2.3:6443".into()])
+            .set_fallback_urls(vec!["https://192.0.2.3:6443".into()])
             .unwrap();
         assert_eq!(read(), "theirs");
     }

@@ -1,6 +1,7 @@
 //! Records each server's last backup in the replicated state, so that every server can report it.
 //!
-//! The record says that a scheduled backup was proven or a manual one downloaded, not that it still exists.
+//! A scheduled backup is recorded once a test restore of it has succeeded, and a manual one once it
+//! has been downloaded. The record does not say that the file still exists.
 
 use anyhow::Result;
 use caravel_api::{Encoded, Key, KeyRange};

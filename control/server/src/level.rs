@@ -1,8 +1,9 @@
 //! Raises the cluster's feature *level*, the version of the Raft log's entry formats
 //! (`control/store/src/replication/level.rs`). The leader raises it once every member supports a higher one.
 //!
-//! The roster has the level that each server supported at its last start. If all are higher, the leader still queries
-//! each member, because one may have been downgraded since. An unreachable member blocks the raise.
+//! The *roster*, the datastore's record of the servers, has the level that each supported at its
+//! last start. If all are higher than the cluster's, the leader still queries each member, because
+//! one may have been downgraded since. An unreachable member blocks the raise.
 //!
 //! ```text
 //! level 1, members support 2, 2, 1    stays at 1
@@ -37,10 +38,10 @@ pub(crate) async fn follow(membership: Membership) {
 
 /// A member that supports no more than `level`, according to the roster. Members that are not on it are ignored.
 fn held_back(level: Level, members: &[u64], known: &[Member]) -> Option<u64> {
-    let on_roster = |id: &&u64| known.iter().find(|one| one.id == **id);
+    let on_roster = |id: &&u64| known.iter().find(|member| member.id == **id);
     members
         .iter()
-        .find(|id| on_roster(id).is_some_and(|one| one.supports() <= level))
+        .find(|id| on_roster(id).is_some_and(|member| member.supports() <= level))
         .copied()
 }
 
@@ -52,7 +53,7 @@ async fn try_raise(membership: &Membership) -> Result<Option<RaiseError>, Roster
     let Some(epoch) = epoch.filter(|_| store.supports() > level) else {
         return Ok(None);
     };
-    let _round = caravel_supervisor::busy();
+    let _stall_guard = caravel_supervisor::busy();
     let members = store.members().list();
     let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
     if let Some(server) = held_back(level, &ids, &roster::all(&store.snapshot())?) {
@@ -93,16 +94,16 @@ mod tests {
             })
             .collect();
         for (name, level, members, expected) in [
-            ("one supports no more", 1, &[1, 3][..], Some(3)),
             (
-                "one wrote nothing down: of before levels",
+                "a member supports only the current level",
                 1,
-                &[1, 2],
-                Some(2),
+                &[1, 3][..],
+                Some(3),
             ),
-            ("all may", 1, &[1, 4], None),
-            ("one is not written down yet", 1, &[1, 9], None),
-            ("one that is no member does not count", 1, &[4], None),
+            ("a member's release reports no level", 1, &[1, 2], Some(2)),
+            ("all members support a higher level", 1, &[1, 4], None),
+            ("a member is not on the roster yet", 1, &[1, 9], None),
+            ("servers that are not members are ignored", 1, &[4], None),
         ] {
             assert_eq!(held_back(Level(level), members, &known), expected, "{name}");
         }

@@ -1,5 +1,6 @@
 //! The cluster's servers as controllers see them: each member's API address, and the time since
-//! this replica last heard from it.
+//! this replica last heard from it. The addresses come from the *roster*, the datastore's record of
+//! every server that has joined.
 
 use caravel_controllers::Server;
 use caravel_peers::roster::{self, Member};

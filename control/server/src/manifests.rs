@@ -1,6 +1,11 @@
 //! Applies the files in the server's `manifests/` directory, at start and whenever one changes. See docs/operate/cluster.md.
 //!
-//! Follows k3s's `pkg/deploy`. Every server applies its own directory; [`inventory`] keeps servers from undoing each other's work.
+//! It follows k3s's `pkg/deploy`. After a file is applied, the objects that were removed from it
+//! are *pruned*, which means deleted.
+//!
+//! Every server applies its own directory. For each file, the datastore has an [`inventory`]: the
+//! file's objects, and which version each server has. It keeps servers from undoing each other's
+//! work.
 
 mod deploy;
 mod inventory;
@@ -23,12 +28,12 @@ use std::time::{Duration, Instant};
 /// The interval between scans of a directory that has files. A change counts once two scans in a row have seen it.
 const POLL: Duration = Duration::from_secs(1);
 const IDLE_POLL: Duration = Duration::from_secs(5);
-/// The most scans for which a directory that keeps changing delays deletions.
+/// Pruning waits until two scans in a row find the same directory, but for at most this many scans.
 const MAX_UNSETTLED: u32 = 30;
 /// How long a file must stay unchanged before objects are deleted: a half-written one may parse.
 const PRUNE_AFTER: Duration = Duration::from_secs(15);
 const BACKOFF: Backoff = Backoff::new(POLL, Duration::from_secs(60));
-/// A transient failure is reported from this attempt on.
+/// The number of failed attempts after which a transient failure is reported.
 const REPORT_FROM: u32 = 3;
 /// An unchanged failure is reported again before its event expires.
 const REMIND: Duration = Duration::from_secs(600);
@@ -38,6 +43,7 @@ struct Tracked {
     found: Scanned,
     /// When the next attempt is due. `None` if there is nothing left to do.
     due: Option<Instant>,
+    /// When this version was first tracked.
     since: Instant,
     progress: Progress,
     /// The checksum of its content, once all objects are applied and only pruning is left.
@@ -45,6 +51,7 @@ struct Tracked {
     /// The file cannot be read or parsed.
     broken: bool,
     failures: u32,
+    /// The failure that was last reported as an Event, and when.
     reported: Option<(String, Instant)>,
     warning: Option<Warning>,
 }
@@ -73,17 +80,18 @@ pub(crate) async fn follow(api: Arc<ApiServer>, server: String, dir: PathBuf) {
     let (mut previous, mut unsettled) = (Listing::new(), 0);
     loop {
         let dir = watcher.dir.clone();
-        let round = caravel_supervisor::busy();
+        let stall_guard = caravel_supervisor::busy();
         let listing = caravel_host::try_spawn_blocking(move || scan::scan(&dir)).await;
         let listing = listing.ok().flatten();
-        drop(round);
+        drop(stall_guard);
         if let Some(listing) = &listing {
             watcher.track(&previous, listing);
             let settled = *listing == previous;
             if settled && watcher.stale {
                 watcher.stale = watcher.forget_deleted(listing).await.is_err();
             }
-            // An object may be moving to a file that is still being written.
+            // Do not prune while the directory is changing: an object that was removed from one
+            // file may be moving to another that is still being written.
             unsettled = if settled {
                 0
             } else {
@@ -132,6 +140,7 @@ impl Watcher {
         let unreadable: Vec<&String> = unreadable.map(|(name, _)| name).collect();
         for stored in inventory::all(&store.snapshot())? {
             let path = Path::new(&stored.path);
+            // A file below an unreadable directory may still exist.
             let hidden = |name: &&String| *name == "." || path.starts_with(name);
             if listing.contains_key(&stored.path) || unreadable.iter().any(hidden) {
                 continue;
@@ -160,17 +169,17 @@ impl Watcher {
                 Scanned::Unreadable(why) => Err(Failure::unreadable(why)),
             };
             file.broken = outcome.as_ref().is_err_and(Failure::hides_objects);
-            let place = place(&self.dir, name, server);
+            let file_label = file_label(&self.dir, name, server);
             file.warning.take_if(|_| outcome.is_ok());
             match outcome {
                 Ok(Outcome::Applied(checksum)) => {
                     (file.applied, file.failures) = (Some(checksum), 0);
                     file.due = Some(file.since + PRUNE_AFTER);
-                    let message = format!("Applied {place}");
+                    let message = format!("Applied {file_label}");
                     events.normal(name, "AppliedManifest", &message).await;
                 }
                 Ok(Outcome::Incomplete) => file.due = None,
-                Err(failure) => file.failed(events, name, &place, &failure).await,
+                Err(failure) => file.failed(events, name, &file_label, &failure).await,
             }
         }
     }
@@ -186,7 +195,10 @@ impl Watcher {
             let Some(checksum) = file.applied.as_deref().filter(|_| is_due) else {
                 continue;
             };
-            let (deploy, place) = (Deploy { api, server, name }, place(&self.dir, name, server));
+            let (deploy, file_label) = (
+                Deploy { api, server, name },
+                file_label(&self.dir, name, server),
+            );
             match deploy
                 .prune(checksum, broken.as_deref(), &mut file.progress)
                 .await
@@ -194,9 +206,9 @@ impl Watcher {
                 Ok(()) => {
                     file.due = None;
                     file.warning = None;
-                    finished.push((name, place));
+                    finished.push((name, file_label));
                 }
-                Err(failure) => file.failed(events, name, &place, &failure).await,
+                Err(failure) => file.failed(events, name, &file_label, &failure).await,
             }
         }
         if finished.is_empty() {
@@ -205,10 +217,10 @@ impl Watcher {
         // Check for duplicates only after pruning, when an object that moved is no longer listed for its old file.
         let all = inventory::all(&api.store().snapshot()).unwrap_or_default();
         let shared = inventory::shared(&all);
-        for (name, place) in finished {
+        for (name, file_label) in finished {
             if let Some((object, other)) = shared.get(name.as_str()) {
                 let message = format!(
-                    "{place}: {} {:?} is also in {other}; the file that is applied last replaces the other's fields",
+                    "{file_label}: {} {:?} is also in {other}; the file that is applied last replaces the other's fields",
                     object.kind, object.name
                 );
                 events.warning(name, "DuplicateObject", &message).await;
@@ -234,16 +246,16 @@ fn warn_if_world_writable(dir: &Path) {
     }
 }
 
-fn place(dir: &Path, name: &str, server: &str) -> String {
+fn file_label(dir: &Path, name: &str, server: &str) -> String {
     format!("{} on {server}", dir.join(name).display())
 }
 
 impl Tracked {
-    async fn failed(&mut self, events: &Recorder, name: &str, place: &str, failure: &Failure) {
+    async fn failed(&mut self, events: &Recorder, name: &str, file_label: &str, failure: &Failure) {
         self.failures = self.failures.saturating_add(1);
         self.due = Some(Instant::now() + BACKOFF.delay(self.failures));
         if !failure.transient || self.failures >= REPORT_FROM {
-            let message = format!("the manifest {place} is not applied: {}", failure.why);
+            let message = format!("the manifest {file_label} is not applied: {}", failure.why);
             self.warning = Some(Warning::problem(message, "correct or remove the file"));
         }
         let known = |(why, at): &(String, Instant)| *why == failure.why && at.elapsed() < REMIND;
@@ -252,7 +264,7 @@ impl Tracked {
             return;
         }
         self.reported = Some((failure.why.clone(), Instant::now()));
-        let message = format!("{place}: {}", failure.why);
+        let message = format!("{file_label}: {}", failure.why);
         events.warning(name, failure.reason, &message).await;
     }
 }

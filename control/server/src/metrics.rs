@@ -219,9 +219,9 @@ impl StoreMetrics {
     /// The replication lag of the other servers, which only the leader knows.
     fn replicas(&self) -> Vec<MetricFamily> {
         let status = self.0.status();
-        let (end, led) = (status.last_log, status.led);
+        let (last_log, time_as_leader) = (status.last_log, status.led);
         let known = self.0.members().list();
-        let of = |number: &dyn Fn(&Replica) -> Option<f64>| -> Vec<Metric> {
+        let per_server = |number: &dyn Fn(&Replica) -> Option<f64>| -> Vec<Metric> {
             let metrics = known.iter().filter_map(|member| {
                 Some(labelled("server", &member.id.to_string(), number(member)?))
             });
@@ -231,13 +231,17 @@ impl StoreMetrics {
             "caravel_raft_replica_lag_entries",
             "Log entries by which a server lags behind the leader.",
             MetricType::GAUGE,
-            of(&|member| member.lag(end).map(|lag| lag as f64)),
+            per_server(&|member| member.lag(last_log).map(|lag| lag as f64)),
         );
         let silent = family(
             "caravel_raft_replica_silent_seconds",
             "Time since a server last responded to the leader.",
             MetricType::GAUGE,
-            of(&|member| member.silent_ms(led).map(|silent| silent as f64 / 1000.0)),
+            per_server(&|member| {
+                member
+                    .silent_ms(time_as_leader)
+                    .map(|silent| silent as f64 / 1000.0)
+            }),
         );
         let mut known = vec![lag, silent];
         known.retain(|family| !family.get_metric().is_empty());
@@ -248,7 +252,7 @@ impl StoreMetrics {
     fn saved(&self) -> Option<MetricFamily> {
         let saved = last_backup::all(&self.0.snapshot()).into_iter();
         let metrics: Vec<Metric> = saved
-            .map(|one| labelled("server", &one.member.to_string(), one.created as f64))
+            .map(|backup| labelled("server", &backup.member.to_string(), backup.created as f64))
             .collect();
         (!metrics.is_empty()).then(|| {
             family(
@@ -298,6 +302,7 @@ impl StoreMetrics {
         families
     }
 
+    /// The times and the faults of the backups of PersistentVolumeClaims.
     fn volume_backups(&self) -> Vec<MetricFamily> {
         let cluster = self.0.snapshot().into();
         let claims = volumes::report::claims(&cluster, caravel_api::time::now());
@@ -477,7 +482,7 @@ mod tests {
     use caravel_store::Txn;
 
     #[tokio::test]
-    async fn what_prometheus_reads() {
+    async fn a_scrape_has_the_expected_series() {
         let store = Store::memory().await.unwrap();
         let object = Encoded::new(r#"{"metadata":{"name":"a"}}"#).unwrap();
         let txn = Txn::create(Key::from("/registry/core/pods/a/a"), object);

@@ -12,6 +12,7 @@ pub enum Reset {
     /// The server was already the only member, so nothing was changed.
     NotNeeded,
     Done {
+        /// The revision and the number of the objects that were kept.
         kept: BackupHead,
         /// The new path of the old datastore.
         old: Option<PathBuf>,
@@ -25,6 +26,7 @@ pub enum Reset {
 pub fn run(config: &ServerConfig) -> Result<Reset> {
     let datastore = Datastore::lock(config)?;
     datastore.ensure_stopped()?;
+    // Read this replica's objects and the IDs of the other members from its disk.
     let survivor = Survivor::read(&datastore.current()).context("read the datastore")?;
     if survivor.others.is_empty() {
         return Ok(Reset::NotNeeded);

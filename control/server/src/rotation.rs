@@ -1,9 +1,10 @@
 //! Rotates the key with which all servers encrypt their data at rest.
 //!
-//! A replicated record, [`ClusterKeys`], names the current key and, during a rotation, the next one. It has their IDs
-//! and fingerprints, never the keys. The leader sends the next key to every member over the Raft port, and makes it
-//! current once all have it on disk. Each server then switches to it, re-encrypts its data, and retires the old key.
-//! Every step is idempotent, so a new leader continues the rotation.
+//! A replicated record, [`ClusterKeys`], names the current key and, during a rotation, the next
+//! one. It has their IDs and fingerprints, never the keys. The leader sends the next key to every
+//! member over the Raft port, and makes it current once all have it on disk. Each server then
+//! switches to it, re-encrypts its data, and retires the old key. A *retired* key is kept only to
+//! read old snapshots. Every step is idempotent, so a new leader continues the rotation.
 //!
 //! ```text
 //! current 1, next 2    the leader distributes key 2
@@ -37,7 +38,7 @@ pub(crate) fn range() -> KeyRange {
 
 /// Identifies a key. The fingerprint distinguishes keys that got the same ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Named {
+pub(crate) struct KeyRef {
     pub id: u32,
     pub fingerprint: String,
 }
@@ -45,8 +46,8 @@ pub(crate) struct Named {
 /// The cluster's current and next encryption key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClusterKeys {
-    pub current: Named,
-    pub next: Option<Named>,
+    pub current: KeyRef,
+    pub next: Option<KeyRef>,
 }
 
 /// Why no rotation was begun.
@@ -60,18 +61,18 @@ pub(crate) enum BeginError {
     Failed(anyhow::Error),
 }
 
-/// The record in this snapshot, with its revision.
-pub(crate) fn agreed(snapshot: &Snapshot) -> Result<Option<(ClusterKeys, Revision)>> {
+/// Returns the stored [`ClusterKeys`] with their revision, or `None` before the first rotation.
+pub(crate) fn cluster_keys(snapshot: &Snapshot) -> Result<Option<(ClusterKeys, Revision)>> {
     let Some(entry) = snapshot.entry(&Key::from(KEY)) else {
         return Ok(None);
     };
-    let agreed = serde_json::from_slice(&entry.json)
+    let cluster_keys = serde_json::from_slice(&entry.json)
         .context("the record of the cluster's encryption keys cannot be read")?;
-    Ok(Some((agreed, entry.revision)))
+    Ok(Some((cluster_keys, entry.revision)))
 }
 
-fn write(agreed: &ClusterKeys, expect: Expect) -> Result<Txn> {
-    let mut record = serde_json::to_value(agreed)?;
+fn write(cluster_keys: &ClusterKeys, expect: Expect) -> Result<Txn> {
+    let mut record = serde_json::to_value(cluster_keys)?;
     if let Value::Object(members) = &mut record {
         members.insert("metadata".to_owned(), json!({ "name": "keys" }));
     }
@@ -89,17 +90,17 @@ pub(crate) async fn begin(store: &Store) -> Result<u32, BeginError> {
         .fresh_snapshot()
         .await
         .map_err(|error| failed(error.into()))?;
-    let known = agreed(&snapshot).map_err(failed)?;
-    let (current, expect, least) = match known {
+    let known = cluster_keys(&snapshot).map_err(failed)?;
+    let (current, expect, min_id) = match known {
         Some((
             ClusterKeys {
                 next: Some(next), ..
             },
             _,
         )) => return Err(BeginError::UnderWay(next.id)),
-        Some((agreed, revision)) => {
-            let least = agreed.current.id + 1;
-            (agreed.current, Expect::At(revision), least)
+        Some((cluster_keys, revision)) => {
+            let min_id = cluster_keys.current.id + 1;
+            (cluster_keys.current, Expect::At(revision), min_id)
         }
         None => {
             let (keys, current) = store.keys();
@@ -107,20 +108,20 @@ pub(crate) async fn begin(store: &Store) -> Result<u32, BeginError> {
                 .get(&current)
                 .context("this server lacks the current key");
             let fingerprint = fingerprint(key.map_err(failed)?);
-            let named = Named {
+            let key_ref = KeyRef {
                 id: current,
                 fingerprint,
             };
-            (named, Expect::Absent, current + 1)
+            (key_ref, Expect::Absent, current + 1)
         }
     };
-    let next = new_key(store, least).await.map_err(failed)?;
+    let next = new_key(store, min_id).await.map_err(failed)?;
     let id = next.id;
-    let agreed = ClusterKeys {
+    let cluster_keys = ClusterKeys {
         current,
         next: Some(next),
     };
-    let txn = write(&agreed, expect).map_err(failed)?;
+    let txn = write(&cluster_keys, expect).map_err(failed)?;
     match store.commit(txn).await {
         Ok(_) => Ok(id),
         // Another rotation began first. The new key stays here unused, and is retired with the current one.
@@ -129,13 +130,13 @@ pub(crate) async fn begin(store: &Store) -> Result<u32, BeginError> {
     }
 }
 
-/// Generates and saves a key whose ID is at least `least`.
-async fn new_key(store: &Store, least: u32) -> Result<Named> {
+/// Generates and saves a key whose ID is at least `min_id`.
+async fn new_key(store: &Store, min_id: u32) -> Result<KeyRef> {
     let store = store.clone();
-    let generated = caravel_host::try_spawn_blocking(move || -> Result<Named> {
-        let (id, key) = (store.unused_key()?.max(least), random());
+    let generated = caravel_host::try_spawn_blocking(move || -> Result<KeyRef> {
+        let (id, key) = (store.unused_key()?.max(min_id), random());
         store.hold_key(id, key)?;
-        Ok(Named {
+        Ok(KeyRef {
             id,
             fingerprint: fingerprint(&key),
         })
@@ -150,11 +151,11 @@ enum KeyAction {
     /// Encrypt with this key, which this server has.
     Use(u32),
     /// Fetch this key from another server.
-    Fetch(Named),
+    Fetch(KeyRef),
     /// Send the next key, which this server has, to every member.
-    HandRound(Named),
+    HandRound(KeyRef),
     /// Choose another next key, because this server has a different key with that ID.
-    Replace(Named),
+    Replace(KeyRef),
     /// Retire this key, which no record needs any more.
     Retire(u32),
 }
@@ -168,21 +169,22 @@ enum LocalKey {
 }
 
 fn decide(
-    agreed: Option<&ClusterKeys>,
+    cluster_keys: Option<&ClusterKeys>,
     encryption: &EncryptionStatus,
-    mine: impl Fn(&Named) -> LocalKey,
+    local_key: impl Fn(&KeyRef) -> LocalKey,
     leads: bool,
 ) -> KeyAction {
-    if let Some(agreed) = agreed {
-        // Never switch to a lower ID, which a cluster names only if it was restored from before this server's key.
-        if agreed.current.id > encryption.key {
-            return match mine(&agreed.current) {
-                LocalKey::Same => KeyAction::Use(agreed.current.id),
-                LocalKey::None | LocalKey::Other => KeyAction::Fetch(agreed.current.clone()),
+    if let Some(cluster_keys) = cluster_keys {
+        // Switch only to a higher ID. The record names a lower one only if it comes from a backup
+        // that is older than this server's key.
+        if cluster_keys.current.id > encryption.key {
+            return match local_key(&cluster_keys.current) {
+                LocalKey::Same => KeyAction::Use(cluster_keys.current.id),
+                LocalKey::None | LocalKey::Other => KeyAction::Fetch(cluster_keys.current.clone()),
             };
         }
-        if let Some(next) = &agreed.next {
-            return match mine(next) {
+        if let Some(next) = &cluster_keys.next {
+            return match local_key(next) {
                 _ if !leads => KeyAction::Nothing,
                 LocalKey::Same => KeyAction::HandRound(next.clone()),
                 LocalKey::None => KeyAction::Fetch(next.clone()),
@@ -199,7 +201,7 @@ fn decide(
 
 /// The members that failed when a key was fetched from, or sent to, all others.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Round {
+struct Failures {
     /// The members that did not respond.
     silent: Vec<u64>,
     /// The members that refused the key, and would refuse it again.
@@ -208,14 +210,14 @@ struct Round {
 
 /// Takes this server's steps in every rotation. It never returns.
 pub(crate) async fn follow(membership: Membership) {
-    let mut waits = Vec::new();
+    let mut logged_silent = Vec::new();
     loop {
         match reconcile(&membership).await {
-            Ok(round) => {
-                if round.silent != waits && !round.silent.is_empty() {
-                    tracing::warn!(servers = ?round.silent, "the new encryption key waits for unreachable servers");
+            Ok(failures) => {
+                if failures.silent != logged_silent && !failures.silent.is_empty() {
+                    tracing::warn!(servers = ?failures.silent, "the new encryption key waits for unreachable servers");
                 }
-                waits = round.silent;
+                logged_silent = failures.silent;
             }
             Err(error) => tracing::warn!("rotating the encryption key: {}", describe(&error)),
         }
@@ -223,54 +225,60 @@ pub(crate) async fn follow(membership: Membership) {
     }
 }
 
-async fn reconcile(membership: &Membership) -> Result<Round> {
+async fn reconcile(membership: &Membership) -> Result<Failures> {
     let store = membership.store();
     let snapshot = store.snapshot();
-    let known = agreed(&snapshot)?;
-    let agreed = known.as_ref().map(|(agreed, _)| agreed);
+    let known = cluster_keys(&snapshot)?;
+    let cluster_keys = known.as_ref().map(|(cluster_keys, _)| cluster_keys);
+    // This is `Some` only on the leader. Writes under it fail once another leader has begun.
     let epoch = *store.leadership().borrow();
     let (held, _) = store.keys();
-    let mine = |named: &Named| match held.get(&named.id) {
-        Some(key) if fingerprint(key) == named.fingerprint => LocalKey::Same,
+    let local_key = |key_ref: &KeyRef| match held.get(&key_ref.id) {
+        Some(key) if fingerprint(key) == key_ref.fingerprint => LocalKey::Same,
         Some(_) => LocalKey::Other,
         None => LocalKey::None,
     };
-    let step = decide(agreed, &store.encryption_status(), mine, epoch.is_some());
-    let mut round = Round::default();
+    let step = decide(
+        cluster_keys,
+        &store.encryption_status(),
+        local_key,
+        epoch.is_some(),
+    );
+    let mut failures = Failures::default();
     match (step, known, epoch) {
         (KeyAction::Nothing, ..) => {}
         (KeyAction::Use(id), ..) => {
-            let _round = caravel_supervisor::busy();
+            let _stall_guard = caravel_supervisor::busy();
             store.use_key(id).await?;
         }
         (KeyAction::Retire(id), ..) => {
-            let _round = caravel_supervisor::busy();
+            let _stall_guard = caravel_supervisor::busy();
             let store = store.clone();
             caravel_host::try_spawn_blocking(move || store.retire_key(id)).await??;
             tracing::info!(key = id, "no record needs this key any more: it is retired");
         }
-        (KeyAction::Fetch(named), known, epoch) => {
-            let (found, responses) = fetch(membership, &named).await;
+        (KeyAction::Fetch(key_ref), known, epoch) => {
+            let (found, responses) = fetch(membership, &key_ref).await;
             if let Some(key) = found {
-                hold(store, named.id, key).await?;
+                hold(store, key_ref.id, key).await?;
             } else if responses.silent.is_empty()
-                && let (Some((agreed, revision)), Some(epoch)) = (&known, epoch)
-                && agreed.next.as_ref() == Some(&named)
+                && let (Some((cluster_keys, revision)), Some(epoch)) = (&known, epoch)
+                && cluster_keys.next.as_ref() == Some(&key_ref)
             {
                 // No member has the key: the server that generated it has left the cluster.
-                replace(store, agreed, *revision, epoch).await?;
+                replace(store, cluster_keys, *revision, epoch).await?;
             }
-            round = responses;
+            failures = responses;
         }
-        (KeyAction::HandRound(next), Some((agreed, revision)), Some(epoch)) => {
+        (KeyAction::HandRound(next), Some((cluster_keys, revision)), Some(epoch)) => {
             let key = held
                 .get(&next.id)
                 .copied()
                 .context("store the new encryption key")?;
-            round = distribute(membership, next.id, key).await;
-            if !round.refused.is_empty() {
-                replace(store, &agreed, revision, epoch).await?;
-            } else if round.silent.is_empty() {
+            failures = distribute(membership, next.id, key).await;
+            if !failures.refused.is_empty() {
+                replace(store, &cluster_keys, revision, epoch).await?;
+            } else if failures.silent.is_empty() {
                 let settled = ClusterKeys {
                     current: next,
                     next: None,
@@ -283,17 +291,18 @@ async fn reconcile(membership: &Membership) -> Result<Round> {
                 );
             }
         }
-        (KeyAction::Replace(_), Some((agreed, revision)), Some(epoch)) => {
-            replace(store, &agreed, revision, epoch).await?;
+        (KeyAction::Replace(_), Some((cluster_keys, revision)), Some(epoch)) => {
+            replace(store, &cluster_keys, revision, epoch).await?;
         }
         // This server is no longer the leader.
         (KeyAction::HandRound(_) | KeyAction::Replace(_), ..) => {}
     }
-    Ok(round)
+    Ok(failures)
 }
 
+/// Saves a key on this server's disk, without using it yet.
 async fn hold(store: &Store, id: u32, key: [u8; 32]) -> Result<(), KeyError> {
-    let _round = caravel_supervisor::busy();
+    let _stall_guard = caravel_supervisor::busy();
     let store = store.clone();
     let held = caravel_host::try_spawn_blocking(move || store.hold_key(id, key)).await;
     held.unwrap_or(Err(KeyError::Unknown(id)))
@@ -302,65 +311,65 @@ async fn hold(store: &Store, id: u32, key: [u8; 32]) -> Result<(), KeyError> {
 /// Replaces a next key that no member has, or whose ID some member uses for another key.
 async fn replace(
     store: &Store,
-    agreed: &ClusterKeys,
+    cluster_keys: &ClusterKeys,
     revision: Revision,
     epoch: Epoch,
 ) -> Result<()> {
-    let least = agreed.next.as_ref().map_or(0, |next| next.id) + 1;
-    let next = new_key(store, least).await?;
+    let min_id = cluster_keys.next.as_ref().map_or(0, |next| next.id) + 1;
+    let next = new_key(store, min_id).await?;
     tracing::warn!(
         key = next.id,
         "the new encryption key is replaced by a newer one"
     );
-    let agreed = ClusterKeys {
+    let cluster_keys = ClusterKeys {
         next: Some(next),
-        ..agreed.clone()
+        ..cluster_keys.clone()
     };
-    let txn = write(&agreed, Expect::At(revision))?;
+    let txn = write(&cluster_keys, Expect::At(revision))?;
     store.commit_under(epoch, txn).await?;
     Ok(())
 }
 
-async fn distribute(membership: &Membership, id: u32, key: [u8; 32]) -> Round {
-    let mut round = Round::default();
+async fn distribute(membership: &Membership, id: u32, key: [u8; 32]) -> Failures {
+    let mut failures = Failures::default();
     for target in others(membership.store()) {
         match membership.transport().hold_key(&target, id, key).await {
             Ok(()) => {}
             Err(status) if status.code() == Code::FailedPrecondition => {
-                round.refused.push(target.id);
+                failures.refused.push(target.id);
             }
             Err(status) => {
                 tracing::debug!(to = target.id, %status, "the new encryption key was not distributed");
-                round.silent.push(target.id);
+                failures.silent.push(target.id);
             }
         }
     }
-    round
+    failures
 }
 
 /// Requests a key from each other member, until one has it.
-async fn fetch(membership: &Membership, named: &Named) -> (Option<[u8; 32]>, Round) {
-    let mut round = Round::default();
+async fn fetch(membership: &Membership, key_ref: &KeyRef) -> (Option<[u8; 32]>, Failures) {
+    let mut failures = Failures::default();
     for target in others(membership.store()) {
         match membership.transport().keys(&target).await {
             Ok((keys, _)) => {
-                let found = keys.get(&named.id).copied();
-                if found.is_some_and(|key| fingerprint(&key) == named.fingerprint) {
-                    return (found, round);
+                let found = keys.get(&key_ref.id).copied();
+                if found.is_some_and(|key| fingerprint(&key) == key_ref.fingerprint) {
+                    return (found, failures);
                 }
             }
-            Err(_) => round.silent.push(target.id),
+            Err(_) => failures.silent.push(target.id),
         }
     }
-    (None, round)
+    (None, failures)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn named(id: u32) -> Named {
-        Named {
+    fn named(id: u32) -> KeyRef {
+        KeyRef {
             id,
             fingerprint: format!("f{id}"),
         }
@@ -379,6 +388,9 @@ mod tests {
             old_log_below: 0,
             old_state,
         };
+        // The columns: a name, the stored record, this server's status (the key in use, the keys
+        // that it has, whether data with an old key remains), whether it has the record's key,
+        // whether it is the leader, and the expected action.
         let cases = [
             (
                 "never rotated",
@@ -396,6 +408,7 @@ mod tests {
                 false,
                 KeyAction::Nothing,
             ),
+            // The leader has the next key, and distributes it.
             (
                 "the leader hands round what it holds",
                 Some(agreed(1, Some(2))),
@@ -404,6 +417,7 @@ mod tests {
                 true,
                 KeyAction::HandRound(named(2)),
             ),
+            // The leader lacks the next key, and fetches it.
             (
                 "and looks for what it does not",
                 Some(agreed(1, Some(2))),
@@ -412,6 +426,7 @@ mod tests {
                 true,
                 KeyAction::Fetch(named(2)),
             ),
+            // The leader has a different key with the next key's ID.
             (
                 "a number that is taken",
                 Some(agreed(1, Some(2))),
@@ -420,6 +435,7 @@ mod tests {
                 true,
                 KeyAction::Replace(named(2)),
             ),
+            // Key 2 has become current, so this server switches to it.
             (
                 "agreed: used",
                 Some(agreed(2, None)),
@@ -428,6 +444,7 @@ mod tests {
                 false,
                 KeyAction::Use(2),
             ),
+            // Key 2 became current while this server was down.
             (
                 "agreed while this server was away",
                 Some(agreed(2, None)),
@@ -436,6 +453,7 @@ mod tests {
                 false,
                 KeyAction::Fetch(named(2)),
             ),
+            // Key 1 stays while data is still encrypted with it.
             (
                 "old records are left",
                 Some(agreed(2, None)),
@@ -444,6 +462,7 @@ mod tests {
                 true,
                 KeyAction::Nothing,
             ),
+            // All data is re-encrypted, so key 1 is retired.
             (
                 "none are",
                 Some(agreed(2, None)),
@@ -452,6 +471,7 @@ mod tests {
                 true,
                 KeyAction::Retire(1),
             ),
+            // No key is retired during a rotation.
             (
                 "not while the next rotation is under way",
                 Some(agreed(2, Some(3))),
@@ -490,8 +510,8 @@ mod tests {
             reconcile(&membership).await.unwrap();
         }
         assert_eq!(store.encryption_status().key, 2);
-        let (agreed, _) = agreed(&store.snapshot()).unwrap().unwrap();
-        assert_eq!((agreed.current.id, agreed.next), (2, None));
+        let (cluster_keys, _) = cluster_keys(&store.snapshot()).unwrap().unwrap();
+        assert_eq!((cluster_keys.current.id, cluster_keys.next), (2, None));
         assert_eq!(begin(&store).await.unwrap(), 3);
     }
 
@@ -543,7 +563,7 @@ mod tests {
         crate::backups::restore(&config, options, &mut |_, _| ()).unwrap();
         let store = open().await.unwrap();
         assert!(store.snapshot().entry(&at).is_some());
-        assert!(agreed(&store.snapshot()).unwrap().is_none());
+        assert!(cluster_keys(&store.snapshot()).unwrap().is_none());
         assert_eq!(store.encryption_status().key, 2);
         assert_eq!(begin(&store).await.unwrap(), 3);
         settled(&store, 3).await;

@@ -1,4 +1,5 @@
-//! Makes a cluster of one from the readable part of a stopped server's damaged datastore (ADR 95).
+//! Salvages a stopped server's damaged datastore: creates a new cluster, with this server as its
+//! only member, from the part that is still readable (ADR 95).
 
 use crate::config::ServerConfig;
 use crate::datastore::Datastore;
@@ -13,6 +14,7 @@ pub struct Salvaged {
     pub damage: String,
     /// The number of objects that were kept.
     pub objects: u64,
+    /// The part of the log that could not be recovered.
     pub loss: Loss,
     /// The new path of the old datastore.
     pub old: Option<PathBuf>,

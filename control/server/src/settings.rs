@@ -1,6 +1,13 @@
 //! Cluster-wide settings, which are stored once and inherited by every server (ADR 70).
 //!
-//! `config/cluster.rs` declares them, `merge` decides what a starting server changes, and `drift` finds what `caravel doctor` reports.
+//! A server's *given* settings are those in its own flags, environment or file. An *edit* is a
+//! difference from what the same server was given at its last start, and only an edit changes the
+//! stored value. A *fixed* setting, such as the Service CIDR, cannot change while objects depend on
+//! it. Each server also keeps a *cache* of the stored values in a file, for the *early* settings
+//! that it needs before it has a quorum.
+//!
+//! `config/cluster.rs` declares the settings, `merge` decides what a starting server changes, and
+//! `drift` finds the differences that `caravel doctor` reports.
 
 pub(crate) mod cache;
 pub(crate) mod drift;
@@ -41,8 +48,8 @@ pub(crate) enum SettingsError {
     Config(#[from] ServerConfigError),
 }
 
-/// The error with which a first start with `--join` stops. The caller restarts the process, since the inherited
-/// settings decide its privileges.
+/// The error with which a first start with `--join` stops. The caller restarts the process, because
+/// the privileges that the process needs depend on the settings that it has just inherited.
 #[derive(Debug, thiserror::Error)]
 #[error("the server must restart with the cluster's settings")]
 pub struct RestartNeeded;
@@ -66,7 +73,8 @@ pub(crate) fn for_node(snapshot: &Snapshot, name: Option<&str>) -> Option<Cluste
 }
 
 impl ServerConfig {
-    /// Records the cluster-wide `flags` that were given, and takes the other settings from this server's copy of the cluster's.
+    /// Records the cluster-wide `flags` that were given, and takes the other settings from the
+    /// cache.
     pub fn inheriting(mut self, flags: &Values) -> Result<Self, InvalidValue> {
         let given = table::canonical(flags)?;
         self.apply(&given)?;
@@ -92,7 +100,7 @@ impl ServerConfig {
         if self.runnable(&edited).is_ok() {
             return Ok(());
         }
-        // The start may refuse the edits of fixed settings, and continue.
+        // A start may ignore the edits of fixed settings and continue, so check again without them.
         for setting in table::of_kind(Kind::Fixed) {
             setting.set(&mut edited, setting.value(&cache.values));
         }
@@ -190,8 +198,8 @@ async fn try_reconcile(store: &Store, config: &ServerConfig) -> anyhow::Result<S
     }
     if merged.record != before {
         let mut txn = merged.record.replacing(&snapshot)?;
-        // This shares the report's transaction, because once the report is stored, the next start no longer sees an
-        // edit.
+        // Change the annotation in the same transaction as the record. Once the record has this
+        // server's given settings, a later start sees no edit, so a crash in between would lose it.
         if config.settings.given.contains_key(POD_ENCRYPTION)
             && let Some(value) = merged.running.get(POD_ENCRYPTION)
             && let Some(switch) = network::switch_encryption(&snapshot, value)?
@@ -206,6 +214,7 @@ async fn try_reconcile(store: &Store, config: &ServerConfig) -> anyhow::Result<S
     if merged.record.values.is_none() {
         return Ok(config.clone());
     }
+    // The early settings are already in use, and keep their values until the next restart.
     for setting in table::of_kind(Kind::Early) {
         setting.set(&mut merged.running, setting.value(&config.settings.running));
     }

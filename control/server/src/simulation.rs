@@ -1,4 +1,6 @@
-//! A server without sockets or files, for `tests/sim/cluster`. The released program does not include it.
+//! A server without sockets or files, for the simulated clusters of `tests/sim/cluster`. It runs
+//! the API server and the *components*, the supervised loops such as the controllers. The released
+//! program does not include it.
 
 use crate::assembly::Assembly;
 use crate::config::ServerConfig;

@@ -15,6 +15,7 @@ use std::sync::Arc;
 const MAX_REPORTED: usize = 500;
 /// A renewal is overdue in the last fifth of a certificate's lifetime, but no earlier than this many seconds before it expires.
 const SOON: i64 = 30 * 86_400;
+/// The divisor that gives that last fifth.
 const LAST_PART: i64 = 5;
 
 /// The certificate of one TLS Secret. Times are Unix seconds.
@@ -31,6 +32,7 @@ fn overdue_at(not_before: i64, not_after: i64) -> i64 {
     not_after - ((not_after - not_before) / LAST_PART).clamp(0, SOON)
 }
 
+/// The certificates that the built-in proxy serves, up to [`MAX_REPORTED`].
 pub(crate) fn served(snapshot: &Snapshot, now: i64) -> Vec<Site> {
     let secrets = caravel_node_api::proxy_secrets(snapshot);
     let certificates = tls_secrets::named(snapshot, secrets.iter());
@@ -43,8 +45,8 @@ pub(crate) fn served(snapshot: &Snapshot, now: i64) -> Vec<Site> {
     most_urgent(sites.collect(), now)
 }
 
-/// Selects up to [`MAX_REPORTED`] certificates, the overdue ones first. Namespaces take turns, so that one cannot hide the
-/// others.
+/// Selects up to [`MAX_REPORTED`] certificates, the overdue ones first. They are taken round-robin
+/// from the namespaces, so that one with many cannot crowd out the others.
 fn most_urgent(mut sites: Vec<Site>, now: i64) -> Vec<Site> {
     sites.sort_by_cached_key(|site| (site.overdue_at, site.namespace.clone(), site.secret.clone()));
     let mut turns = HashMap::<String, usize>::new();
@@ -81,7 +83,8 @@ impl View for FailingOrders {
     }
 }
 
-/// Up to [`MAX_REPORTED`] failing orders. Namespaces take turns, so that one cannot hide the others.
+/// Up to [`MAX_REPORTED`] failing orders. They are taken round-robin from the namespaces, so that
+/// one with many cannot crowd out the others.
 pub(crate) fn failing_orders(snapshot: &Snapshot) -> Vec<FailingOrder> {
     let view = snapshot.view::<FailingOrders>();
     let turn = |turn: usize| view.0.values().filter_map(move |orders| orders.get(turn));
@@ -111,6 +114,8 @@ mod tests {
 
     #[test]
     fn when_a_renewal_is_overdue() {
+        // The columns: a certificate's lifetime in days, and the day from which its renewal is
+        // overdue.
         for (days, expected) in [(5, 4), (90, 72), (365, 335), (-1, -1)] {
             assert_eq!(overdue_at(0, days * 86_400), expected * 86_400);
         }
@@ -165,6 +170,8 @@ mod tests {
         let quiet = reported.iter().filter(|site| site.namespace == "quiet");
         assert_eq!((reported.len(), quiet.count()), (500, 2));
 
+        // The ConfigMap with `count` failing orders of `namespace`. It counts only in
+        // `kube-system`.
         let ledger = |stored_in: &str, namespace: &str, count: usize| {
             let backoffs = Value::from_iter(
                 (0..count).map(|secret| (secret.to_string(), json!({"message": "refused"}))),

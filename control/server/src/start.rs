@@ -26,7 +26,7 @@ const BACKLOG: u32 = 1024;
 /// Runs a server until `shutdown`.
 ///
 /// # Errors
-/// A step of the start failed, or an essential component stopped.
+/// A step of the start failed, or a supervised loop stopped that the server cannot run without.
 pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()> {
     // Boxing erases the future's type, which is nested too deeply for the compiler.
     steps(config, shutdown).boxed_local().await
@@ -38,6 +38,7 @@ async fn steps(config: ServerConfig, shutdown: CancellationToken) -> Result<()> 
     // Report invalid metrics rules before anything is started.
     gathering::adapter(&config.metrics, Arc::default())?;
     directories(&config)?;
+    // If the clock has gone back, continue from the date of this server's last certificate.
     authority::renewal::recall_time(&config.etc_dir);
     let socket = bind(config.listen)?;
     let peers = listen(bind(SocketAddr::new(config.listen.ip(), config.peer_port))?)?;
@@ -168,7 +169,7 @@ mod tests {
     use super::{bind, listen};
 
     #[tokio::test]
-    async fn a_port_taken_refuses_until_it_is_listened_on() {
+    async fn a_bound_port_refuses_connections_until_it_listens() {
         let socket = bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = socket.local_addr().unwrap();
         let early = caravel_host::net::connect(address).await.unwrap_err();

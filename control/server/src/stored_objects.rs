@@ -1,6 +1,9 @@
-//! Lists and deletes the objects of a stopped server, also if they do not fit in its memory (ADR 73).
+//! Lists and deletes the objects of a stopped server, even if they do not fit in its memory (ADR
+//! 73).
 //!
-//! A replica that was edited alone would diverge from the others, so a deletion is a reset (ADR 50) that leaves objects out.
+//! A replica that was edited alone would diverge from the others. A deletion is therefore a
+//! *cluster reset* (ADR 50): it writes a new datastore without the objects, for a new cluster whose
+//! only member is this server. A [`Survivor`] holds the contents that are copied to it.
 
 use crate::config::ServerConfig;
 use crate::datastore::Datastore;
@@ -19,10 +22,10 @@ const SERVICES: &str = "/registry/core/services/";
 
 #[derive(Debug)]
 pub struct StoredObject {
-    /// As `configmaps` or `deployments.apps`.
+    /// The resource's name, such as `configmaps` or `deployments.apps`.
     pub resource: String,
     pub name: ObjectName,
-    /// What it counts towards the quota.
+    /// The bytes that the object counts towards the datastore's quota.
     pub bytes: u64,
 }
 
@@ -31,7 +34,7 @@ pub struct StoredObject {
 pub struct Selection {
     pub resource: String,
     pub namespace: Option<String>,
-    /// Empty for all objects.
+    /// The names of the objects. An empty list selects all.
     pub names: Vec<String>,
 }
 
@@ -115,6 +118,7 @@ pub fn delete(config: &ServerConfig, selection: &Selection, may_reset: bool) -> 
     })
 }
 
+/// Reads the datastore without the objects in `ranges`. It also returns their keys and sizes.
 fn read_without(
     datastore: &Datastore<'_>,
     ranges: Vec<KeyRange>,
@@ -135,7 +139,8 @@ fn resource_of(key: &Key) -> String {
     }
 }
 
-/// The Service that holds a node port or a cluster IP. No controller would release them.
+/// If `entry` is the allocation of a node port or a cluster IP, returns its Service. An allocation
+/// must be deleted with its Service here, because no controller would release it later.
 fn allocated_to(entry: &Entry) -> Option<ObjectName> {
     match entry.key.kind_prefix() {
         "/registry/caravel/nodeports/" => {

@@ -13,7 +13,7 @@ const MAX_OF_A_NAMESPACE: usize = 50;
 /// How much of `tls.crt` is parsed. The leaf certificate comes first, and has a few KiB.
 const MAX_PEM_BYTES: usize = 32 << 10;
 
-/// Times are seconds since 1970.
+/// The validity of one Secret's certificate, in seconds since 1970.
 #[derive(Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Certificate {
@@ -26,7 +26,8 @@ pub(crate) struct Certificate {
     has_tls_type: bool,
 }
 
-/// By namespace and name. A Secret is parsed once for each revision, and is left out if it has no readable certificate.
+/// The certificates, by the Secret's namespace and name. A Secret is parsed once for each revision,
+/// and is left out if it has no readable certificate.
 #[derive(Clone, Default)]
 struct Certificates(imbl::OrdMap<(String, String), Certificate>);
 
@@ -61,11 +62,11 @@ impl Certificates {
                 namespace.is_none_or(|name| certificate.namespace == name)
             }));
         all.retain(|certificate| certificate.has_tls_type);
-        let share = namespace.map_or(MAX_OF_A_NAMESPACE, |_| MAX_REPORTED);
+        let per_namespace = namespace.map_or(MAX_OF_A_NAMESPACE, |_| MAX_REPORTED);
         let mut reported = Vec::new();
-        for of_one in all.chunk_by_mut(|a, b| a.namespace == b.namespace) {
-            of_one.sort_by_key(|certificate| certificate.not_after);
-            reported.extend(of_one.iter().take(share).copied());
+        for in_namespace in all.chunk_by_mut(|a, b| a.namespace == b.namespace) {
+            in_namespace.sort_by_key(|certificate| certificate.not_after);
+            reported.extend(in_namespace.iter().take(per_namespace).copied());
         }
         reported.sort_by_key(|certificate| certificate.not_after);
         reported.into_iter().take(MAX_REPORTED).cloned().collect()
@@ -87,7 +88,8 @@ pub(crate) fn named<'a>(
     keys.filter_map(|key| all.0.get(&key).cloned()).collect()
 }
 
-/// Reads only two fields, and so keeps Secrets out of the cache of decoded objects.
+/// Parses a Secret's certificate. It decodes only two fields from the JSON, so that whole Secrets
+/// do not enter the store's cache of decoded objects.
 fn parse(secret: &Entry) -> Option<Certificate> {
     #[derive(Deserialize)]
     struct Fields {
@@ -139,7 +141,7 @@ mod tests {
             Vec::from_iter(
                 all.first_to_expire(namespace)
                     .iter()
-                    .map(|one| one.not_after),
+                    .map(|certificate| certificate.not_after),
             )
         };
         assert_eq!(

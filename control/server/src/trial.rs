@@ -1,5 +1,5 @@
-//! Makes a server on trial the leader, so that its controllers and scheduler have run before the old program is
-//! replaced (ADR 76).
+//! Tests a new binary during an upgrade by making its server the leader, so that its controllers
+//! and scheduler have run before the old binary is replaced (ADR 76).
 //!
 //! During an upgrade, a server is *on trial* while it runs the new binary and can still go back to the old one. It
 //! passes once it has led for a few seconds, and both its controllers and its scheduler have run without a failure.
@@ -38,6 +38,8 @@ enum Step {
     Fail(TrialError),
 }
 
+/// Decides the next step. `led` is how long this server has been the leader, and `statuses`
+/// describes all of its supervised loops.
 fn next(led: Option<Duration>, components: &Components, statuses: &[Status]) -> Step {
     if let Some((name, _)) = components
         .iter()

@@ -1,4 +1,5 @@
-//! Serves the web UI's reports from their sources: the store, the scheduler, metrics and the program's `doctor`.
+//! Serves the web UI's reports from their sources: the store, the scheduler, metrics and the checks
+//! of `caravel doctor`.
 
 mod failure;
 mod problems;
@@ -34,13 +35,16 @@ type Cached = Mutex<Option<(Instant, Value)>>;
 struct Reports {
     store: Store,
     config: ServerConfig,
+    /// The history of each autoscaler's decisions.
     timelines: Arc<Timelines>,
+    /// Evaluates queries of custom metrics.
     adapter: Arc<Adapter>,
     servers: Cached,
     doctor: Cached,
     /// Allows one scheduling explanation at a time, since each reads all pods and nodes.
     explaining: Arc<Mutex<()>>,
-    /// Queries of rates delay those of the autoscalers, so only two run at a time. Namespaces take turns.
+    /// Allows two queries of request rates at a time, round-robin between namespaces. More would
+    /// delay the autoscalers' queries.
     querying: FairSemaphore<String>,
     problems: problems::Problems,
 }
@@ -117,12 +121,12 @@ impl Reports {
     }
 
     async fn scheduling(&self, name: &ObjectName) -> Result<Value, ApiError> {
-        let turn = self.explaining.clone().lock_owned().await;
+        let permit = self.explaining.clone().lock_owned().await;
         let (snapshot, config) = (self.store.snapshot(), self.config.scheduler.clone());
         let pod = snapshot.get::<Pod>(name).map_err(ApiError::internal)?;
         let pod = pod.ok_or_else(|| ApiError::not_found_in("", "pods", &name.name))?;
         let report = spawn::blocking(move || {
-            let _turn = turn;
+            let _permit = permit;
             caravel_scheduler::pending::explain(&pod, &config, &snapshot)
         });
         let report = report.await.map_err(ApiError::internal)?;
@@ -150,7 +154,7 @@ impl Reports {
         if found.map_err(ApiError::internal)?.is_none() {
             return Err(ApiError::not_found_in("", "namespaces", namespace));
         }
-        let _turn = self.querying.acquire(&name.name).await;
+        let _permit = self.querying.acquire(&name.name).await;
         let rates = traffic::report(&self.adapter, namespace).await?;
         Ok(json!({ "rates": rates }))
     }

@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 /// Deletes the object, unless somebody else has created or changed it.
 pub(super) async fn delete<K: Kind>(
-    verbs: &Internal,
+    client: &Internal,
     store: &Store,
     name: &ObjectName,
 ) -> Result<()> {
@@ -18,7 +18,7 @@ pub(super) async fn delete<K: Kind>(
     let Some(entry) = store.snapshot().entry(&key) else {
         return Ok(());
     };
-    // The store's typed objects have no managedFields.
+    // Decode the JSON here, because the store's typed getters leave out managedFields.
     let object: K = caravel_codec::from_slice(&entry.json)?;
     if !is_untouched(object.metadata()) {
         return Ok(());
@@ -27,7 +27,7 @@ pub(super) async fn delete<K: Kind>(
         revision: object.metadata().resource_version.clone(),
         ..DeleteOptions::default()
     };
-    let deletion = verbs.delete(resource_type, &name.namespace, &name.name, &options);
+    let deletion = client.delete(resource_type, &name.namespace, &name.name, &options);
     match deletion.await {
         Err(error) if !error.is_not_found() => {
             Err(error).with_context(|| format!("delete the {} {name}", resource_type.singular))

@@ -15,6 +15,7 @@ use tonic::Status;
 const TTL: Duration = Duration::from_secs(2);
 
 pub(super) struct Doctor {
+    /// The function that runs the checks. The program supplies it, and a test may not.
     check: Option<Check>,
     kubeconfig: PathBuf,
     last: Mutex<Option<(Instant, DiagnoseResponse)>>,

@@ -1,4 +1,6 @@
-//! Derives cluster events from the difference between two [`View`]s. Pure: the watcher polls for the views.
+//! Derives the events that the CLI can watch, such as a leader change, from the difference between
+//! two [`View`]s. A view is the cluster's members, leader and alarms at one moment. The caller
+//! polls for the views.
 
 use super::view::View;
 use caravel_rpc::cluster::v1::member::Role;
@@ -26,6 +28,8 @@ pub(crate) fn between(before: &View, now: &View) -> Vec<Event> {
     }
     for member in &now.members {
         let was = before.members.iter().find(|was| was.id == member.id);
+        // An invited server has reserved an ID, but is not a Raft member yet. An unknown one counts
+        // as invited too.
         let was = was.map_or(Role::Invited, |was| was.role());
         let changed = || MemberChanged {
             member: Some(member.clone()),
@@ -91,7 +95,7 @@ mod tests {
         }
     }
 
-    fn words(before: &View, now: &View) -> Vec<String> {
+    fn described_events(before: &View, now: &View) -> Vec<String> {
         between(before, now)
             .iter()
             .map(|event| match event {
@@ -130,7 +134,7 @@ mod tests {
             snapshots: vec![],
             key: 1,
         };
-        assert!(words(&before, &before).is_empty());
+        assert!(described_events(&before, &before).is_empty());
         let now = View {
             leader: 2,
             term: 5,
@@ -154,7 +158,7 @@ mod tests {
             key: 2,
         };
         assert_eq!(
-            words(&before, &now),
+            described_events(&before, &now),
             [
                 "leader 2 in 5",
                 "promoted 2",

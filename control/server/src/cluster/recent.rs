@@ -17,6 +17,7 @@ const MIN_SAMPLES: u64 = 10;
 #[derive(Default)]
 pub(crate) struct Recent(Mutex<Option<Marks>>);
 
+/// Each mark is `(count, sum)`. `at` is when the newer one was taken.
 struct Marks {
     older: (u64, Duration),
     newer: (u64, Duration),

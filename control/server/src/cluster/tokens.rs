@@ -17,7 +17,7 @@ const PREFIX: &str = "/registry/core/secrets/kube-system/";
 /// Access to the API under the identity of a gRPC request's caller.
 pub(super) struct Tokens {
     api: Arc<ApiServer>,
-    verbs: Internal,
+    client: Internal,
 }
 
 impl Tokens {
@@ -28,7 +28,7 @@ impl Tokens {
         let (api, user) = api.zip(user).ok_or_else(unknown)?;
         Ok(Self {
             api: api.clone(),
-            verbs: api.internal(user.clone(), None).manager("caravel"),
+            client: api.internal(user.clone(), None).manager("caravel"),
         })
     }
 
@@ -53,7 +53,7 @@ impl Tokens {
             join::create(&self.api.ca_hash(), scope, expires, &request.description);
         let failed = |error: serde_json::Error| Status::internal(error.to_string());
         let secret = caravel_codec::to_value(&stored.to_secret().map_err(failed)?);
-        self.verbs
+        self.client
             .create(Secret::resource_type(), SECRET_NAMESPACE, secret)
             .await
             .map_err(|error| status(&error))?;
@@ -80,7 +80,7 @@ impl Tokens {
             return Err(Status::not_found(format!("there is no join token {id:?}")));
         }
         let (name, options) = (join::secret_name(id), DeleteOptions::default());
-        self.verbs
+        self.client
             .delete(Secret::resource_type(), SECRET_NAMESPACE, &name, &options)
             .await
             .map_err(|error| status(&error))?;
@@ -149,9 +149,9 @@ mod tests {
             (listed.expires, listed.description.as_str()),
             (7, "for a server")
         );
-        let said = format!("{listed:?}");
+        let debug_text = format!("{listed:?}");
         for secret in [token.secret, salt, hash] {
-            assert!(!said.contains(&secret), "{said}");
+            assert!(!debug_text.contains(&secret), "{debug_text}");
         }
     }
 }

@@ -1,6 +1,9 @@
-//! The state of the cluster as one server sees it: members, leader and alarms. Pure.
+//! The state of the cluster as one server sees it: members, leader and alarms. It does no I/O.
+//!
+//! The members come from the *roster*, the datastore's record of every server that has ever joined.
+//! A server that has reserved an ID there, but is not a Raft member yet, is *invited*.
 
-use caravel_peers::Member as Known;
+use caravel_peers::Member as RosterEntry;
 use caravel_rpc::cluster::v1::alarm::Kind;
 use caravel_rpc::cluster::v1::member::Role;
 use caravel_rpc::cluster::v1::{Alarm, Member, Replication, SavedSnapshot};
@@ -14,11 +17,12 @@ const MAX_LAG: u64 = 10_000;
 const SILENT: Duration = Duration::from_secs(3);
 /// A disk whose flushes take this long on average delays all writes.
 const SLOW: Duration = Duration::from_millis(100);
-/// A disk that takes this long for one write hangs.
+/// A disk that takes this long for one write is considered hung.
 const HUNG: Duration = Duration::from_secs(10);
-/// A file system with less than this left, or less than one part in [`PART`], is nearly full.
+/// A file system is nearly full if it has fewer free bytes than this, or than its size divided by
+/// [`MIN_FREE_DIVISOR`].
 const MIN_FREE_BYTES: u64 = 1 << 30;
-const PART: u64 = 50;
+const MIN_FREE_DIVISOR: u64 = 50;
 
 /// The state that health requests and watches of events report, at one moment.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -43,8 +47,9 @@ pub(crate) struct LocalStatus {
     pub leader: u64,
     /// The mean of recent flushes, if there were enough of them.
     pub flush: Option<Duration>,
+    /// How long the current write to the disk has taken so far.
     pub disk_busy: Duration,
-    /// On the leader, the round trip to each distant server.
+    /// On the leader, the round-trip time to each server whose network latency is high.
     pub distant: BTreeMap<u64, Duration>,
     pub disk_bytes: u64,
     pub disk_free: u64,
@@ -54,7 +59,7 @@ pub(crate) struct LocalStatus {
 
 /// Joins the roster of known servers with Raft's membership and replication progress.
 pub(crate) fn members(
-    known: Vec<Known>,
+    known: Vec<RosterEntry>,
     replicas: &[Replica],
     lags: &[Replication],
 ) -> Vec<Member> {
@@ -123,7 +128,9 @@ pub(crate) fn alarms(members: &[Member], own: &LocalStatus) -> Vec<Alarm> {
             own.id,
             format!("server {}: {why}", own.id),
         );
-    } else if own.disk_bytes > 0 && own.disk_free < MIN_FREE_BYTES.max(own.disk_bytes / PART) {
+    } else if own.disk_bytes > 0
+        && own.disk_free < MIN_FREE_BYTES.max(own.disk_bytes / MIN_FREE_DIVISOR)
+    {
         let message = format!(
             "server {}: {} MiB are free on its data disk",
             own.id,
@@ -188,12 +195,12 @@ mod tests {
 
     #[test]
     fn each_fault_raises_its_alarm() {
-        let known = |id: u64, removed: bool| Known {
+        let known = |id: u64, removed: bool| RosterEntry {
             id,
             name: format!("s{id}"),
             incarnation: 1,
             removed,
-            ..Known::default()
+            ..RosterEntry::default()
         };
         let replica = |id: u64, voter: bool| Replica {
             id,
@@ -239,7 +246,7 @@ mod tests {
             distant: BTreeMap::from([(1, Duration::from_millis(80))]),
             ..healthy()
         };
-        let said = alarms(&members, &own);
+        let raised = alarms(&members, &own);
         for (kind, expected) in [
             (Kind::NoQuorum, "there is no leader"),
             (
@@ -259,9 +266,10 @@ mod tests {
             (Kind::DiskNearlyFull, "100 MiB are free"),
         ] {
             assert!(
-                said.iter()
+                raised
+                    .iter()
                     .any(|alarm| alarm.kind() == kind && alarm.message.contains(expected)),
-                "{expected}: {said:?}"
+                "{expected}: {raised:?}"
             );
         }
         assert!(alarms(&members[..1], &healthy()).is_empty());

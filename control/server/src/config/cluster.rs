@@ -1,12 +1,21 @@
 //! Declares the cluster-wide settings (ADR 99).
 //!
-//! One declaration gives a setting its field, its flag, its variable, its key in the configuration file, its default,
-//! its inheritance and its row in `docs/reference/cli.md`:
+//! One declaration gives a setting its field, its flag, its environment variable, its key in the
+//! configuration file, its default, and its row in `docs/reference/cli.md`:
 //!
 //! ```text
 //! /// The help text.
 //! name: Type = default, Kind, "PLACEHOLDER"[, parser];
 //! ```
+//!
+//! The cluster stores each value, and servers inherit it. [`Kind`] says how:
+//!
+//! - `Changeable`: a server takes the stored value when it starts.
+//! - `Early`: the same, but the value is needed before the datastore opens, so it is cached in a
+//!   file.
+//! - `Fixed`: it cannot change while existing objects depend on it.
+//! - `Annotation`: the value is stored in an annotation that nodes watch.
+//! - `Node`: nodes inherit the value, unless they have their own.
 
 use super::declare::{Declaration, InvalidValue, Kind, Values, declare, parsed};
 use super::duration;
@@ -239,6 +248,7 @@ mod tests {
     #[test]
     fn values_are_stored_as_earlier_releases_stored_them() {
         let delay = "horizontal-pod-autoscaler-initial-readiness-delay";
+        // `stored` is `None` if the value is refused.
         for (name, given, stored) in [
             ("election-timeout", "1s", Some("1000")),
             ("node-monitor-grace-period", "1m", Some("60")),

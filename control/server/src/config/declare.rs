@@ -1,4 +1,6 @@
-//! The macro that turns the declarations in `cluster.rs` into a struct and a table (ADR 99).
+//! The macro that turns the declarations of the cluster-wide settings, in `cluster.rs`, into the
+//! struct `ClusterSettings` and the table `DECLARATIONS` (ADR 99). The cluster stores each setting
+//! once, and a server *inherits* the stored value.
 
 use super::value::{Form, Parser, Value};
 use clap::builder::{PossibleValue, ValueParser};
@@ -11,17 +13,20 @@ pub type Values = BTreeMap<String, String>;
 /// How the servers share a setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Existing objects depend on it, so `network::Usage` must allow a change.
+    /// The value cannot change while existing objects depend on it, as Services depend on the
+    /// Service CIDR.
     Fixed,
     /// A server takes the cluster's value when it starts.
     Changeable,
-    /// It is changeable, but needed before the store opens, so it comes from the server's cache.
+    /// Like `Changeable`, but the value is needed before the store opens. The server reads it from
+    /// a file in which it caches the cluster's settings.
     Early,
     /// The cluster's value is an annotation, which kubectl can change and nodes watch.
     Annotation,
     /// Nodes take the cluster's value, unless they have their own. Servers may therefore differ in it.
     Node,
-    /// It depends on a server's own files, so it is compared but not inherited.
+    /// The value depends on a server's own files, so it is not inherited. It is only compared
+    /// between servers, to report differences.
     Compared,
 }
 
@@ -29,6 +34,7 @@ pub enum Kind {
 pub struct Declaration {
     /// The flag without `--`, which is also the key in the configuration file.
     pub name: &'static str,
+    /// The environment variable.
     pub variable: &'static str,
     pub help: &'static str,
     pub default: &'static str,

@@ -171,7 +171,8 @@ impl<T: Value + ValueEnum + Ord> Value for BTreeSet<T> {
         T::choices()
     }
 
-    /// Skips the choices of a later release, which may have stored them. The flag accepts only known ones.
+    /// Skips unknown items, because a later release may have stored choices that this one lacks. On
+    /// the command line, clap still refuses them.
     fn parse(text: &str) -> Result<Self, String> {
         Ok(text.split(',').flat_map(T::parse).collect())
     }

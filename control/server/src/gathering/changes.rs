@@ -1,4 +1,8 @@
-//! Passes the load changes that nodes report between scrapes on to the metrics and the autoscalers (ADR 62).
+//! Lets autoscalers react to rising load without waiting for the next metrics scrape (ADR 62).
+//!
+//! The leader keeps a long poll open to each node. The request lists the node's autoscaled pods.
+//! The node responds when their CPU usage or a Service's traffic rises, and the affected
+//! autoscalers are then evaluated at once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +21,9 @@ const SLACK: Duration = Duration::from_secs(5);
 
 pub(super) struct LoadChanges {
     pub store: Store,
+    /// The CPU and memory usage of nodes and pods, which the metrics API serves.
     pub usages: Arc<Usages>,
+    /// Notifies the autoscalers.
     pub signals: Arc<Signals>,
 }
 
@@ -54,10 +60,12 @@ impl Listener for LoadChanges {
     fn take(&self, node: &str, response: &[u8]) -> Result<Option<AfterRound>, Unreadable> {
         let changes = Changes::parse(response).map_err(|error| Unreadable(error.to_string()))?;
         let snapshot = self.store.snapshot();
+        // These Services can scale to zero, and have just had a request.
         for service in changes.in_use {
             let name = ObjectName::new(service.namespace, service.name);
             self.signals.in_use(&snapshot, &name, service.is_waiting);
         }
+        // The node's Ingress proxy has open requests to the pods with these addresses.
         let busy = changes
             .busy
             .iter()
@@ -71,6 +79,8 @@ impl Listener for LoadChanges {
                     .evaluate(self.signals.autoscalers_of(&pod.meta));
             }
         }
+        // The traffic of these Services and routes has risen. Their autoscalers need new samples,
+        // so return a callback: that requests an extra scrape, and the callback runs after it.
         let objects = std::collections::BTreeSet::from_iter(changes.objects);
         let autoscalers = Vec::from_iter(objects.into_iter().flat_map(|object| {
             let name = ObjectName::new(object.namespace, object.name);

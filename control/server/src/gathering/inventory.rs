@@ -1,4 +1,5 @@
-//! The store's pods and Services, against which the metrics that nodes report are checked.
+//! Looks up pods, Services and Ingresses in the store for the custom metrics adapter. The adapter
+//! does not trust a node, and uses these lookups to check the metrics that it reports.
 
 use caravel_adapter::Inventory;
 use caravel_api::{Kind, Meta, ObjectName};
@@ -10,12 +11,15 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long the list of Ingress namespaces is cached, since every node of a round needs the same one.
+/// How long the list of Ingress namespaces is cached, since a scrape of all nodes needs the same
+/// list for each of them.
 const FRESH: Duration = Duration::from_secs(1);
 
+/// The Ingresses that the built-in proxy serves, all under the empty index key.
 static BUILT_IN: Index<Ingress> =
     Index::new(|ingress| Vec::from_iter(is_ours(ingress).then(String::new)));
 
+/// The store, and the cached result of `ingress_namespaces` with the time when it was computed.
 pub(super) struct Stored(pub Store, pub Mutex<Option<(Instant, Vec<String>)>>);
 
 impl Inventory for Stored {

@@ -1,5 +1,6 @@
-//! Passes the endpoints that ServiceMonitors and PodMonitors select to the adapter, and reports their problems as
-//! events.
+//! Finds the pod endpoints that ServiceMonitors and PodMonitors select, and passes them to the
+//! custom metrics adapter, which has the nodes scrape them. Problems with a monitor are reported as
+//! Events.
 
 use caravel_adapter::Adapter;
 use caravel_controllers::EventRecord;
@@ -46,7 +47,7 @@ impl Monitoring {
     }
 
     pub async fn refresh(&mut self) {
-        let _round = caravel_supervisor::busy();
+        let _stall_guard = caravel_supervisor::busy();
         // If an external Prometheus is the source, it handles the monitors itself.
         let Some(nodes) = self.adapter.nodes() else {
             return;
@@ -59,21 +60,24 @@ impl Monitoring {
         self.monitors = monitors;
         caravel_host::blocking(|| nodes.monitor(selection.pages));
         let before = std::mem::take(&mut self.reported);
-        for (about, finding) in selection.findings {
+        // A finding is either an ignored field or, if `skipped`, an endpoint that is not scraped.
+        // If the cluster has a Prometheus, the monitors were probably written for that. Ignored
+        // fields are then expected, and a skipped endpoint is no warning.
+        for (monitor_ref, finding) in selection.findings {
             if selection.has_prometheus && !finding.skipped {
                 continue;
             }
-            let key = (about.uid.clone(), finding.message.clone());
+            let key = (monitor_ref.uid.clone(), finding.message.clone());
             let recent = before.get(&key).filter(|at| at.elapsed() < REPEAT);
             let at = recent.copied().or_else(|| {
                 let record = if selection.has_prometheus {
                     let message =
                         format!("by the built-in custom metrics only: {}", finding.message);
-                    EventRecord::normal(about, IDENTITY, "NotScraped", message)
+                    EventRecord::normal(monitor_ref, IDENTITY, "NotScraped", message)
                 } else if finding.skipped {
-                    EventRecord::warning(about, IDENTITY, "NotScraped", finding.message)
+                    EventRecord::warning(monitor_ref, IDENTITY, "NotScraped", finding.message)
                 } else {
-                    EventRecord::normal(about, IDENTITY, "FieldIgnored", finding.message)
+                    EventRecord::normal(monitor_ref, IDENTITY, "FieldIgnored", finding.message)
                 };
                 self.events.try_send(record).is_ok().then(Instant::now)
             });

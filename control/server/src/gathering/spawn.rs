@@ -1,4 +1,5 @@
-//! Matches monitors with pods off the async workers, since that is slow in a large cluster.
+//! Matches ServiceMonitors and PodMonitors with pods. That is slow in a large cluster, so it runs
+//! on a blocking thread.
 
 use caravel_monitors::{Monitors, Selection};
 use caravel_store::Snapshot;

@@ -1,4 +1,9 @@
-//! One attempt at one file: apply its objects, and later delete those that it no longer has.
+//! Applies the objects of one file in a server's `manifests` directory, and later deletes those
+//! that were removed from it.
+//!
+//! Each server has its own copy of the file. The file's *inventory* in the datastore lists its
+//! objects, and has the checksum of the copy that is *in force*, normally the one that was edited
+//! last. A server whose copy is not in force is *superseded*, and changes nothing.
 
 use super::inventory::{self, Inventory};
 use super::parse::{self, Object, Reference};
@@ -11,7 +16,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// After this long, a failing file yields to the others. Each of its objects may wait for a webhook's time-out.
+/// An attempt with failures stops after this long, so that other files get applied. Otherwise each
+/// of its objects could wait for a webhook's timeout.
 const TIME_SLICE: Duration = Duration::from_secs(10);
 
 /// Why a file is not applied. The reasons are those of k3s's events.
@@ -115,7 +121,8 @@ impl Deploy<'_> {
         let references = all.iter().map(|object| object.reference.clone()).collect();
         let members =
             caravel_peers::roster::living(&store.snapshot()).map_err(anyhow::Error::from)?;
-        // Recorded first, so that a crash never leaves an object that no inventory lists.
+        // Update the inventory before applying, so that a crash never leaves an object that no
+        // inventory lists.
         let offer = |record: &mut Inventory| {
             let own = record.servers.remove_entry(self.server);
             record.keep_members(&members);
@@ -152,8 +159,10 @@ impl Deploy<'_> {
         first_of(failures).map(|()| Outcome::Applied(checksum))
     }
 
-    /// Deletes the objects that were removed from the file, unless some file still lists them, or may: `broken` is a file whose
-    /// objects are unknown.
+    /// Deletes the objects that were removed from the file, unless another file lists them.
+    ///
+    /// `broken` names a file that cannot be read or parsed. If there is one, nothing is deleted,
+    /// because the objects may have moved there.
     pub(super) async fn prune(
         &self,
         checksum: &str,
@@ -215,7 +224,8 @@ impl Deploy<'_> {
 
 fn load(path: &Path, stamp: scan::Stamp) -> Result<Option<(String, Vec<Object>)>, Failure> {
     let bytes = scan::read(path, stamp).map_err(Failure::unreadable)?;
-    // A failed `command > file` must not delete all of the file's objects.
+    // Ignore an empty file. A failed `command > file` leaves one, and must not delete all its
+    // objects.
     let Some(bytes) = bytes.filter(|bytes| !bytes.trim_ascii().is_empty()) else {
         return Ok(None);
     };

@@ -1,6 +1,7 @@
 //! The *inventory* of a manifest file: the datastore's record of its objects, and of which copy is *in force* (ADR 30).
 //!
-//! Each server has its own copy of the file, and applies it only while its checksum is the one in force:
+//! Each server has its own copy of the file in its `manifests` directory, and applies it only while
+//! its checksum is the one in force:
 //!
 //! ```text
 //! s1 and s2 have version A    A is in force
@@ -18,7 +19,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// No kind is stored here, so no API request reads it.
+/// This prefix belongs to no API resource, so no API request can read the inventories.
 const PREFIX: &str = "/registry/caravel/manifests/";
 /// How often an update is tried. Servers that start together conflict on the same records.
 const ATTEMPTS: usize = 8;
@@ -26,7 +27,7 @@ const MAX_SUPERSEDED: usize = 32;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Inventory {
-    /// Relative to the manifests directory.
+    /// The file's path, relative to the manifests directory.
     pub path: String,
     /// The checksum of the copy in force.
     pub checksum: String,
@@ -176,6 +177,8 @@ mod tests {
     #[test]
     fn the_copy_that_changed_last_is_in_force() {
         let mut inventory = Inventory::default();
+        // In each step, a server offers its copy. Each letter of `content` is one object, and the
+        // whole text also serves as the checksum.
         for (server, content, in_force, removed) in [
             ("one", "ab", "ab", ""),
             ("two", "ab", "ab", ""),

@@ -1,4 +1,6 @@
-//! Applies and deletes single objects through the whole request stack, so that admission, auditing and extension servers take part.
+//! Applies and deletes the objects of the files in a server's `manifests` directory. It sends
+//! ordinary HTTP requests to the in-process API server, so that admission, auditing and aggregated
+//! API servers take part.
 
 use super::parse::{Object, Reference};
 use caravel_api::ApiError;
@@ -22,7 +24,7 @@ pub(super) struct Location {
     pub namespaced: bool,
 }
 
-/// `None` if its kind is not served in that version.
+/// Returns the object's URL, or `None` if its kind is not served in its API version.
 async fn locate(api: &Arc<ApiServer>, object: &Reference) -> Result<Option<Location>, ApiError> {
     let base = match object.api_version.split_once('/') {
         Some((group, version)) => format!(
@@ -54,7 +56,8 @@ async fn locate(api: &Arc<ApiServer>, object: &Reference) -> Result<Option<Locat
     }))
 }
 
-/// As [`locate`], in any version: the recorded one may no longer be served.
+/// Like [`locate`], but uses any served version of the kind. The version in which the object was
+/// applied may no longer be served.
 pub(super) async fn locate_existing(
     api: &Arc<ApiServer>,
     object: &Reference,
@@ -71,7 +74,7 @@ pub(super) async fn locate_existing(
     locate(api, &object).await
 }
 
-/// The plural and the scope of an extension server's kind.
+/// Looks up a kind of an aggregated API server. Returns its plural, and whether it is namespaced.
 async fn discover(
     api: &Arc<ApiServer>,
     base: &str,

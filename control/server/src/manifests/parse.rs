@@ -1,4 +1,4 @@
-//! Parses a manifest file into its objects, in the order in which they are applied. Pure.
+//! Parses a manifest file into its objects, in the order in which they are applied.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -68,7 +68,8 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Vec<Object>, String> {
     Ok(objects)
 }
 
-/// JSON is almost a subset of YAML: the exceptions are surrogate pairs and several objects in a row.
+/// Parses `text` as JSON documents, each with its line. Returns `None` if it is not JSON. The YAML
+/// parser cannot do this, because it refuses surrogate pairs and several objects in a row.
 fn json_documents(text: &str) -> Option<Vec<(usize, Value)>> {
     if !text.trim_start().starts_with('{') {
         return None;
@@ -98,6 +99,7 @@ fn yaml_documents(text: &str) -> Result<Vec<(usize, Value)>, String> {
     for (&(line, start), end) in starts.iter().zip(ends) {
         // After a forgotten `---`, the second object would silently replace the first.
         if !caravel_yaml::duplicate_keys(&text.as_bytes()[start..end]).is_empty() {
+            // Pad the document with empty lines, so that the error has the file's line numbers.
             let numbered = "\n".repeat(line - 1) + &text[start..end];
             return Err(caravel_yaml::duplicate_keys(numbered.as_bytes()).join("; "));
         }
@@ -205,14 +207,16 @@ mod tests {
     const JSON: &str =
         r#"{"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "\ud83d\ude00"}}"#;
 
-    fn words(bytes: &[u8]) -> String {
-        let word = |it: &Object| format!("{}@{}", it.reference.kind, it.line);
-        let words = parse(bytes).map(|all| all.iter().map(word).collect::<Vec<_>>().join(" "));
-        words.unwrap_or_else(|why| why)
+    /// Returns `KIND@LINE` for each parsed object, or the error.
+    fn summary(bytes: &[u8]) -> String {
+        let describe = |object: &Object| format!("{}@{}", object.reference.kind, object.line);
+        let summary =
+            parse(bytes).map(|all| all.iter().map(describe).collect::<Vec<_>>().join(" "));
+        summary.unwrap_or_else(|why| why)
     }
 
     #[test]
-    fn files_as_people_save_them() {
+    fn common_encodings_and_layouts_are_parsed() {
         let namespace = YAML.replace("ConfigMap", "Namespace");
         let list = "{apiVersion: v1, kind: PodList, items: [{metadata: {name: a}}]}";
         for (text, expected) in [
@@ -230,11 +234,11 @@ mod tests {
             ("{apiVersion: v1, kind: List, items: []}".to_owned(), ""),
             ("# nothing\n".to_owned(), ""),
         ] {
-            assert_eq!(words(text.as_bytes()), expected, "{text}");
+            assert_eq!(summary(text.as_bytes()), expected, "{text}");
         }
         let utf16 = format!("\u{feff}{YAML}");
         let utf16: Vec<u8> = utf16.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        assert_eq!(words(&utf16), "ConfigMap@1");
+        assert_eq!(summary(&utf16), "ConfigMap@1");
     }
 
     #[test]
@@ -257,7 +261,7 @@ mod tests {
                 "more than 2000 objects",
             ),
         ] {
-            let why = words(format!("{YAML}---\n{second}").as_bytes());
+            let why = summary(format!("{YAML}---\n{second}").as_bytes());
             assert!(why.contains(expected), "{expected}: {why}");
         }
     }

@@ -1,4 +1,4 @@
-//! Finds the manifest files below a directory, and reads one. Both block.
+//! Finds the manifest files below a directory, and reads them. All functions here do blocking I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
@@ -11,8 +11,8 @@ const MAX_ENTRIES: usize = 10_000;
 const MAX_DEPTH: usize = 8;
 const MAX_MIB: u64 = 16;
 
-/// A file's device, inode, size and ctime, which change whenever its content may have. The mtime is not used, because
-/// immutable systems pin it.
+/// A file's device, inode, size and ctime, which change whenever its content may have. The mtime is
+/// not used, because immutable operating systems give all files the same fixed mtime.
 pub(super) type Stamp = (u64, u64, u64, i64, i64);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub(super) fn scan(root: &Path) -> Option<Listing> {
     let mut walk = Walk::default();
     match fs::metadata(root) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
-        Err(error) => walk.refuse("", error),
+        Err(error) => walk.mark_unreadable("", error),
         Ok(meta) => walk.directory(root, "", &meta),
     }
     Some(walk.listing)
@@ -47,7 +47,7 @@ struct Walk {
 }
 
 impl Walk {
-    fn refuse(&mut self, name: &str, why: impl ToString) {
+    fn mark_unreadable(&mut self, name: &str, why: impl ToString) {
         let name = if name.is_empty() { "." } else { name };
         let found = Scanned::Unreadable(why.to_string());
         self.listing.insert(name.to_owned(), found);
@@ -58,7 +58,8 @@ impl Walk {
             return;
         }
         if relative.split('/').count() > MAX_DEPTH {
-            return self.refuse(relative, format!("more than {MAX_DEPTH} directories deep"));
+            return self
+                .mark_unreadable(relative, format!("more than {MAX_DEPTH} directories deep"));
         }
         let room = MAX_ENTRIES - self.entries;
         let names = fs::read_dir(dir).and_then(|entries| {
@@ -67,8 +68,10 @@ impl Walk {
         });
         let names = match names {
             Ok(names) if names.len() <= room => names,
-            Ok(_) => return self.refuse(relative, format!("more than {MAX_ENTRIES} entries")),
-            Err(error) => return self.refuse(relative, error),
+            Ok(_) => {
+                return self.mark_unreadable(relative, format!("more than {MAX_ENTRIES} entries"));
+            }
+            Err(error) => return self.mark_unreadable(relative, error),
         };
         self.entries += names.len();
         for name in &names {
@@ -93,7 +96,7 @@ impl Walk {
             };
             if self.listing.len() >= MAX_FILES {
                 let why = format!("more than {MAX_FILES} files; the rest are ignored");
-                return self.refuse("", why);
+                return self.mark_unreadable("", why);
             }
             self.listing.insert(relative.into_owned(), found);
         }
@@ -133,7 +136,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     #[test]
-    fn a_directory_as_people_leave_it() {
+    fn editor_files_links_and_special_files_are_handled() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         assert_eq!(scan(&at("absent")), None);

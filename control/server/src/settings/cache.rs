@@ -14,8 +14,9 @@ const FILE: &str = "settings.json";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Cache {
+    /// The cluster's stored values.
     pub values: Values,
-    /// The server's own settings, as the cluster last recorded them.
+    /// The settings in this server's own configuration, as the cluster last recorded them.
     pub given: Values,
 }
 
@@ -25,7 +26,8 @@ impl Cache {
         serde_json::from_slice(&std::fs::read(data_dir.join("db").join(FILE)).ok()?).ok()
     }
 
-    /// The key that a restore must capture for [`Cache::of_restored`].
+    /// The datastore key of the settings. A restore must keep a copy of its value, which
+    /// [`Cache::of_restored`] reads.
     pub fn source() -> Key {
         Key::from(record::KEY)
     }
@@ -47,7 +49,9 @@ impl Cache {
         crate::enrollment::write(&store_dir.join(FILE), &serde_json::to_vec_pretty(self)?)
     }
 
-    /// An edit applies before it is stored, because a longer election timeout may be needed to reach a quorum.
+    /// Returns the cached values with this server's edits: the differences between `given`, its
+    /// current configuration, and the recorded one. An edit applies even before the cluster has
+    /// stored it, because a longer election timeout may be needed to reach a quorum at all.
     pub fn edited(&self, given: &Values) -> Values {
         merge::edited(&self.values, &self.given, given)
     }

@@ -1,4 +1,8 @@
-//! Follows the stored settings while a server runs: updates its cache, and keeps a warning for each difference.
+//! Watches the stored cluster-wide settings while a server runs, and keeps the server's local copy
+//! of them (the *cache*) up to date.
+//!
+//! It also raises a warning wherever the stored value differs from the one that this server is
+//! *running* with, or from the one that it is *given* in its own configuration.
 
 use super::cache::Cache;
 use super::joining::difference;
@@ -15,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 const PERIOD: Duration = Duration::from_secs(1);
 /// The number of periods between two checks of all nodes.
 const NODES_EVERY: u32 = 30;
+// The remedies for the warnings.
 const FIXED: &str = "the server uses the cluster's value, which cannot change while Services, nodes or pods depend on it. Remove the setting, and restart the server";
 const OUTDATED: &str = "the cluster's value applies. Remove the setting from this server or update it, and restart the server";
 const OWN_NODE: &str = "other machines inherit the cluster's value. To give them this one, restart this server without the setting, and then with it";
@@ -22,7 +27,7 @@ const OWN_NODE: &str = "other machines inherit the cluster's value. To give them
 pub(crate) struct Follower {
     store: Store,
     config: ServerConfig,
-    /// The inputs of the last check.
+    /// The record at the last check. A check is skipped while the record stays the same.
     record: Option<Record>,
     warnings: Vec<(Entry, Warning)>,
 }
@@ -51,11 +56,13 @@ impl Follower {
                 tokio::time::sleep(PERIOD).await;
                 self.check();
             }
+            // Force a full check, because the nodes can change while the record does not.
             self.record = None;
         }
     }
 
-    /// Also runs at shutdown, so that a restart directly after another server's edit finds that in the cache.
+    /// Updates the cache and the warnings. It also runs at shutdown, so that the cache is current
+    /// even if another server changed a setting just before.
     pub fn check(&mut self) {
         if let Err(error) = self.try_check() {
             tracing::warn!("follow the cluster-wide settings: {}", describe(&error));
@@ -65,6 +72,7 @@ impl Follower {
     fn try_check(&mut self) -> anyhow::Result<()> {
         let snapshot = self.store.snapshot();
         let (mut record, members) = (Record::load(&snapshot)?, record::members(&snapshot)?);
+        // Ignore former members. An incarnation is the random ID of a member's data directory.
         record
             .servers
             .retain(|report| members.contains(&report.incarnation));
@@ -150,7 +158,8 @@ pub(super) fn findings(record: &Record, config: &ServerConfig) -> Vec<Entry> {
     found
 }
 
-/// Compares the settings that are not inherited, which during an upgrade are all of them.
+/// Compares the settings that are not inherited with those of the oldest server. During an upgrade
+/// from a release without stored values, nothing is inherited yet, so more settings are compared.
 fn from_oldest_server(record: &Record, given: &Values) -> Vec<Entry> {
     let compared = SETTINGS.iter().filter(|setting| match setting.kind {
         Kind::Compared => true,

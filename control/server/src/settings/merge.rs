@@ -1,4 +1,4 @@
-//! Decides how a starting server changes the cluster-wide settings. Pure.
+//! Decides how a starting server changes the cluster-wide settings.
 //!
 //! Only an *edit* counts: a difference from what the same server was given at its last start. An outdated file thus
 //! changes nothing. With `election-timeout` at 1000 on both servers:
@@ -7,6 +7,11 @@
 //! s1 restarts with 2000    an edit: the cluster's value becomes 2000
 //! s2 restarts with 1000    not an edit: s2 runs with 2000
 //! ```
+//!
+//! The stored [`Record`] has the cluster's values, and for each server a [`Report`] of what it was
+//! given. Servers are identified by their *incarnation*, the random ID of their data directory. A
+//! *fixed* setting, such as the Service CIDR, may change only if the existing objects allow it,
+//! which [`Usage`] decides.
 
 use super::Values;
 use super::network::Usage;
@@ -21,6 +26,8 @@ pub(super) struct Merged {
     pub changes: Vec<String>,
 }
 
+/// Adds the starting server's report, `own`, to the record, and applies its edits. `members` has
+/// the incarnations of all members, oldest first.
 pub(super) fn merge(before: &Record, mut own: Report, members: &[u64], usage: &Usage) -> Merged {
     let mut record = before.clone();
     record.servers.retain(|report| {
@@ -31,10 +38,13 @@ pub(super) fn merge(before: &Record, mut own: Report, members: &[u64], usage: &U
     if let Some(values) = &mut record.values {
         let mut previous = match before.report(own.incarnation) {
             Some(report) => report.given.clone(),
+            // A lone server without a report has just been restored or reset.
             None if members.len() == 1 => before.before_restore(&own.name, &own.given),
             None => own.given.clone(),
         };
-        // An upgrade is not an edit: it must not give the network of a server's own node to all nodes.
+        // Earlier releases did not report the settings that nodes inherit. After an upgrade, they
+        // must not count as edits, or values that were meant for this server's own node would reach
+        // all nodes.
         let is_upgraded = |report: &Report| report.name == own.name && !report.has_node_settings;
         if before.servers.iter().any(is_upgraded) {
             for setting in table::of_kind(Kind::Node) {
@@ -65,7 +75,8 @@ pub(super) fn merge(before: &Record, mut own: Report, members: &[u64], usage: &U
                 setting.set(values, new);
             }
         }
-        // An upgraded cluster may have no domain yet, and giving the default is not a change.
+        // An upgraded cluster may have no stored domain. If this server gives the default, the loop
+        // above has seen no change, so store it here.
         if let Some(domain) = own.given.get(DOMAIN)
             && running.get(DOMAIN) == Some(domain)
         {
@@ -79,10 +90,12 @@ pub(super) fn merge(before: &Record, mut own: Report, members: &[u64], usage: &U
             .position(|member| *member == report.incarnation)
     };
     record.servers.sort_by_key(age);
+    // The first values are stored once every member has reported.
     if record.values.is_none() && record.servers.len() >= members.len() {
         running = initial(&record.servers, usage);
         let mut values = running.clone();
-        // Nodes from before the record may have a domain that no server gives any more.
+        // Existing nodes may use a domain that no server is given any more. Store no domain then,
+        // so that they keep theirs.
         let gives_domain = |report: &Report| report.given.contains_key(DOMAIN);
         if !usage.nodes.is_empty() && !record.servers.iter().any(gives_domain) {
             values.remove(DOMAIN);
@@ -96,7 +109,9 @@ pub(super) fn merge(before: &Record, mut own: Report, members: &[u64], usage: &U
     }
 }
 
-/// The value of a key that one server removed: `current` if another server gives that, or else the oldest server's that has the key.
+/// Chooses the value after one server has removed the setting `name` from its configuration. It
+/// stays at `current` if another server gives that value. Otherwise it comes from the oldest server
+/// that gives any. `None` means that no server does.
 fn after_removal<'a>(others: &'a [Report], name: &str, current: &str) -> Option<&'a String> {
     let given = others.iter().filter_map(|report| report.given.get(name));
     given.min_by_key(|value| *value != current)
@@ -117,7 +132,8 @@ pub(super) fn edited(values: &Values, previous: &Values, given: &Values) -> Valu
     edited
 }
 
-/// The fixed settings must fit each other, so they are refused together. The report omits them, so the next start tries again.
+/// Undoes the edits of all fixed settings, since those must fit each other. They are also removed
+/// from the server's report, so that its next start sees them as edits and tries again.
 fn refuse_fixed(values: &Values, running: &mut Values, reported: &mut Values) {
     for setting in table::of_kind(Kind::Fixed) {
         if setting.value(running) != setting.value(values) {

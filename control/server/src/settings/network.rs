@@ -1,5 +1,5 @@
-//! Decides which changes of the address ranges and the DNS domain the existing objects allow, and which values nodes
-//! get.
+//! Decides whether `cluster-cidr`, `service-cidr` and `cluster-domain` may change, given the
+//! existing nodes, Services and pods. It also computes the network settings that are sent to nodes.
 
 use super::Values;
 use super::table::{self, CLUSTER_CIDR, DOMAIN, Kind, SERVICE_CIDR};
@@ -22,6 +22,7 @@ pub(super) struct Usage {
     /// The ranges of the default ServiceCIDR.
     pub services: Vec<IpNet>,
     pub has_pods: bool,
+    /// The value of `pod-encryption`, from its annotation on the default ServiceCIDR.
     pub encryption: Option<String>,
 }
 
@@ -47,7 +48,8 @@ impl Usage {
             .collect()
     }
 
-    /// Ranks configurations: the lowest fits the Services and the nodes best.
+    /// A sort key that is lowest for the `values` that fit the existing objects best: whether they
+    /// drop a Service range, and how many nodes are outside their `cluster-cidr`.
     pub fn misfit(&self, values: &Values) -> (bool, usize) {
         (
             !keeps_services(values, &self.services),
@@ -64,7 +66,9 @@ impl Usage {
             && (is_same(DOMAIN) || self.allows_domain(new))
     }
 
-    /// Nodes never return to the default domain, because a server that knows none sends it too.
+    /// The domain may change only while there are no pods. It may not change back to the default
+    /// while there are nodes. They ignore that value, because a server without a stored domain
+    /// sends it too.
     fn allows_domain(&self, new: &Values) -> bool {
         let is_default = new.get(DOMAIN).is_some_and(|name| name == "cluster.local");
         !self.has_pods && (self.nodes.is_empty() || !is_default)
@@ -84,7 +88,9 @@ pub(super) fn for_node(
     )
 }
 
-/// A node is not moved to values that contradict its pod ranges or the Services, and gets no IP family in which it has no range.
+/// Returns the settings for a node whose pod ranges are `own`, without any IP family in which it
+/// has no range. The node replaces its current settings only if the result is `authoritative`,
+/// which means that it fits the node's ranges and the existing Services.
 pub(super) fn node_config(
     values: &Values,
     own: Option<Cidrs>,
@@ -109,8 +115,9 @@ pub(super) fn node_config(
     })
 }
 
-/// The settings that nodes inherit, as `NAME=VALUE` with spaces between them. A change restarts every node's agent, so
-/// the text omits defaults and the components that do not concern nodes.
+/// The settings that nodes inherit, as `NAME=VALUE` with spaces between them. Any change of this
+/// text restarts every node's agent. It therefore omits defaults, and of `disable` it has only
+/// `dns`, the one item that concerns nodes.
 fn inherited_by_nodes(values: &Values) -> String {
     let changed = table::of_kind(Kind::Node).filter_map(|setting| {
         let value = setting.value(values);

@@ -12,9 +12,10 @@ pub(super) const KEY: &str = "/registry/caravel/settings/cluster";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
-    /// Absent until every member has reported. Until then, each server runs with its own configuration.
+    /// The cluster's values. They are absent until every member has stored a [`Report`], and until
+    /// then each server runs with its own configuration.
     pub values: Option<Values>,
-    /// The oldest member comes first.
+    /// The report of each member, oldest member first.
     pub(super) servers: Vec<Report>,
 }
 
@@ -22,7 +23,8 @@ pub(crate) struct Record {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Report {
     pub name: String,
-    /// Identifies the server's store. IDs repeat after a restore.
+    /// The random ID of the server's data directory. The member ID would not do, because those are
+    /// reused after a restore.
     pub incarnation: u64,
     pub given: Values,
     /// Whether `given` includes the settings that nodes inherit. Up to release 0.5.0, it did not.
@@ -37,6 +39,7 @@ impl Record {
         };
         let mut record: Self =
             serde_json::from_slice(&entry.json).context("read the cluster-wide settings")?;
+        // An annotation has the real value of this setting, and users may change that with kubectl.
         if let Some((values, live)) = record.values.as_mut().zip(network::encryption(snapshot)) {
             values.insert(POD_ENCRYPTION.to_owned(), live);
         }
@@ -62,7 +65,11 @@ impl Record {
             .find(|report| report.incarnation == incarnation)
     }
 
-    /// The baseline for a restored server's edits. A missing key is not an edit, because the machine may be new.
+    /// Returns what the server `name` was given before it was restored. Differences between that
+    /// and `given` count as edits, which change the cluster's values.
+    ///
+    /// Settings that `given` lacks are left out, so that they do not count as removed. The snapshot
+    /// may have been restored on a new machine without the old configuration file.
     pub(super) fn before_restore(&self, name: &str, given: &Values) -> Values {
         let namesake = self.servers.iter().find(|report| report.name == name);
         let mut before = namesake

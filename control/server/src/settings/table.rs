@@ -1,4 +1,7 @@
-//! The table of the settings that servers share: the declared ones, which they inherit, and those that they only compare.
+//! The table of the settings that should be the same on all servers.
+//!
+//! Most are *inherited*: the cluster stores one value, which every server uses. The others are only
+//! *compared*: each server uses its own value, and a difference raises a warning.
 
 pub(super) use crate::config::Kind;
 use crate::config::{DECLARATIONS, InvalidValue, Parser, Values};
@@ -44,7 +47,8 @@ impl Setting {
         values.insert(self.name.to_owned(), value);
     }
 
-    /// Whether removing the key restores the default.
+    /// Whether the cluster's value returns to the default when the setting is removed from a
+    /// server's configuration.
     pub fn resets(&self) -> bool {
         matches!(self.kind, Kind::Changeable | Kind::Early | Kind::Node)
     }
@@ -64,7 +68,8 @@ pub(super) static SETTINGS: LazyLock<Vec<Setting>> = LazyLock::new(|| {
 const COMPARED: &[(&str, Parser<String>)] = &[
     ("scheduler-config", |path| Ok(digest(path))),
     ("metrics-rules", |path| Ok(digest(path))),
-    // This file is reloaded while the server runs, and the URL may hold a password.
+    // For these two, compare only whether they are set. The file's content is reloaded while the
+    // server runs, and the URL may contain a password.
     ("authentication-config", presence),
     ("prometheus-url", presence),
     ("oidc-issuer-url", verbatim),
@@ -129,7 +134,8 @@ fn verbatim(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// `default` repeats the flag's, which a server without OIDC or ACME does not have in its configuration.
+/// Returns `text`, or `default` if it is empty. `default` must equal the flag's own default. A
+/// server without OIDC or ACME reports an empty value, which must not count as a difference.
 fn or_default(text: &str, default: &str) -> String {
     if text.is_empty() { default } else { text }.to_owned()
 }

@@ -1,4 +1,9 @@
-//! Tables of server starts and joins, with the settings that result.
+//! Tests how server starts and joins change the cluster-wide settings.
+//!
+//! A server is *given* settings by its own configuration, and is *running* with those that it
+//! inherits from the *stored* ones. An *edit* is a difference from what it was given at its last
+//! start. A *fixed* setting may change only if the existing objects, which a `Usage` describes,
+//! allow it.
 
 use super::network::{Usage, node_config};
 use super::*;
@@ -26,7 +31,9 @@ fn usage() -> Usage {
     }
 }
 
-/// Incarnations 1, 11 and 21 are stores of the same server.
+/// What a server reports about its configuration. An incarnation is the ID of a data directory, and
+/// a restore creates a new one. Here, its last digit names the server, so 11 is server 1 after a
+/// restore.
 fn report(incarnation: u64, given: &str) -> Report {
     Report {
         name: format!("server-{}", incarnation % 10),
@@ -36,12 +43,14 @@ fn report(incarnation: u64, given: &str) -> Report {
     }
 }
 
+/// Starts the server with the incarnation `server`, and returns the values that it runs with.
 fn start(record: &mut Record, members: &[u64], server: u64, given: &str) -> Values {
     let merged = merge::merge(record, report(server, given), members, &usage());
     *record = merged.record;
     merged.running
 }
 
+/// The record of a new cluster whose first server was given these settings.
 fn cluster(given: &str) -> Record {
     merge::merge(
         &Record::default(),
@@ -69,11 +78,11 @@ fn only_an_edit_changes_the_cluster() {
     let mut record = cluster(old);
     for (why, server, given, running, stored) in [
         ("inherited", 2, "", old, old),
-        ("not an edit", 3, new, old, old),
+        ("a first start is not an edit", 3, new, old, old),
         ("edited", 2, new, new, new),
         ("outdated file", 1, old, new, new),
         ("outdated key removed", 1, "", new, new),
-        ("server 3 gives it", 2, "", new, new),
+        ("removed, but server 3 still gives it", 2, "", new, new),
         ("edited again", 2, old, old, old),
         ("edit undone", 2, "", new, new),
         ("last key removed", 3, "", "", ""),
@@ -111,6 +120,7 @@ fn a_fixed_setting_changes_only_if_the_objects_allow_it() {
         let expected = complete(if is_accepted { given } else { OWN_RANGE });
         assert_eq!(start(&mut record, &[1], 1, given), expected, "{given}");
         assert_eq!(record.values, Some(expected), "{given}");
+        // Without nodes, Services and pods, every change is accepted.
         let emptied = merge::merge(&record, report(1, given), &[1], &Usage::default());
         assert_eq!(emptied.running, complete(&format!("{OWN_RANGE} {given}")));
     }
@@ -281,8 +291,8 @@ fn a_node_is_moved_only_to_values_that_work_for_it() {
         (DUAL_STACK, "10.52.1.0/24", Some("10.52.0.0/16")),
         (DUAL_STACK, "", Some("10.52.0.0/16,fd00:42::/56")),
     ] {
-        let told = node_config(&complete(stored), own.parse().ok(), &usage().services).unwrap();
-        assert_eq!(told.authoritative.then_some(&*told.cluster_cidr), expected);
+        let sent = node_config(&complete(stored), own.parse().ok(), &usage().services).unwrap();
+        assert_eq!(sent.authoritative.then_some(&*sent.cluster_cidr), expected);
     }
 }
 
@@ -324,7 +334,7 @@ fn a_server_with_a_bind_address_does_not_inherit_the_api_address() {
 }
 
 #[test]
-fn the_stored_formats_open_whole() {
+fn the_stored_formats_are_read_without_loss() {
     let text = include_str!("../../../../tests/upgrade/settings/record.json");
     let mut json: serde_json::Value = serde_json::from_str(text).unwrap();
     json.as_object_mut().unwrap().remove("metadata");
@@ -363,7 +373,8 @@ async fn an_edit_of_pod_encryption_survives_an_interrupted_start() {
         object: Encoded::new(object.to_string()).unwrap(),
     };
     store.commit(Txn::new().with(create)).await.unwrap();
-    // No start gets as far as `bootstrap`.
+    // Each start stops after `reconcile`, before it would update the built-in objects. The
+    // annotation must change nevertheless.
     for (given, expected) in [("none", "none"), ("wireguard", "wireguard")] {
         let config = config(&format!("pod-encryption={given}"), "");
         reconcile(&store, &config).await.unwrap();

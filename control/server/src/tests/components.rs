@@ -1,4 +1,6 @@
-//! A failing component is restarted and reported, and the gatherer feeds the metrics API.
+//! Tests a server's *components*, its supervised loops. One that panics is restarted and reported,
+//! unless it is *essential*, which stops the server. Another test checks that the metrics API
+//! serves what was scraped from a node.
 
 use crate::simulation::{Nodes, Server};
 use caravel_api::Kind as _;
@@ -88,8 +90,8 @@ async fn the_metrics_api_serves_the_usage_of_a_fake_node() {
     let (api, executor) = (server.api(), server.executor());
     let addresses = json!([{"type": "InternalIP", "address": "192.0.2.2"}]);
     let node = json!({"metadata": {"name": "n"}, "status": {"addresses": addresses}});
-    let verbs = api.internal(admin(), None);
-    verbs
+    let client = api.internal(admin(), None);
+    client
         .create(Node::resource_type(), "", node)
         .boxed_local()
         .await

@@ -1,4 +1,5 @@
-//! A full datastore: what the API refuses, and deleting from a stopped server.
+//! Tests a datastore that has reached its size quota: which writes the API refuses, and how objects
+//! are deleted from a stopped server.
 
 use crate::config::ServerConfig;
 use crate::datastore::Datastore;
@@ -21,6 +22,7 @@ async fn a_full_namespace_is_refused_and_can_still_delete() {
         .await
         .unwrap()
         .api();
+    // Creating a monitor applies its quota. Its warning lasts until the monitor is dropped.
     let monitor = |bytes| {
         let config = ServerConfig {
             datastore_quota: Some(bytes),
@@ -50,9 +52,12 @@ async fn a_full_namespace_is_refused_and_can_still_delete() {
     create("kube-public", 0).await.unwrap();
 
     let _far_exceeded = monitor(1 << 19);
-    let names_it =
+    let names_the_namespace =
         |entry: &warnings::Entry| entry.message.contains("namespace default take the most");
-    let warning = warnings::active().into_iter().find(names_it).unwrap();
+    let warning = warnings::active()
+        .into_iter()
+        .find(names_the_namespace)
+        .unwrap();
     assert!(warning.message.ends_with("large new ones are refused"));
     let resource = ConfigMap::resource_type();
     admin

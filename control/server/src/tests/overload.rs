@@ -1,4 +1,5 @@
-//! A single server whose async workers are all blocked keeps its quorum.
+//! Tests that a single server still commits and reads while all its async worker threads are
+//! blocked, because Raft runs on a thread of its own.
 
 use crate::config::ServerConfig;
 use crate::quorum;

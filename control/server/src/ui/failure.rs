@@ -1,4 +1,5 @@
-//! Gathers the inputs of a prediction of machine failures. Only the leader knows which voters are reachable.
+//! Serves the report that predicts what would break if a machine failed. This file gathers the
+//! prediction's inputs. Only on the leader do they show which Raft voters are reachable.
 
 use super::problems::{MAX_DURATION, Problems};
 use caravel_api::ApiError;
@@ -15,7 +16,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The part of a report's time in which it may simulate scheduling.
+/// How long a report may spend simulating where the machine's pods would be rescheduled.
 const SIMULATION: Duration = Duration::from_secs(3);
 /// A voter that has not responded to the leader for this long counts as failed.
 const SILENT: Duration = Duration::from_secs(3);
@@ -28,7 +29,7 @@ pub(super) async fn report(
     may_list: MayList,
 ) -> Result<Value, ApiError> {
     let voters = voters(store);
-    let report = problems.in_turn(store, None, move |snapshot| {
+    let report = problems.run_throttled(store, None, move |snapshot| {
         let started = Instant::now();
         let request = Request {
             namespace: None,

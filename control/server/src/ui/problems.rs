@@ -1,4 +1,6 @@
-//! Runs diagnoses of the cluster's objects, one at a time and on at most a quarter of a core (ADR 88).
+//! Serves the report of problems with the cluster's objects (ADR 88). A *diagnosis* is one scan of
+//! the objects for that report. Diagnoses run one at a time, and use at most a quarter of a CPU
+//! core.
 
 use super::spawn;
 use crate::tls_secrets;
@@ -17,12 +19,14 @@ use tokio::time::{Instant, sleep_until, timeout};
 /// The pause after a diagnosis, as a multiple of its duration.
 const PAUSE: u32 = 3;
 pub(super) const MAX_DURATION: Duration = Duration::from_secs(5);
+/// The timeout of the query for the Ingress proxy's error rates.
 const RATES_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Problems {
     /// Admits one diagnosis at a time, round-robin between namespaces.
-    turns: FairSemaphore<Option<String>>,
+    permits: FairSemaphore<Option<String>>,
     next_start: Arc<Mutex<Instant>>,
+    /// Which built-in add-ons, such as DNS and the Ingress proxy, are enabled.
     built_ins: BuiltIns,
 }
 
@@ -30,7 +34,7 @@ impl Problems {
     pub fn new(built_ins: BuiltIns) -> Self {
         Problems {
             built_ins,
-            turns: FairSemaphore::new(1),
+            permits: FairSemaphore::new(1),
             next_start: Arc::new(Mutex::new(Instant::now())),
         }
     }
@@ -51,7 +55,7 @@ impl Problems {
             Some(BTreeSet::new())
         };
         let built_ins = self.built_ins;
-        let report = self.in_turn(store, namespace.clone(), move |snapshot| {
+        let report = self.run_throttled(store, namespace.clone(), move |snapshot| {
             let started = Instant::now();
             let certificates = tls_secrets::report(&snapshot, namespace.as_deref())
                 .into_iter()
@@ -81,19 +85,20 @@ impl Problems {
         report.await
     }
 
-    pub async fn in_turn(
+    /// Runs `diagnose` on a blocking thread, once the previous diagnosis and its pause are over.
+    pub async fn run_throttled(
         &self,
         store: &Store,
         namespace: Option<String>,
         diagnose: impl FnOnce(Snapshot) -> serde_json::Result<Value> + Send + 'static,
     ) -> Result<Value, ApiError> {
-        let turn = self.turns.acquire(&namespace).await;
+        let permit = self.permits.acquire(&namespace).await;
         let next_start = self.next_start.clone();
         let start = *next_start.lock();
         sleep_until(start).await;
         let snapshot = store.snapshot();
         let report = spawn::blocking(move || {
-            let _turn = turn;
+            let _permit = permit;
             let started = Instant::now();
             let report = diagnose(snapshot);
             *next_start.lock() = Instant::now() + PAUSE * started.elapsed();

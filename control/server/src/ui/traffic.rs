@@ -1,7 +1,8 @@
 //! Reports the rates of the requests that the Ingress proxy passes to a namespace's Services.
 //!
-//! The UI cannot use the custom metrics API for this. The default roles may not read it, since it also has whatever
-//! pods expose, and it has no rate for a pair of a route and a Service.
+//! The web UI cannot use the custom metrics API for this, for two reasons. The default roles may
+//! not read that API, because it also serves whatever metrics pods expose. And it has no rate for
+//! one route's requests to one Service.
 
 use caravel_adapter::promql::Value;
 use caravel_adapter::{Adapter, QueryError};
@@ -15,12 +16,13 @@ const MAX_REPORTED: usize = 5000;
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Rate {
-    /// `service`, `code`, and one of `ingress`, `httproute` and `grpcroute`, unless the route is in another namespace.
+    /// The labels `service` and `code`. If the route is in the same namespace, one of `ingress`,
+    /// `httproute` and `grpcroute` names it.
     labels: BTreeMap<String, String>,
     per_second: f64,
 }
 
-/// The highest rates first. `namespace` must be a valid name.
+/// Returns the namespace's rates, highest first. `namespace` must be a valid name.
 pub(super) async fn report(adapter: &Adapter, namespace: &str) -> Result<Vec<Rate>, ApiError> {
     let mut rates = query(
         adapter,
@@ -36,10 +38,10 @@ pub(super) async fn report(adapter: &Adapter, namespace: &str) -> Result<Vec<Rat
 /// The Services whose requests all got a 5xx response.
 pub(super) async fn failing_services(
     adapter: &Adapter,
-    turns: &FairSemaphore<String>,
+    permits: &FairSemaphore<String>,
     namespace: Option<&str>,
 ) -> Result<BTreeSet<ObjectName>, ApiError> {
-    let _turn = turns
+    let _permit = permits
         .acquire(&namespace.unwrap_or_default().to_owned())
         .await;
     let mut only_errors = BTreeMap::new();
@@ -52,13 +54,14 @@ pub(super) async fn failing_services(
     Ok(only_errors.into_keys().collect())
 }
 
-/// Rates of 0 are left out.
+/// Returns the request rates, summed by the comma-separated `labels`. Rates of 0 are left out.
 async fn query(
     adapter: &Adapter,
     namespace: Option<&str>,
     labels: &str,
 ) -> Result<Vec<Rate>, ApiError> {
-    // The same windows as in the default rules of custom metrics.
+    // As in the default rules of custom metrics, the window is two minutes with Prometheus as the
+    // source, and one minute with the nodes.
     let window = adapter.nodes().map_or("2m", |_| "1m");
     let operator = namespace.map_or("!=", |_| "=");
     let namespace = namespace.unwrap_or_default();
