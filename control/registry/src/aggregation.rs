@@ -1,4 +1,6 @@
-//! APIServices. Follows `kube-aggregator/pkg/apis/apiregistration/validation`.
+//! Defaults and validation of APIServices. A Local APIService has no backing Service, because the
+//! API server serves its group itself. Follows
+//! `kube-aggregator/pkg/apis/apiregistration/validation`.
 
 use caravel_api::{FieldErrors, kinds, time};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{
@@ -7,7 +9,7 @@ use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{
 use serde_json::{Value, json};
 
 use crate::resource::{Resource, Typed};
-use crate::strategy::{NameRule, Strategy, spec_and_status};
+use crate::strategy::{NameRule, Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, drop_zero, text};
 use crate::validation::names;
 
@@ -17,6 +19,7 @@ pub(crate) const RESOURCES: &[&dyn Resource] = &[&Typed::<APIService>::NEW];
 /// The label of the Local APIServices that the API server creates and maintains.
 pub const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 
+/// Whether this is a Local APIService that the API server maintains.
 pub fn is_managed(api: &APIService) -> bool {
     service(api).is_none() && has_managed_label(api)
 }
@@ -26,7 +29,8 @@ pub fn has_managed_label(api: &APIService) -> bool {
     labels.is_some_and(|labels| labels.contains_key(MANAGED))
 }
 
-/// Backup tools skip an APIService with that label, so an add-on must not inherit it from a Local entry.
+/// Removes the label [`MANAGED`]. Backup tools skip an APIService that has it, so an add-on's
+/// APIService must not inherit the label from the Local one that it replaces.
 pub fn remove_managed_label(api: &mut APIService) {
     api.metadata
         .labels
@@ -35,7 +39,7 @@ pub fn remove_managed_label(api: &mut APIService) {
 
 /// Clears the API server's field ownership when an add-on applies its own APIService over a Local
 /// one, so that the apply causes no conflict.
-pub fn yield_fields(live: &mut Value, applied: &Value) {
+pub fn release_api_server_fields(live: &mut Value, applied: &Value) {
     if !applied["spec"]["service"].is_object() {
         return;
     }
@@ -90,7 +94,7 @@ impl Strategy for APIService {
         }
     }
 
-    spec_and_status!(prepare_status);
+    standard_methods!(prepare_status);
 
     fn validate(&self) -> FieldErrors {
         let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
@@ -108,23 +112,23 @@ impl Strategy for APIService {
             errors.faults(&at.child("group"), group, names::dns_subdomain(group));
         }
         errors.faults(&at.child("version"), version, names::dns_label(version));
-        for (field, priority, most) in [
+        for (field, priority, max) in [
             ("groupPriorityMinimum", spec.group_priority_minimum, 20000),
             ("versionPriority", spec.version_priority, 1000),
         ] {
-            if !(1..=most).contains(&priority) {
+            if !(1..=max).contains(&priority) {
                 errors.invalid(
                     &at.child(field),
                     priority,
-                    format!("must be positive and less than {most}"),
+                    format!("must be positive and less than {max}"),
                 );
             }
         }
-        let (verified, unverified) = (
+        let (has_ca_bundle, skips_verification) = (
             spec.ca_bundle.is_some(),
             spec.insecure_skip_tls_verify.is_some(),
         );
-        if verified && unverified {
+        if has_ca_bundle && skips_verification {
             errors.invalid(
                 &at.child("insecureSkipTLSVerify"),
                 true,
@@ -133,7 +137,7 @@ impl Strategy for APIService {
         }
         let at = at.child("service");
         match &spec.service {
-            None if verified || unverified => errors.required(
+            None if has_ca_bundle || skips_verification => errors.required(
                 &at,
                 "local APIs have no caBundle and no insecureSkipTLSVerify",
             ),
@@ -179,11 +183,11 @@ pub fn available(api: &APIService) -> Option<&APIServiceCondition> {
         .conditions
         .iter()
         .flatten()
-        .find(|one| one.type_ == "Available")
+        .find(|condition| condition.type_ == "Available")
 }
 
-pub fn set_available(api: &mut APIService, holds: bool, reason: &str, message: &str) {
-    let status = if holds { "True" } else { "False" };
+pub fn set_available(api: &mut APIService, is_available: bool, reason: &str, message: &str) {
+    let status = if is_available { "True" } else { "False" };
     let since = available(api)
         .filter(|old| old.status == status)
         .and_then(|old| old.last_transition_time.clone());

@@ -1,10 +1,11 @@
 //! The strategy of each kind: defaults, mutable fields, validation, warnings, graceful deletion and
-//! selectable fields. The API server's verbs are written once, against [`Resource`] and [`Object`].
+//! selectable fields. The API server implements each verb (create, update, delete and so on) once
+//! for all kinds, using the traits [`Resource`] and [`Object`].
 //!
-//! Every function is pure, with no store, clock or socket, and is tested by tables. Rules, field
-//! paths and messages follow upstream's `pkg/apis/*/validation`, `pkg/apis/*/v1/defaults.go` and
-//! `pkg/registry/*/strategy.go`. A new kind needs one strategy file and one line in its group's
-//! list.
+//! No function uses the datastore or the network, and only a few read the clock, so the tests are
+//! tables. Rules, field paths and messages follow upstream's `pkg/apis/*/validation`,
+//! `pkg/apis/*/v1/defaults.go` and `pkg/registry/*/strategy.go`. A new kind needs one strategy file
+//! and one line in the `RESOURCES` of its API group.
 
 pub mod admissionregistration;
 pub mod aggregation;

@@ -1,6 +1,9 @@
-//! Handles the `spec` and the `status` of an object separately, for the kinds that are written most often.
+//! Compares and moves the `spec` and the `status` of an object separately, for the kinds that are
+//! written most often. The API server can then encode only the top-level JSON member that a write
+//! changed, and copy the other members from the stored bytes.
 //!
-//! A kind may be listed here if its status is normalised without regard to the rest of the object.
+//! A status is *separable* if normalising it does not depend on the rest of the object, so that it
+//! can be decoded by itself. Only kinds with such a status may be listed in `for_each_kind!`.
 
 use caravel_codec::{Codec, splice};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
@@ -22,12 +25,15 @@ macro_rules! for_each_kind {
 
 /// The top-level members in which a new object differs from an old one.
 pub struct Changed {
-    /// A JSON object with their new values. It lacks those that were removed.
+    /// A JSON object with the new values of the changed members. A removed member is absent from
+    /// it.
     pub json: Vec<u8>,
+    /// The names of the changed members, including the removed ones.
     names: [Option<&'static str>; 2],
 }
 
 impl Changed {
+    /// Records the member `name` if its value has changed.
     fn with<T: Codec + PartialEq>(
         mut self,
         name: &'static str,
@@ -47,7 +53,7 @@ impl Changed {
         self.names.contains(&Some(name))
     }
 
-    /// A JSON object with the same members of `object`.
+    /// Returns a JSON object with the values that the changed members have in the JSON `object`.
     pub fn select(&self, object: &[u8]) -> Vec<u8> {
         let mut selected = b"{}".into();
         for name in self.names.into_iter().flatten() {
@@ -71,7 +77,8 @@ fn append(object: &mut Vec<u8>, name: &str, value: &[u8]) {
     }
 }
 
-/// `None` if the objects differ in their metadata, or in a member that cannot be encoded on its own.
+/// Returns the members in which `new` differs from `old`. Returns `None` if the objects differ in
+/// their metadata, or in a member that cannot be encoded on its own.
 pub fn changed(new: &dyn Object, old: &dyn Object) -> Option<Changed> {
     if new.meta() != old.meta() {
         return None;

@@ -1,7 +1,7 @@
 //! Validates and prepares the metadata that every object has.
 //!
-//! The API server's verbs check for a missing resourceVersion. Follows
-//! `k8s.io/apimachinery/pkg/api/validation/objectmeta.go` and
+//! This module does not check that an update has a resourceVersion; the API server does that.
+//! Follows `k8s.io/apimachinery/pkg/api/validation/objectmeta.go` and
 //! `k8s.io/apiserver/pkg/registry/rest/update.go`.
 
 use std::collections::{BTreeMap, HashSet};
@@ -25,14 +25,15 @@ pub const ANNOTATIONS_MAX: usize = 256 * 1024;
 pub enum NameRule {
     DnsSubdomain,
     DnsLabel,
-    /// Begins with a letter.
+    /// A DNS label that begins with a letter.
     Dns1035Label,
     PathSegment,
-    /// An IP address in canonical form (IPAddress).
+    /// An IP address in canonical form, which is the name of an IPAddress.
     Ip,
 }
 
 impl NameRule {
+    /// Returns a message for each way in which `name` breaks this rule.
     fn faults(self, name: &str) -> names::Problems {
         match self {
             NameRule::DnsSubdomain => names::dns_subdomain(name),
@@ -82,7 +83,7 @@ pub fn validate(meta: &ObjectMeta, rule: NameRule, namespaced: bool) -> FieldErr
         (false, Some(_)) => errors.forbidden(&namespace_at, "not allowed on this type"),
         (false, None) => {}
     }
-    shared(&mut errors, meta, &at);
+    validate_common(&mut errors, meta, &at);
     errors.into_errors()
 }
 
@@ -135,12 +136,12 @@ pub fn validate_update(new: &ObjectMeta, old: &ObjectMeta) -> FieldErrors {
         &new.deletion_grace_period_seconds,
         &old.deletion_grace_period_seconds,
     );
-    shared(&mut errors, new, &at);
+    validate_common(&mut errors, new, &at);
     errors.into_errors()
 }
 
 /// Copies the server-managed fields from `old`, and the UID if the client omitted it.
-pub fn carry(new: &mut ObjectMeta, old: &ObjectMeta) {
+pub fn keep_server_fields(new: &mut ObjectMeta, old: &ObjectMeta) {
     if text(&new.uid).is_none() {
         new.uid.clone_from(&old.uid);
     }
@@ -175,7 +176,7 @@ pub fn dedup_owners(meta: &mut ObjectMeta) -> Option<String> {
 }
 
 /// Restores the metadata that a writer of the status may not change. Upstream: `ResetObjectMetaForStatus`.
-pub fn keep_for_status(new: &mut ObjectMeta, old: &ObjectMeta) {
+pub fn reset_for_status_update(new: &mut ObjectMeta, old: &ObjectMeta) {
     new.labels.clone_from(&old.labels);
     new.annotations.clone_from(&old.annotations);
     new.finalizers.clone_from(&old.finalizers);
@@ -197,7 +198,8 @@ pub fn same(a: &ObjectMeta, b: &ObjectMeta) -> bool {
     )
 }
 
-fn shared(errors: &mut ErrorList, meta: &ObjectMeta, at: &At) {
+/// Runs the checks that apply to both create and update.
+fn validate_common(errors: &mut ErrorList, meta: &ObjectMeta, at: &At) {
     if let Some(generation) = meta.generation {
         errors.not_negative(&at.child("generation"), generation);
     }
@@ -220,11 +222,11 @@ pub fn annotations(errors: &mut ErrorList, set: &BTreeMap<String, String>, at: &
     let mut size = 0;
     for (key, value) in set {
         // Keys are compared without case, as upstream does.
-        let upper = key.bytes().any(|byte| byte.is_ascii_uppercase());
+        let has_uppercase = key.bytes().any(|byte| byte.is_ascii_uppercase());
         errors.faults(
             at,
             key,
-            if upper {
+            if has_uppercase {
                 names::qualified_name(&key.to_lowercase())
             } else {
                 names::qualified_name(key)
@@ -323,6 +325,8 @@ pub fn namespace_finalizer(errors: &mut ErrorList, name: &str, at: &At) {
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
@@ -469,7 +473,7 @@ mod tests {
             ),
         ] {
             let mut new = meta(given.clone());
-            carry(&mut new, &old);
+            keep_server_fields(&mut new, &old);
             assert_eq!(validate_update(&new, &old).message(), want, "{given}");
         }
     }

@@ -1,4 +1,5 @@
-//! The rules of field ownership that depend on the kind. The general ones are in `caravel_schema::managed`.
+//! The rules for managedFields (server-side apply) that depend on the kind. The general rules are
+//! in `caravel_schema::managed`.
 
 use caravel_api::ResourceType;
 use caravel_schema::managed::{BEFORE_FIRST_APPLY, Scope};
@@ -11,7 +12,7 @@ pub fn scope(resource_type: &ResourceType, subresource: &str) -> Scope {
     let kind = built_in_kind(resource_type);
     Scope::Except(match (kind, subresource) {
         (_, "ephemeralcontainers") => return Scope::Only(&["spec.ephemeralContainers"]),
-        (_, "resize") => return Scope::Only(RESIZED),
+        (_, "resize") => return Scope::Only(RESIZE_FIELDS),
         (_, "approval") => &["spec", "status.certificate"],
         ("CertificateSigningRequest", "status") => &["spec", "status.conditions"],
         ("CertificateSigningRequest", _) => &["spec", "status"],
@@ -21,7 +22,7 @@ pub fn scope(resource_type: &ResourceType, subresource: &str) -> Scope {
             "metadata.deletionTimestamp",
             "metadata.ownerReferences",
         ],
-        (_, "status") if KEEP_METADATA.contains(&kind) => &["spec", "metadata"],
+        (_, "status") if STATUS_KEEPS_METADATA.contains(&kind) => &["spec", "metadata"],
         (_, "status") => &["spec"],
         _ if resource_type.subresource("status").is_some() => &["status"],
         _ => &[],
@@ -37,7 +38,8 @@ fn built_in_kind(resource_type: &ResourceType) -> &str {
     }
 }
 
-const RESIZED: &[&str] = &[
+/// The fields of a pod that its `resize` subresource can own.
+const RESIZE_FIELDS: &[&str] = &[
     "spec.containers.resources",
     "spec.containers.resizePolicy",
     "spec.initContainers.resources",
@@ -46,7 +48,7 @@ const RESIZED: &[&str] = &[
 ];
 
 /// The kinds whose status updates cannot change metadata. `""` stands for custom resources.
-const KEEP_METADATA: &[&str] = &[
+const STATUS_KEEPS_METADATA: &[&str] = &[
     "",
     "APIService",
     "DeviceTaintRule",
@@ -58,15 +60,16 @@ const KEEP_METADATA: &[&str] = &[
     "VolumeAttachment",
 ];
 
-/// The fields of one kind that the server sets. Releases up to 0.5.0 recorded the object's creator
-/// as their owner, and `before_apply` corrects that.
+/// The fields of one kind that the server sets, such as a Service's `clusterIP`. Releases up to
+/// 0.5.0 wrongly recorded the object's creator as their owner, so the creator's next apply, which
+/// omits them, would delete them. `before_apply` removes that ownership.
 struct ServerSet {
     kind: &'static str,
-    /// A manager that owns all of these paths was recorded by such a release. A path consists of
-    /// FieldsV1 keys, separated by spaces.
+    /// The paths by which such a wrong record is recognised: its field manager owns all of them. A
+    /// path consists of FieldsV1 keys, separated by spaces.
     evidence: &'static [&'static str],
-    /// Further paths that such a manager loses, along with `evidence`. `*` stands for every item of
-    /// a list.
+    /// Further paths that are removed from such a record, along with `evidence`. `*` stands for
+    /// every item of a list.
     others: &'static [&'static str],
 }
 
@@ -142,14 +145,15 @@ const SERVER_SET: &[ServerSet] = &[
 pub fn before_apply(resource_type: &ResourceType, live: &mut Value, applied: &Value) {
     let kind = built_in_kind(resource_type);
     if kind == "APIService" {
-        aggregation::yield_fields(live, applied);
+        aggregation::release_api_server_fields(live, applied);
     }
-    let Some(set) = SERVER_SET.iter().find(|set| set.kind == kind) else {
+    let Some(server_set) = SERVER_SET.iter().find(|server_set| server_set.kind == kind) else {
         return;
     };
     let entries = live.pointer_mut("/metadata/managedFields");
     for entry in entries.and_then(Value::as_array_mut).into_iter().flatten() {
-        // That manager owns everything on Kubernetes too.
+        // The manager `before-first-apply` owns the fields that the server set on Kubernetes too,
+        // so its record is correct.
         if entry["manager"] == BEFORE_FIRST_APPLY {
             continue;
         }
@@ -157,8 +161,8 @@ pub fn before_apply(resource_type: &ResourceType, live: &mut Value, applied: &Va
             continue;
         };
         let owns = |path: &&str| path.split(' ').try_fold(&*fields, Value::get).is_some();
-        if set.evidence.iter().all(owns) {
-            for path in set.evidence.iter().chain(set.others) {
+        if server_set.evidence.iter().all(owns) {
+            for path in server_set.evidence.iter().chain(server_set.others) {
                 disown(fields, path);
             }
         }

@@ -27,8 +27,9 @@ use crate::strategy::{Grace, Strategy, Subresource};
 /// argument must be of this kind, as `decode` returns it. Any other causes a panic.
 #[allow(clippy::wrong_self_convention)]
 pub trait Resource: Send + Sync {
-    /// Clones `object` if it has this kind's Rust type. It spares the caller from instantiating
-    /// [`Object`] for that type again.
+    /// Clones `object` if it has this kind's Rust type. A caller could coerce the value to
+    /// [`Object`] itself, but its crate would then compile that trait's generic methods a second
+    /// time.
     fn copy_of(&self, _object: &dyn std::any::Any) -> Option<Box<dyn Object>> {
         None
     }
@@ -37,20 +38,24 @@ pub trait Resource: Send + Sync {
     /// Decodes a request's JSON body in this API version. The result is normalised, but not
     /// defaulted.
     fn decode(&self, body: &[u8]) -> Result<Box<dyn Object>, DecodeError>;
-    /// As [`decode`](Self::decode), in one pass. `None` for a body that is unusual, large or invalid, or that would cause a warning.
+    /// Like [`decode`](Self::decode), but faster, because it reads the body only once. Returns
+    /// `None` for a body that is unusual, large or invalid, or that would cause a warning. The
+    /// caller must then use `decode`.
     fn decode_single_pass(&self, _source: &mut dyn Source<'_>) -> Option<Box<dyn Object>> {
         None
     }
-    /// As [`decode`](Self::decode), from a value (a patch's result).
+    /// Like [`decode`](Self::decode), for a JSON value, such as the result of a patch.
     fn from_value(&self, value: Value) -> Result<Box<dyn Object>, DecodeError>;
     /// Decodes and normalises stored JSON, which is in the storage version.
     fn decode_stored(&self, json: &[u8]) -> Result<Box<dyn Object>, DecodeError>;
-    /// Returns the same result as decoding `json`, which must be the encoding of `object`. It
-    /// reuses `object` if that has this kind's type and the round trip would not change it.
+    /// Returns the same result as decoding `json`, which must be the encoding of `object`. To save
+    /// that work, it returns `object` itself if that has this kind's Rust type, and if encoding and
+    /// decoding would not change it.
     fn adopt(&self, _object: Box<dyn Object>, json: &[u8]) -> Result<Box<dyn Object>, DecodeError> {
         self.decode(json)
     }
-    /// Returns the store's cached object, or else decodes `json` in the same form: without
+    /// Returns `cached`, the decoded object from the datastore's cache, if it has this kind's Rust
+    /// type. Otherwise it decodes `json` into the form that cached objects have: without
     /// managedFields, and not normalised.
     fn cached_or_decoded(
         &self,
@@ -75,7 +80,9 @@ pub trait Resource: Send + Sync {
     }
     /// Prepares an update of any subresource, or of the object itself if `subresource` is empty.
     fn prepare_update_of(&self, subresource: &str, new: &mut dyn Object, old: &dyn Object) {
-        // Another UID must reach validation, because the write was meant for an earlier object of this name.
+        // A UID that differs from the stored one means that the write was meant for an earlier
+        // object of this name. Preparation may overwrite the metadata, so that UID is put back
+        // afterwards, and validation rejects it.
         let is_other = |uid: &mut String| !uid.is_empty() && Some(&*uid) != old.meta().uid.as_ref();
         let other_uid = new.meta_mut().uid.take_if(is_other);
         match self.subresource(subresource) {
@@ -104,7 +111,7 @@ pub trait Resource: Send + Sync {
     fn validate_meta_update(&self, new: &dyn Object, old: &dyn Object) -> FieldErrors;
     fn warnings(&self, new: &dyn Object, old: Option<&dyn Object>) -> Vec<String>;
     fn grace(&self, object: &dyn Object, requested: Option<i64>) -> Grace;
-    /// See [`Strategy::ORPHANS`].
+    /// See [`Strategy::ORPHANS_BY_DEFAULT`].
     fn orphans(&self) -> bool;
     /// See [`Strategy::DELETION_WARNING`].
     fn deletion_warning(&self) -> &'static str;
@@ -145,11 +152,11 @@ pub trait UpdateStrategy: Sync {
 
 impl<K: Strategy> UpdateStrategy for Subresource<K> {
     fn prepare(&self, new: &mut dyn Object, old: &dyn Object) {
-        (self.prepare)(of_mut(new), of(old));
+        (self.prepare)(downcast_mut(new), downcast(old));
     }
 
     fn validate(&self, new: &dyn Object, old: &dyn Object) -> FieldErrors {
-        (self.validate)(of(new), of(old))
+        (self.validate)(downcast(new), downcast(old))
     }
 }
 
@@ -160,26 +167,28 @@ impl<K> Typed<K> {
     pub const NEW: Self = Typed(PhantomData);
 }
 
-fn of<K: Strategy>(object: &dyn Object) -> &K {
+fn downcast<K: Strategy>(object: &dyn Object) -> &K {
     object
         .typed()
         .expect("a resource is called with objects of its own kind")
 }
 
-fn finalizers<K: Strategy>(meta: &ObjectMeta) -> FieldErrors {
-    if K::ANY_FINALIZER {
+fn validate_finalizers<K: Strategy>(meta: &ObjectMeta) -> FieldErrors {
+    if K::ALLOW_UNQUALIFIED_FINALIZERS {
         FieldErrors::new()
     } else {
         meta::validate_finalizers(meta)
     }
 }
 
-fn of_mut<K: Strategy>(object: &mut dyn Object) -> &mut K {
+fn downcast_mut<K: Strategy>(object: &mut dyn Object) -> &mut K {
     object
         .typed_mut()
         .expect("a resource is called with objects of its own kind")
 }
 
+/// Whether decoding `json`, which is the encoding of `object`, is certain to succeed and to give an
+/// equal object. `amounts` are the object's quantities.
 fn decodes_to_itself(
     object: &dyn Object,
     amounts: &[&Amount],
@@ -251,91 +260,97 @@ impl<K: Strategy> Resource for Typed<K> {
     }
 
     fn normalise(&self, object: &mut dyn Object) {
-        of_mut::<K>(object).normalise();
+        downcast_mut::<K>(object).normalise();
     }
 
     fn encode_stored(&self, object: &dyn Object) -> Vec<u8> {
-        of::<K>(object).to_stored()
+        downcast::<K>(object).to_stored()
     }
 
     fn apply_defaults(&self, object: &mut dyn Object) {
-        of_mut::<K>(object).apply_defaults();
+        downcast_mut::<K>(object).apply_defaults();
     }
 
     fn prepare_create(&self, object: &mut dyn Object) {
-        let object = of_mut::<K>(object);
+        let object = downcast_mut::<K>(object);
         let meta = object.metadata_mut();
         meta.deletion_timestamp = None;
         meta.deletion_grace_period_seconds = None;
         meta.self_link = None;
-        // A kind without generations keeps the one that its creator sent.
-        meta.generation = (K::GENERATION.then_some(1)).or(meta.generation.filter(|sent| *sent > 0));
+        // If the kind does not track generations, the object keeps the generation that its creator
+        // sent.
+        meta.generation =
+            (K::TRACKS_GENERATION.then_some(1)).or(meta.generation.filter(|sent| *sent > 0));
         object.prepare_create();
     }
 
     fn prepare_update(&self, new: &mut dyn Object, old: &dyn Object) {
-        let (new, old) = (of_mut::<K>(new), of::<K>(old));
-        meta::carry(new.metadata_mut(), old.metadata());
+        let (new, old) = (downcast_mut::<K>(new), downcast::<K>(old));
+        meta::keep_server_fields(new.metadata_mut(), old.metadata());
         new.prepare_update(old);
-        if new.desired_changed(old) {
+        if new.increments_generation(old) {
             new.metadata_mut().generation = Some(old.metadata().generation.unwrap_or(0) + 1);
         }
     }
 
     fn prepare_status(&self, new: &mut dyn Object, old: &dyn Object) {
-        let (new, old) = (of_mut::<K>(new), of::<K>(old));
-        meta::carry(new.metadata_mut(), old.metadata());
+        let (new, old) = (downcast_mut::<K>(new), downcast::<K>(old));
+        meta::keep_server_fields(new.metadata_mut(), old.metadata());
         new.prepare_status(old);
     }
 
     fn validate(&self, object: &dyn Object) -> FieldErrors {
-        let object = of::<K>(object);
+        let object = downcast::<K>(object);
         let mut errors = meta::validate(
             object.metadata(),
             K::NAME,
             K::resource_type().is_namespaced(),
         );
-        errors.extend(finalizers::<K>(object.metadata()));
+        errors.extend(validate_finalizers::<K>(object.metadata()));
         errors.extend(object.validate());
         errors
     }
 
     fn validate_update(&self, new: &dyn Object, old: &dyn Object) -> FieldErrors {
-        let (new, old) = (of::<K>(new), of::<K>(old));
+        let (new, old) = (downcast::<K>(new), downcast::<K>(old));
         let mut errors = meta::validate_update(new.metadata(), old.metadata());
-        errors.extend(finalizers::<K>(new.metadata()));
+        errors.extend(validate_finalizers::<K>(new.metadata()));
         errors.extend(new.validate_update(old));
         errors
     }
 
     fn validate_status(&self, new: &dyn Object, old: &dyn Object) -> FieldErrors {
-        let (new, old) = (of::<K>(new), of::<K>(old));
+        let (new, old) = (downcast::<K>(new), downcast::<K>(old));
         let mut errors = meta::validate_update(new.metadata(), old.metadata());
-        errors.extend(finalizers::<K>(new.metadata()));
+        errors.extend(validate_finalizers::<K>(new.metadata()));
         errors.extend(new.validate_status(old));
         errors
     }
 
     fn subresource(&self, name: &str) -> Option<&dyn UpdateStrategy> {
-        Some(K::SUBRESOURCES.iter().find(|own| own.name == name)?)
+        Some(
+            K::SUBRESOURCES
+                .iter()
+                .find(|subresource| subresource.name == name)?,
+        )
     }
 
     fn validate_meta_update(&self, new: &dyn Object, old: &dyn Object) -> FieldErrors {
         let mut errors = meta::validate_update(new.meta(), old.meta());
-        errors.extend(finalizers::<K>(new.meta()));
+        errors.extend(validate_finalizers::<K>(new.meta()));
         errors
     }
 
     fn warnings(&self, new: &dyn Object, old: Option<&dyn Object>) -> Vec<String> {
-        of::<K>(new).warnings(old.map(of::<K>))
+        downcast::<K>(new).warnings(old.map(downcast::<K>))
     }
 
     fn grace(&self, object: &dyn Object, requested: Option<i64>) -> Grace {
-        of::<K>(object).grace(requested)
+        downcast::<K>(object).grace(requested)
     }
 
     fn orphans(&self) -> bool {
-        K::ORPHANS
+        K::ORPHANS_BY_DEFAULT
     }
 
     fn deletion_warning(&self) -> &'static str {
@@ -347,7 +362,7 @@ impl<K: Strategy> Resource for Typed<K> {
     }
 
     fn begin_deletion(&self, object: &mut dyn Object) {
-        of_mut::<K>(object).begin_deletion();
+        downcast_mut::<K>(object).begin_deletion();
     }
 
     fn held(&self, object: &dyn Object) -> bool {
@@ -356,7 +371,7 @@ impl<K: Strategy> Resource for Typed<K> {
             .finalizers
             .as_ref()
             .is_some_and(|finalizers| !finalizers.is_empty())
-            || of::<K>(object).held()
+            || downcast::<K>(object).held()
     }
 
     fn field(&self, object: &dyn Object, path: &str) -> Option<String> {
@@ -365,7 +380,7 @@ impl<K: Strategy> Resource for Typed<K> {
             "metadata.namespace" if K::resource_type().is_namespaced() => {
                 Some(object.meta().namespace().to_owned())
             }
-            _ => of::<K>(object).field(path),
+            _ => downcast::<K>(object).field(path),
         }
     }
 
@@ -373,7 +388,7 @@ impl<K: Strategy> Resource for Typed<K> {
         match path {
             "metadata.name" => true,
             "metadata.namespace" => K::resource_type().is_namespaced(),
-            _ => K::FIELDS.contains(&path),
+            _ => K::SELECTABLE_FIELDS.contains(&path),
         }
     }
 
@@ -394,7 +409,7 @@ impl<K: Strategy> Resource for Typed<K> {
     }
 
     fn same(&self, a: &dyn Object, b: &dyn Object) -> bool {
-        let (a, b) = (of::<K>(a), of::<K>(b));
+        let (a, b) = (downcast::<K>(a), downcast::<K>(b));
         if a.metadata() == b.metadata() {
             return a == b;
         }

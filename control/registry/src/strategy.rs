@@ -1,8 +1,8 @@
 //! The [`Strategy`] trait, with which a kind defines its defaults, validation and deletion. Every
 //! method has a default implementation.
 //!
-//! A strategy reads nothing but its arguments. Follows `k8s.io/apiserver/pkg/registry/rest`
-//! (create, update and delete strategies).
+//! A strategy never reads the datastore, so it sees only the objects that it is given. Follows
+//! `k8s.io/apiserver/pkg/registry/rest` (create, update and delete strategies).
 
 use caravel_api::{FieldErrors, Kind};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
@@ -38,11 +38,11 @@ pub trait Strategy: Kind {
     const NAME: NameRule = NameRule::DnsSubdomain;
 
     /// Whether a new object starts with the `metadata.generation` 1.
-    const GENERATION: bool = false;
+    const TRACKS_GENERATION: bool = false;
 
     /// Whether a deletion without a `propagationPolicy` orphans the dependents, as it does for
     /// upstream's oldest kinds.
-    const ORPHANS: bool = false;
+    const ORPHANS_BY_DEFAULT: bool = false;
 
     /// The warning for a deletion without a `propagationPolicy`, or empty for none.
     const DELETION_WARNING: &'static str = "";
@@ -53,30 +53,32 @@ pub trait Strategy: Kind {
     /// Whether a PUT creates the object if it does not exist.
     const ALLOW_CREATE_ON_UPDATE: bool = false;
 
-    /// Whether the object grants access. A PUT with the UID of a deleted one then does not create it again.
+    /// Whether the object grants access, as a Role does. If so, a PUT that has the UID of a deleted
+    /// object fails instead of creating it again, so that a stale copy cannot restore revoked
+    /// access.
     const GRANTS_ACCESS: bool = false;
 
     /// Whether a PUT may omit the resourceVersion, and so replace any version.
     const ALLOW_UNCONDITIONAL_UPDATE: bool = true;
     /// Whether finalizers may lack a domain prefix, as upstream allows for a few kinds.
-    const ANY_FINALIZER: bool = false;
+    const ALLOW_UNQUALIFIED_FINALIZERS: bool = false;
 
     /// Whether decoding keeps empty lists and maps, because the kind embeds JSON in which they are
     /// significant.
-    const KEEPS_EMPTIES: bool = false;
+    const KEEPS_EMPTY_COLLECTIONS: bool = false;
 
-    /// Whether the decoder finds quantities by walking the schema. That is slower than
-    /// [`amounts`](Self::amounts), but misses none.
+    /// Whether the decoder finds the object's quantities by walking the schema, instead of calling
+    /// [`amounts`](Self::amounts). That is slower, but cannot miss a field.
     const QUANTITIES_BY_SCHEMA: bool = false;
 
     /// Fields that a field selector may name beside `metadata.name` and `metadata.namespace`.
-    const FIELDS: &'static [&'static str] = &[];
+    const SELECTABLE_FIELDS: &'static [&'static str] = &[];
 
     const SUBRESOURCES: &'static [Subresource<Self>] = &[];
 
     /// Converts a decoded object to its canonical form: quantities are canonical, and zero values
-    /// that upstream omits are removed. `caravel_schema::equality` handles the differences in
-    /// spelling that clients can still see.
+    /// that upstream omits are removed. Two normalised objects may still write the same value
+    /// differently in JSON; `caravel_schema::equality` compares those.
     fn normalise(&mut self) {}
 
     /// Returns the object's quantities. The decoder rejects the object if one cannot be parsed, as
@@ -102,7 +104,7 @@ pub trait Strategy: Kind {
     }
 
     /// Whether an update increments the generation.
-    fn desired_changed(&self, old: &Self) -> bool {
+    fn increments_generation(&self, old: &Self) -> bool {
         let _ = old;
         false
     }
@@ -174,8 +176,8 @@ pub trait Strategy: Kind {
 /// | `prepare_create` | The status starts empty. |
 /// | `prepare_update` | An update of the object keeps the old status. |
 /// | `prepare_status` | An update of the status keeps the old spec. |
-/// | `desired_changed` | Any change of the spec counts. |
-macro_rules! spec_and_status {
+/// | `increments_generation` | Any change of the spec increments the generation. |
+macro_rules! standard_methods {
     (prepare_create) => {
         fn prepare_create(&mut self) {
             self.status = Some(Default::default());
@@ -193,15 +195,15 @@ macro_rules! spec_and_status {
             }
         }
     };
-    (desired_changed) => {
-        fn desired_changed(&self, old: &Self) -> bool {
+    (increments_generation) => {
+        fn increments_generation(&self, old: &Self) -> bool {
             self.spec != old.spec
         }
     };
     ($first:ident, $($more:ident),+) => {
-        $crate::strategy::spec_and_status!($first);
-        $( $crate::strategy::spec_and_status!($more); )+
+        $crate::strategy::standard_methods!($first);
+        $( $crate::strategy::standard_methods!($more); )+
     };
 }
 
-pub(crate) use spec_and_status;
+pub(crate) use standard_methods;

@@ -1,5 +1,9 @@
-//! Finds the fields of a pod or a workload that Caravel does not honour yet. The API accepts them with a warning, and
-//! `caravel doctor` lists them. `support.tsv` has a verdict for every field; `tests/tidy` checks the table against the schema.
+//! Finds the fields of a pod or a workload that Caravel does not honour yet. The API accepts them
+//! with a warning, and `caravel doctor` lists them.
+//!
+//! `support.tsv` gives every field a *verdict*. Three verdicts mean that the field is unsupported:
+//! `ignored` (the pod runs without it), `blocks` (no node starts the pod) and `fails` (the pod
+//! stops when it needs that volume). `tests/tidy` checks the table against the schema.
 
 use std::fmt;
 use std::sync::LazyLock;
@@ -19,6 +23,7 @@ const MAX_FOUND: usize = 20;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unsupported {
     pub path: String,
+    /// The name of the missing feature, for the warning.
     pub feature: &'static str,
     /// Whether the pod stays Pending. Otherwise it runs without the field.
     pub blocks: bool,
@@ -38,7 +43,9 @@ impl fmt::Display for Unsupported {
     }
 }
 
+/// One field from a row of `support.tsv` or `enforced_since.tsv`.
 struct Rule {
+    /// The type that has the field.
     of: TypeRef<'static>,
     field: &'static str,
     /// The rule matches only values with this prefix.
@@ -47,6 +54,8 @@ struct Rule {
     blocks: bool,
 }
 
+/// Parses the rows of `table` whose second column is one of `verdicts`. In `enforced_since.tsv`,
+/// that column holds a release instead of a verdict, and `feature` is the field's new effect.
 fn rules(table: &'static str, verdicts: &[&str]) -> Vec<Rule> {
     let mut all = Vec::new();
     for line in table.lines() {
@@ -101,7 +110,7 @@ impl NewlyEnforced {
     }
 }
 
-/// Where objects of this kind hold a pod or its template, as a JSON pointer.
+/// Returns the JSON pointer to the pod or pod template within an object of this kind.
 pub fn pod_in(resource_type: &ResourceType) -> Option<&'static str> {
     match (resource_type.group.as_str(), resource_type.kind.as_str()) {
         ("", "Pod") => Some(""),
@@ -131,7 +140,8 @@ pub fn unsupported(resource_type: &ResourceType, object: &Value) -> Vec<Unsuppor
     found.0
 }
 
-/// Whether [`unsupported`] would find nothing in this pod. A test compares it with each row of the table.
+/// Whether [`unsupported`] would find nothing in this pod. This check needs no JSON, but it names
+/// the fields in code, so a test compares it with each row of `support.tsv`.
 pub fn is_supported(pod: &PodSpec) -> bool {
     let is_supported_volume = |volume: &Volume| {
         let mut projections = volume
@@ -205,9 +215,9 @@ mod tests {
     use serde_json::json;
 
     /// A value of `ty` that sets the rule's field somewhere, if that type can contain it.
-    fn using(rule: &Rule, ty: TypeRef<'_>) -> Option<Value> {
+    fn value_that_sets(rule: &Rule, ty: TypeRef<'_>) -> Option<Value> {
         match ty.shape() {
-            Shape::List { .. } => Some(json!([using(rule, ty.item())?])),
+            Shape::List { .. } => Some(json!([value_that_sets(rule, ty.item())?])),
             shape if std::ptr::eq(shape, rule.of.shape()) => {
                 let value = match ty.child(rule.field)?.shape() {
                     Shape::Scalar(Scalar::Boolean) => json!(rule.value == "true"),
@@ -219,14 +229,14 @@ mod tests {
                 Some(json!({rule.field: value}))
             }
             Shape::Struct { fields, .. } => fields.iter().find_map(|field| {
-                Some(json!({&*field.name: using(rule, ty.child(&field.name)?)?}))
+                Some(json!({&*field.name: value_that_sets(rule, ty.child(&field.name)?)?}))
             }),
             _ => None,
         }
     }
 
     #[test]
-    fn the_typed_check_knows_every_row() {
+    fn is_supported_rejects_every_unsupported_field() {
         let passes = |spec: &Value| {
             let pod = crate::resource(Pod::resource_type())
                 .from_value(json!({"spec": spec}))
@@ -234,7 +244,8 @@ mod tests {
             is_supported(pod.typed::<Pod>().unwrap().spec.as_ref().unwrap())
         };
         let ty = crate::types(Pod::resource_type()).child("spec").unwrap();
-        let mut specs = Vec::from_iter(RULES.iter().filter_map(|rule| using(rule, ty)));
+        let mut specs = Vec::from_iter(RULES.iter().filter_map(|rule| value_that_sets(rule, ty)));
+        // Every rule is about a field of a pod, except the one for a Job's `scheduling`.
         assert_eq!(specs.len(), RULES.len() - 1);
         specs.retain(passes);
         assert!(specs.is_empty(), "{specs:?}");
@@ -260,7 +271,7 @@ mod tests {
     fn the_api_warns_of_every_row_and_nodes_block_the_same_rows() {
         let mut tried = 0;
         for rule in rules(SUPPORT, &["ignored", "blocks"]) {
-            let Some(spec) = using(
+            let Some(spec) = value_that_sets(
                 &rule,
                 crate::types(Pod::resource_type()).child("spec").unwrap(),
             ) else {
@@ -279,7 +290,7 @@ mod tests {
             assert_eq!(by_node.is_some(), rule.blocks, "{spec}");
             tried += 1;
         }
-        // All but a Job's `scheduling` are fields of a pod.
+        // Every rule is about a field of a pod, except the one for a Job's `scheduling`.
         assert_eq!(tried, rules(SUPPORT, &["ignored", "blocks"]).len() - 1);
     }
 }

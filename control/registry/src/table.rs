@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// The strategies of each API group.
-static PARTS: &[&[&dyn Resource]] = &[
+static GROUPS: &[&[&dyn Resource]] = &[
     core::RESOURCES,
     events::RESOURCES,
     coordination::RESOURCES,
@@ -39,15 +39,15 @@ pub fn resource(resource_type: &ResourceType) -> &dyn Resource {
         .expect("every stored kind has a strategy; a test compares the two tables")
 }
 
-/// As [`resource`], `None` for kinds that are not stored.
+/// Like [`resource`], but returns `None` for a kind that is not stored.
 pub fn resource_for(resource_type: &ResourceType) -> Option<&dyn Resource> {
     if let Some(rules) = extension::custom::rules(resource_type) {
         return Some(rules);
     }
     let resource_type = resource_type.typed_version();
-    PARTS
+    GROUPS
         .iter()
-        .flat_map(|part| part.iter().copied())
+        .flat_map(|group| group.iter().copied())
         .find(|resource| resource.serves(resource_type))
 }
 

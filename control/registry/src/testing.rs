@@ -1,4 +1,5 @@
-//! Table tests of a kind's strategy: a valid object, a JSON merge patch, and the error that the result gets.
+//! Helpers for table tests of a kind's strategy. Each case applies a JSON merge patch to a valid
+//! base object, and checks the errors or the stored result of writing it.
 
 use caravel_api::{FieldErrors, KINDS};
 use serde_json::Value;
@@ -13,7 +14,7 @@ pub enum Write {
     Status,
 }
 
-fn rules(kind: &str) -> &'static dyn Resource {
+fn strategy(kind: &str) -> &'static dyn Resource {
     crate::resource(
         KINDS
             .iter()
@@ -23,13 +24,15 @@ fn rules(kind: &str) -> &'static dyn Resource {
 }
 
 pub fn decoded(kind: &str, object: &Value) -> Box<dyn Object> {
-    rules(kind).decode(object.to_string().as_bytes()).unwrap()
+    strategy(kind)
+        .decode(object.to_string().as_bytes())
+        .unwrap()
 }
 
 /// The object, decoded and defaulted.
 pub fn defaulted(kind: &str, object: &Value) -> Box<dyn Object> {
     let mut object = decoded(kind, object);
-    rules(kind).apply_defaults(&mut *object);
+    strategy(kind).apply_defaults(&mut *object);
     object
 }
 
@@ -50,45 +53,48 @@ fn merge(into: &mut Value, patch: &Value) {
     }
 }
 
-fn written(
+fn prepare_and_validate(
     kind: &str,
     base: &Value,
     write: Write,
     patch: &Value,
 ) -> (Box<dyn Object>, FieldErrors) {
-    let (rules, old) = (rules(kind), defaulted(kind, base));
+    let (strategy, old) = (strategy(kind), defaulted(kind, base));
     let mut new = defaulted(kind, &patched(base, patch));
     let errors = match write {
         Write::Create => {
-            rules.prepare_create(&mut *new);
-            rules.validate(&*new)
+            strategy.prepare_create(&mut *new);
+            strategy.validate(&*new)
         }
         Write::Update => {
-            rules.prepare_update(&mut *new, &*old);
-            rules.validate_update(&*new, &*old)
+            strategy.prepare_update(&mut *new, &*old);
+            strategy.validate_update(&*new, &*old)
         }
         Write::Status => {
-            rules.prepare_status(&mut *new, &*old);
-            rules.validate_status(&*new, &*old)
+            strategy.prepare_status(&mut *new, &*old);
+            strategy.validate_status(&*new, &*old)
         }
     };
     (new, errors)
 }
 
-/// Each case's error message contains its text; an empty text means that the write is valid.
+/// Checks the errors of each case. A case consists of the request, a merge patch of `base`, and a
+/// part of the expected error message, which is empty if the write must be valid.
 pub fn assert_errors(kind: &str, base: &Value, cases: &[(Write, Value, &str)]) {
     for (write, patch, expected) in cases {
-        let (_, errors) = written(kind, base, *write, patch);
+        let (_, errors) = prepare_and_validate(kind, base, *write, patch);
         let message = errors.message();
         let fits = errors.is_empty() == expected.is_empty() && message.contains(expected);
         assert!(fits, "{kind} with {patch}: {message}");
     }
 }
 
-/// For each case, the prepared object has this value at this JSON pointer. `null` means that it has none.
+/// Checks the object that each case would store. A case consists of the request, a merge patch of
+/// `base`, a JSON pointer, and the value that is expected there, which is `null` for an absent
+/// field.
 pub fn assert_stored(kind: &str, base: &Value, cases: &[(Write, Value, &str, Value)]) {
     for (write, patch, pointer, expected) in cases {
-        let (new, errors) = written(kind, base, *write, patch);
+        let (new, errors) = prepare_and_validate(kind, base, *write, patch);
         assert!(
             errors.is_empty(),
             "{kind} with {patch}: {}",

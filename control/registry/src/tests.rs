@@ -1,5 +1,9 @@
-//! Tests of the objects that strategies store, in cases where `make twin` shows that Kubernetes
-//! stores the same.
+//! Tests of what the strategies store and refuse in rare cases. `make twin`, which sends the same
+//! requests to Caravel and to Kubernetes, shows that Kubernetes behaves the same.
+//!
+//! Each case begins with the request and a JSON merge patch of a base object. For `assert_errors`,
+//! a part of the error follows, which is empty if the write is valid. For `assert_stored`, a JSON
+//! pointer and the value that is stored there follow; `NONE` means that the field is absent.
 
 use serde_json::{Value, json};
 
@@ -29,11 +33,11 @@ fn claims() {
     // Earlier releases stored such a claim without `dataSource`.
     assert_errors("PersistentVolumeClaim", &patched(&claim, &json!({"spec": {"dataSourceRef": foreign}})), &[(Update, json!({}), "")]);
     let annotated = patched(&claim, &json!({"metadata": {"annotations": {"volume.beta.kubernetes.io/storage-class": "a"}}}));
-    let moved = |class: Value| json!({"metadata": {"annotations": null}, "spec": {"storageClassName": class}});
+    let moved_to_field = |class: Value| json!({"metadata": {"annotations": null}, "spec": {"storageClassName": class}});
     assert_errors("PersistentVolumeClaim", &annotated, &[
-        (Update, moved(json!("a")), ""),
-        (Update, moved(json!("b")), "immutable"),
-        (Update, moved(NONE), "immutable"),
+        (Update, moved_to_field(json!("a")), ""),
+        (Update, moved_to_field(json!("b")), "immutable"),
+        (Update, moved_to_field(NONE), "immutable"),
     ]);
 }
 
@@ -92,8 +96,8 @@ fn dropped_fields() {
         (Update, topology, "/endpoints/0/deprecatedTopology", NONE),
         (Create, json!({"ports": [{"port": 0}]}), "/ports/0/port", json!(0)),
     ]);
-    let alias = json!({"spec": {"type": "ExternalName", "externalName": "e.com", "ports": [{"port": 80}]}});
-    assert_stored("Service", &namespaced(alias), &[
+    let external_name = json!({"spec": {"type": "ExternalName", "externalName": "e.com", "ports": [{"port": 80}]}});
+    assert_stored("Service", &namespaced(external_name), &[
         (Update, json!({"spec": {"internalTrafficPolicy": "Local"}}), "/spec/internalTrafficPolicy", NONE),
         (Update, json!({"spec": {"type": "ClusterIP"}}), "/spec/externalName", json!("e.com")),
     ]);
@@ -128,19 +132,19 @@ fn rare_updates_that_kubernetes_accepts() {
 
 #[test]
 #[rustfmt::skip]
-fn a_suspended_job_that_never_started_may_be_placed_elsewhere() {
+fn a_suspended_job_that_never_started_may_change_its_node_selector() {
     let labels = json!({"a": "b"});
     let pod = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]});
     let spec = json!({"suspend": true, "manualSelector": true, "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
     let job = |status: Value| namespaced(json!({"spec": spec, "status": status}));
-    let placed = || json!({"spec": {"template": {"spec": {"nodeSelector": labels}}}});
-    assert_errors("Job", &job(json!({"active": 1})), &[(Update, placed(), "")]);
-    assert_errors("Job", &job(json!({"active": 1, "startTime": "2020-01-01T00:00:00Z"})), &[(Update, placed(), "immutable")]);
+    let with_node_selector = || json!({"spec": {"template": {"spec": {"nodeSelector": labels}}}});
+    assert_errors("Job", &job(json!({"active": 1})), &[(Update, with_node_selector(), "")]);
+    assert_errors("Job", &job(json!({"active": 1, "startTime": "2020-01-01T00:00:00Z"})), &[(Update, with_node_selector(), "immutable")]);
 }
 
 #[test]
 #[rustfmt::skip]
-fn a_status_keeps_or_defaults_the_metadata_of_some_kinds() {
+fn a_status_update_keeps_or_defaults_the_metadata_of_some_kinds() {
     let labelled = || json!({"metadata": {"labels": {"a": "b"}}});
     assert_stored("ValidatingAdmissionPolicy", &json!({"metadata": {"name": "a"}}), &[(Status, labelled(), "/metadata/labels", NONE)]);
     assert_stored("FlowSchema", &json!({"metadata": {"name": "a"}}), &[(Status, json!({"metadata": {"generateName": "a"}}), "/metadata/generateName", NONE)]);

@@ -1,8 +1,10 @@
 //! Warnings about writes that Kubernetes refuses, and that Caravel accepts because one of its releases did.
 //!
-//! A check belongs here instead of in the kind's validation unless the write is a security hole or loses data. The checks see the
-//! object as it was sent, before the defaults replace an empty string and the strategy resets a field.
-//! `docs/reference/differences.md` lists them.
+//! Such a write is *tolerated*: refusing it now would break manifests that work today. A missing
+//! check is therefore added here instead of to the kind's validation, unless the write is a
+//! security hole or loses data. The checks see the object as it was sent, before the defaults
+//! replace an empty string and the strategy resets a field. `docs/reference/differences.md` lists
+//! them.
 
 mod admission;
 mod network;
@@ -25,7 +27,8 @@ use crate::validation::error_list::{At, ErrorList};
 
 const SPEC: At = At::Member(&At::Root, "spec");
 const STATUS: At = At::Member(&At::Root, "status");
-/// A response's headers must stay small.
+/// The maximum number of warnings about one write. They are sent as response headers, which must
+/// stay small.
 const MAX_WARNINGS: usize = 10;
 
 /// Formats the warning for a tolerated write. `fault` names the field and the problem.

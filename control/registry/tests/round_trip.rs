@@ -11,45 +11,49 @@ fn all_samples() -> Vec<(&'static str, &'static str, Value)> {
     samples::all_samples(&rcgen::KeyPair::generate().unwrap())
 }
 
-fn resource_type(api_version: &str, kind: &str) -> &'static dyn Resource {
+fn strategy_of(api_version: &str, kind: &str) -> &'static dyn Resource {
     resource(caravel_api::kinds::by_api_version(api_version, kind).unwrap())
 }
 
 #[test]
 fn every_kind_reads_back_as_it_was_written() {
     for (api_version, kind, sample) in all_samples() {
-        let rules = resource_type(api_version, kind);
-        let mut first = rules
+        let strategy = strategy_of(api_version, kind);
+        let mut first = strategy
             .from_value(sample)
             .unwrap_or_else(|error| panic!("{kind}: {error}"));
-        rules.apply_defaults(&mut *first);
-        rules.prepare_create(&mut *first);
+        strategy.apply_defaults(&mut *first);
+        strategy.prepare_create(&mut *first);
         assert_eq!(
-            rules.validate(&*first).message(),
+            strategy.validate(&*first).message(),
             "[]",
             "{api_version} {kind}"
         );
-        let stored = rules.encode_stored(&*first);
-        let mut again = rules.decode_stored(&stored).unwrap();
+        let stored = strategy.encode_stored(&*first);
+        let mut again = strategy.decode_stored(&stored).unwrap();
         assert!(
-            rules.same(&*first, &*again),
+            strategy.same(&*first, &*again),
             "{kind}: {} != {}",
             first.to_value(),
             again.to_value()
         );
-        rules.apply_defaults(&mut *again);
-        assert_eq!(rules.encode_stored(&*again), stored, "{api_version} {kind}");
-
-        let mut written = rules.decode(&first.to_vec()).unwrap();
-        rules.apply_defaults(&mut *written);
-        rules.prepare_update(&mut *written, &*first);
+        strategy.apply_defaults(&mut *again);
         assert_eq!(
-            rules.validate_update(&*written, &*first).message(),
+            strategy.encode_stored(&*again),
+            stored,
+            "{api_version} {kind}"
+        );
+
+        let mut written = strategy.decode(&first.to_vec()).unwrap();
+        strategy.apply_defaults(&mut *written);
+        strategy.prepare_update(&mut *written, &*first);
+        assert_eq!(
+            strategy.validate_update(&*written, &*first).message(),
             "[]",
             "{api_version} {kind}"
         );
         assert!(
-            rules.same(&*written, &*first),
+            strategy.same(&*written, &*first),
             "{kind}: {} != {}",
             written.to_value(),
             first.to_value()
@@ -59,10 +63,10 @@ fn every_kind_reads_back_as_it_was_written() {
 
 #[test]
 fn every_kind_has_a_sample() {
-    let typed = |resource_type: &&caravel_api::ResourceType| {
+    let has_own_rust_type = |resource_type: &&caravel_api::ResourceType| {
         resource_type.is_stored() && resource_type.conversion.is_none()
     };
-    for resource_type in caravel_api::KINDS.iter().copied().filter(typed) {
+    for resource_type in caravel_api::KINDS.iter().copied().filter(has_own_rust_type) {
         assert!(
             all_samples()
                 .iter()

@@ -1,4 +1,5 @@
-//! ValidatingAdmissionPolicyBinding and MutatingAdmissionPolicyBinding.
+//! Defaults and validation of ValidatingAdmissionPolicyBindings and
+//! MutatingAdmissionPolicyBindings.
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::admissionregistration::v1::{
@@ -6,14 +7,14 @@ use k8s_openapi::api::admissionregistration::v1::{
 };
 
 use super::matching;
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::{validation::labels, validation::names};
 
 const SPEC: At<'static> = At::Member(&At::Root, "spec");
 
 impl Strategy for ValidatingAdmissionPolicyBinding {
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
     const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     fn apply_defaults(&mut self) {
@@ -23,7 +24,7 @@ impl Strategy for ValidatingAdmissionPolicyBinding {
             .for_each(matching::apply_defaults);
     }
 
-    spec_and_status!(desired_changed);
+    standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
         let spec = &self.spec;
@@ -56,7 +57,7 @@ impl Strategy for ValidatingAdmissionPolicyBinding {
 }
 
 impl Strategy for MutatingAdmissionPolicyBinding {
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
     const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     fn apply_defaults(&mut self) {
@@ -66,7 +67,7 @@ impl Strategy for MutatingAdmissionPolicyBinding {
             .for_each(matching::apply_defaults);
     }
 
-    spec_and_status!(desired_changed);
+    standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
         let spec = self.spec.clone().unwrap_or_default();

@@ -46,7 +46,15 @@ fn object<const N: usize>(fields: [(&str, Type); N]) -> Type {
 }
 
 fn request() -> Type {
-    let named = |last| object([("group", STRING), ("version", STRING), (last, STRING)]);
+    let group_version_and = |third_field| {
+        object([
+            ("group", STRING),
+            ("version", STRING),
+            (third_field, STRING),
+        ])
+    };
+    // The last argument of a list or map type is its maximum size, which is only used to estimate
+    // costs.
     let strings = Type::List(STRING.into(), 1);
     let user = object([
         ("username", STRING),
@@ -55,11 +63,11 @@ fn request() -> Type {
         ("extra", Type::Map("string", strings.into(), 1)),
     ]);
     object([
-        ("kind", named("kind")),
-        ("resource", named("resource")),
+        ("kind", group_version_and("kind")),
+        ("resource", group_version_and("resource")),
         ("subResource", STRING),
-        ("requestKind", named("kind")),
-        ("requestResource", named("resource")),
+        ("requestKind", group_version_and("kind")),
+        ("requestResource", group_version_and("resource")),
         ("requestSubResource", STRING),
         ("name", STRING),
         ("namespace", STRING),
@@ -140,6 +148,8 @@ impl Environment {
                 ("from", STRING),
                 ("value", Type::DYN),
             ]);
+            // A name that ends with `{}` declares a type that an expression may construct, as in
+            // `Object{spec: ...}`.
             declared.extend([("Object{}", Type::DYN), ("JSONPatch{}", operation)]);
         }
 

@@ -11,7 +11,8 @@ use crate::validation::error_list::{At, ErrorList, default_text};
 use crate::{validation::labels, validation::names};
 
 pub(super) const OPERATIONS: &[&str] = &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
-/// A deletion has no object to mutate.
+/// The operations that a mutating policy may match. `DELETE` is absent, because a deletion has no
+/// object to mutate.
 pub(super) const MUTATING_OPERATIONS: &[&str] = &["*", "CONNECT", "CREATE", "UPDATE"];
 const MAX_CONDITIONS: usize = 64;
 
@@ -28,11 +29,13 @@ pub(super) fn apply_defaults(resources: &mut MatchResources) {
     }
 }
 
-/// `rules` is the name of the field that holds the rules.
+/// Validates the rules and selectors. `rules_field` is the name that the list of rules has in error
+/// paths, which differs between webhooks and policies. `operations` are the operations that a rule
+/// may name.
 pub(super) fn validate(
     errors: &mut ErrorList,
     resources: &MatchResources,
-    rules: &str,
+    rules_field: &str,
     operations: &[&str],
     at: &At,
 ) {
@@ -50,7 +53,7 @@ pub(super) fn validate(
         }
     }
     for (field, list, operations) in [
-        (rules, &resources.resource_rules, operations),
+        (rules_field, &resources.resource_rules, operations),
         (
             "excludeResourceRules",
             &resources.exclude_resource_rules,
@@ -64,7 +67,7 @@ pub(super) fn validate(
 }
 
 fn rule(errors: &mut ErrorList, rule: &NamedRuleWithOperations, operations: &[&str], at: &At) {
-    for (field, values, others) in [
+    for (field, values, description) in [
         ("operations", &rule.operations, "operations"),
         ("apiGroups", &rule.api_groups, "API groups"),
         ("apiVersions", &rule.api_versions, "API versions"),
@@ -76,7 +79,7 @@ fn rule(errors: &mut ErrorList, rule: &NamedRuleWithOperations, operations: &[&s
             errors.invalid(
                 &at,
                 values,
-                format!("if '*' is present, must not specify other {others}"),
+                format!("if '*' is present, must not specify other {description}"),
             );
         }
         for (index, value) in values.iter().enumerate() {
@@ -106,7 +109,8 @@ fn rule(errors: &mut ErrorList, rule: &NamedRuleWithOperations, operations: &[&s
     }
 }
 
-/// An entry may not follow a wildcard that covers it.
+/// Validates the `resources` of a rule. An entry may not come after a wildcard that covers it, such
+/// as `pods/exec` after `pods/*`.
 fn resources(errors: &mut ErrorList, resources: &[String], at: &At) {
     if resources.is_empty() {
         errors.required(at, "");

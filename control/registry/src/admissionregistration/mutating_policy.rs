@@ -1,4 +1,4 @@
-//! MutatingAdmissionPolicy.
+//! Defaults and validation of MutatingAdmissionPolicies.
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::admissionregistration::v1::{
@@ -9,11 +9,11 @@ use super::expression::{Environment, Purpose};
 use super::matching;
 use super::policy::Shared;
 use crate::extension::blocking::blocking;
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, default_text};
 
 impl Strategy for MutatingAdmissionPolicy {
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
     const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     fn apply_defaults(&mut self) {
@@ -24,7 +24,7 @@ impl Strategy for MutatingAdmissionPolicy {
             .for_each(matching::apply_defaults);
     }
 
-    spec_and_status!(desired_changed);
+    standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
         blocking(|| validate(&self.spec.clone().unwrap_or_default()))

@@ -1,4 +1,5 @@
-//! Defaults, validation and type checking of the six kinds, as tables of changes to a valid object.
+//! Tests of the defaults, validation and type checking of webhook configurations, admission
+//! policies and their bindings.
 
 use caravel_api::catalog::Catalog;
 use caravel_api::kinds::by_kind;
@@ -9,7 +10,7 @@ fn rules() -> Value {
     json!([{"operations": ["CREATE"], "apiGroups": ["apps"], "apiVersions": ["v1"], "resources": ["deployments"]}])
 }
 
-/// The object with its defaults, and its errors.
+/// Returns the object with its defaults, and its validation errors, which are empty if it is valid.
 fn created(kind: &str, mut object: Value) -> (Value, String) {
     object["metadata"] = json!({"name": "a"});
     let resource = crate::resource(by_kind("admissionregistration.k8s.io", "v1", kind).unwrap());
@@ -26,6 +27,8 @@ fn created(kind: &str, mut object: Value) -> (Value, String) {
     )
 }
 
+/// Checks each case, which consists of a merge patch of `valid` and a part of the expected error,
+/// or `""` for none. `wrap` builds a whole object around the patched value.
 fn check(kind: &str, wrap: fn(Value) -> Value, valid: &Value, cases: &[(Value, &str)]) {
     assert_eq!(created(kind, wrap(valid.clone())).1, "", "{kind}");
     for (change, expected) in cases {

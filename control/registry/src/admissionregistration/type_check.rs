@@ -1,4 +1,5 @@
-//! Checks a ValidatingAdmissionPolicy against the schemas of the kinds that it names. The result only warns.
+//! Type-checks the CEL expressions of a ValidatingAdmissionPolicy against the schemas of the kinds
+//! that its rules name. A type error is only a warning, and does not make the policy invalid.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -20,6 +21,8 @@ use crate::extension::custom;
 const MAX_KINDS: usize = 10;
 
 pub fn warnings(spec: &ValidatingAdmissionPolicySpec, catalog: &Catalog) -> Vec<ExpressionWarning> {
+    // Each entry has an expression's field path, its source, its purpose, and the errors found so
+    // far.
     let mut expressions = Vec::new();
     for (index, validation) in spec.validations.iter().flatten().enumerate() {
         let at = |field| format!("spec.validations[{index}].{field}");
@@ -43,14 +46,15 @@ pub fn warnings(spec: &ValidatingAdmissionPolicySpec, catalog: &Catalog) -> Vec<
             let named = kind.api_version.as_deref().zip(kind.kind.as_deref());
             let resource_type =
                 named.and_then(|(version, kind)| catalog.by_api_version(version, kind));
-            resource_type.map_or(Type::DYN, |resource_type| of_kind(resource_type))
+            resource_type.map_or(Type::DYN, |resource_type| cel_type_of_kind(resource_type))
         });
         for resource_type in catalog
             .resource_types()
             .filter(|resource_type| is_named(spec, resource_type))
             .take(MAX_KINDS)
         {
-            let mut environment = Environment::typed(of_kind(resource_type), params.clone());
+            let mut environment =
+                Environment::typed(cel_type_of_kind(resource_type), params.clone());
             for variable in spec.variables.iter().flatten() {
                 // A variable that does not compile is declared as `dyn`.
                 let _ = environment.declare(variable);
@@ -90,16 +94,19 @@ fn is_named(spec: &ValidatingAdmissionPolicySpec, resource_type: &ResourceTypeRe
     })
 }
 
-fn of_kind(resource_type: &ResourceType) -> Type {
+fn cel_type_of_kind(resource_type: &ResourceType) -> Type {
     let Some(rules) = custom::rules(resource_type) else {
-        return of_shape(types(resource_type), &mut Vec::new());
+        return cel_type_of_shape(types(resource_type), &mut Vec::new());
     };
-    // A policy can read all of the metadata, whereas a CRD's validation rules can read only the
-    // names.
+    // The CEL type of a custom resource is made for its CRD's validation rules, which can read only
+    // `name` and `generateName` of the metadata. A policy can read all of the metadata, so that
+    // field's type is replaced.
     match (rules.cel_type(), types(resource_type).child("metadata")) {
         (Type::Object(mut fields), Some(metadata)) => {
-            Rc::make_mut(&mut fields)
-                .insert("metadata".to_owned(), of_shape(metadata, &mut Vec::new()));
+            Rc::make_mut(&mut fields).insert(
+                "metadata".to_owned(),
+                cel_type_of_shape(metadata, &mut Vec::new()),
+            );
             Type::Object(fields)
         }
         _ => Type::DYN,
@@ -108,7 +115,7 @@ fn of_kind(resource_type: &ResourceType) -> Type {
 
 /// Converts a schema type to a CEL type. `outer` holds the enclosing types, so that a recursive
 /// reference becomes `dyn`.
-fn of_shape<'a>(ty: TypeRef<'a>, outer: &mut Vec<&'a Shape>) -> Type {
+fn cel_type_of_shape<'a>(ty: TypeRef<'a>, outer: &mut Vec<&'a Shape>) -> Type {
     let shape = ty.shape();
     if outer.iter().any(|known| std::ptr::eq(*known, shape)) {
         return Type::DYN;
@@ -116,7 +123,7 @@ fn of_shape<'a>(ty: TypeRef<'a>, outer: &mut Vec<&'a Shape>) -> Type {
     outer.push(shape);
     let mut child = |name: &str| {
         ty.child(name)
-            .map_or(Type::DYN, |child| of_shape(child, outer))
+            .map_or(Type::DYN, |child| cel_type_of_shape(child, outer))
     };
     let found = match shape {
         Shape::Struct {
@@ -130,7 +137,7 @@ fn of_shape<'a>(ty: TypeRef<'a>, outer: &mut Vec<&'a Shape>) -> Type {
             Type::Object(Rc::new(fields.collect::<BTreeMap<_, _>>()))
         }
         Shape::Map { .. } => Type::Map("string", child("").into(), 1),
-        Shape::List { .. } => Type::List(of_shape(ty.item(), outer).into(), 1),
+        Shape::List { .. } => Type::List(cel_type_of_shape(ty.item(), outer).into(), 1),
         Shape::Scalar(Scalar::String | Scalar::Bytes) => Type::named("string"),
         Shape::Scalar(Scalar::Number) => Type::named("int"),
         Shape::Scalar(Scalar::Boolean) => Type::BOOL,

@@ -1,4 +1,4 @@
-//! ValidatingAdmissionPolicy.
+//! Defaults and validation of ValidatingAdmissionPolicies.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use super::expression::{Environment, Purpose};
 use super::matching;
 use super::policy::Shared;
 use crate::extension::blocking::blocking;
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
 use crate::validation::names;
 
@@ -19,7 +19,7 @@ const MAX_ANNOTATIONS: usize = 20;
 const MAX_ANNOTATION_BYTES: usize = 5 * 1024;
 
 impl Strategy for ValidatingAdmissionPolicy {
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
     const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     fn normalise(&mut self) {
@@ -38,11 +38,11 @@ impl Strategy for ValidatingAdmissionPolicy {
             .for_each(matching::apply_defaults);
     }
 
-    spec_and_status!(prepare_create, prepare_update, desired_changed);
+    standard_methods!(prepare_create, prepare_update, increments_generation);
 
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);
-        crate::meta::keep_for_status(&mut self.metadata, &old.metadata);
+        crate::meta::reset_for_status_update(&mut self.metadata, &old.metadata);
     }
 
     fn validate(&self) -> FieldErrors {

@@ -1,4 +1,4 @@
-//! MutatingWebhookConfiguration and ValidatingWebhookConfiguration.
+//! Defaults and validation of MutatingWebhookConfigurations and ValidatingWebhookConfigurations.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +33,7 @@ macro_rules! apply_defaults {
 }
 
 impl Strategy for MutatingWebhookConfiguration {
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
     const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     fn apply_defaults(&mut self) {
@@ -43,7 +43,7 @@ impl Strategy for MutatingWebhookConfiguration {
         }
     }
 
-    fn desired_changed(&self, old: &Self) -> bool {
+    fn increments_generation(&self, old: &Self) -> bool {
         self.webhooks != old.webhooks
     }
 
@@ -53,7 +53,7 @@ impl Strategy for MutatingWebhookConfiguration {
 }
 
 impl Strategy for ValidatingWebhookConfiguration {
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
     const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     fn apply_defaults(&mut self) {
@@ -62,7 +62,7 @@ impl Strategy for ValidatingWebhookConfiguration {
         }
     }
 
-    fn desired_changed(&self, old: &Self) -> bool {
+    fn increments_generation(&self, old: &Self) -> bool {
         self.webhooks != old.webhooks
     }
 

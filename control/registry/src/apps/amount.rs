@@ -35,8 +35,9 @@ pub fn count_or_percent(errors: &mut ErrorList, value: &IntOrString, at: &At) {
     }
 }
 
-pub fn is_too_much(errors: &mut ErrorList, value: &IntOrString, at: &At) {
-    if matches!(value, IntOrString::String(_)) && amount(value).is_some_and(|share| share > 100) {
+pub fn at_most_100_percent(errors: &mut ErrorList, value: &IntOrString, at: &At) {
+    if matches!(value, IntOrString::String(_)) && amount(value).is_some_and(|percent| percent > 100)
+    {
         errors.invalid(at, json!(value), "must not be greater than 100%");
     }
 }

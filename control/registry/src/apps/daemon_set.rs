@@ -1,4 +1,4 @@
-//! DaemonSets.
+//! Defaults and validation of DaemonSets.
 //!
 //! Follows `pkg/registry/apps/daemonset/strategy.go`, `pkg/apis/apps/v1/defaults.go` and `pkg/apis/apps/validation`.
 
@@ -11,9 +11,9 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 
-use super::amount::{amount, count_or_percent, is_too_much};
+use super::amount::{amount, at_most_100_percent, count_or_percent};
 use crate::core::pod;
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
 use crate::validation::labels;
 
@@ -22,7 +22,7 @@ use crate::validation::labels;
 pub(crate) const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
 impl Strategy for DaemonSet {
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
 
     fn amounts(&self) -> Vec<&Amount> {
         let spec = self.spec.template.spec.as_ref();
@@ -57,7 +57,9 @@ impl Strategy for DaemonSet {
         }
         spec.revision_history_limit.get_or_insert(10);
         pod::defaults::template(&mut spec.template);
-        // Kubernetes adds it when it converts the object, so the writer owns it like a default.
+        // Kubernetes adds this annotation when it converts the request's object, before it records
+        // managedFields. It is set among the defaults here, so that the client's field manager owns
+        // it too.
         if annotation(&self.metadata, TEMPLATE_GENERATION).is_none() {
             set_template_generation(self, 0);
         }
@@ -84,7 +86,7 @@ impl Strategy for DaemonSet {
         set_template_generation(self, template_generation(old));
     }
 
-    spec_and_status!(desired_changed);
+    standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
@@ -223,7 +225,7 @@ fn validate_rolling(errors: &mut ErrorList, rolling: &RollingUpdateDaemonSet, at
     let (unavailable_at, surge_at) = (at.child("maxUnavailable"), at.child("maxSurge"));
     for (value, at) in [(unavailable, &unavailable_at), (surge, &surge_at)] {
         count_or_percent(errors, value, at);
-        is_too_much(errors, value, at);
+        at_most_100_percent(errors, value, at);
     }
     let is_nonzero = |value: &IntOrString| amount(value).unwrap_or(0) != 0;
     match (is_nonzero(unavailable), is_nonzero(surge)) {
@@ -239,6 +241,8 @@ fn validate_rolling(errors: &mut ErrorList, rolling: &RollingUpdateDaemonSet, at
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use crate::{Object, Resource, Typed};
     use serde_json::{Value, json};
@@ -305,14 +309,15 @@ mod tests {
     #[test]
     fn changes_of_the_template_are_counted() {
         let old = set(json!({}));
-        let counts = |object: &dyn Object| {
+        // Returns `metadata.generation`, and the annotation that counts changes of the template.
+        let generations = |object: &dyn Object| {
             let annotations = object.meta().annotations.clone().unwrap();
             (
                 object.meta().generation,
                 annotations[TEMPLATE_GENERATION].clone(),
             )
         };
-        assert_eq!(counts(&*old), (Some(1), "1".to_owned()));
+        assert_eq!(generations(&*old), (Some(1), "1".to_owned()));
         let template = json!({"metadata": {"labels": {"app": "a"}}, "spec": {"containers": [{"name": "c", "image": "x:2"}]}});
         for (spec, want) in [
             (json!({}), (Some(1), "1")),
@@ -321,7 +326,7 @@ mod tests {
         ] {
             let mut new = set(spec);
             SETS.prepare_update(&mut *new, &*old);
-            assert_eq!(counts(&*new), (want.0, want.1.to_owned()));
+            assert_eq!(generations(&*new), (want.0, want.1.to_owned()));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Deployments.
+//! Defaults and validation of Deployments.
 //!
 //! Follows `pkg/registry/apps/deployment/strategy.go`, `pkg/apis/apps/v1/defaults.go` and
 //! `pkg/apis/apps/validation`.
@@ -9,14 +9,14 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 
-use super::amount::{amount, count_or_percent, is_too_much};
+use super::amount::{amount, at_most_100_percent, count_or_percent};
 use super::template;
 use crate::core::pod;
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
 
 impl Strategy for Deployment {
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
 
     fn amounts(&self) -> Vec<&Amount> {
         let spec = self.spec.template.spec.as_ref();
@@ -52,15 +52,17 @@ impl Strategy for Deployment {
             let rolling = strategy
                 .rolling_update
                 .get_or_insert_with(RollingUpdateDeployment::default);
-            rolling.max_unavailable.get_or_insert_with(quarter);
-            rolling.max_surge.get_or_insert_with(quarter);
+            rolling
+                .max_unavailable
+                .get_or_insert_with(twenty_five_percent);
+            rolling.max_surge.get_or_insert_with(twenty_five_percent);
         }
         spec.revision_history_limit.get_or_insert(10);
         spec.progress_deadline_seconds.get_or_insert(600);
         pod::defaults::template(&mut spec.template);
     }
 
-    spec_and_status!(prepare_create, prepare_update);
+    standard_methods!(prepare_create, prepare_update);
 
     fn prepare_status(&mut self, old: &Self) {
         if self.spec != old.spec {
@@ -71,7 +73,7 @@ impl Strategy for Deployment {
 
     /// A change of annotations increments the generation too, because they are copied to the
     /// ReplicaSet.
-    fn desired_changed(&self, old: &Self) -> bool {
+    fn increments_generation(&self, old: &Self) -> bool {
         self.spec != old.spec || self.metadata.annotations != old.metadata.annotations
     }
 
@@ -157,7 +159,7 @@ impl Strategy for Deployment {
     }
 }
 
-fn quarter() -> IntOrString {
+fn twenty_five_percent() -> IntOrString {
     IntOrString::String("25%".to_owned())
 }
 
@@ -165,15 +167,15 @@ fn validate_spec(errors: &mut ErrorList, spec: &DeploymentSpec, at: &At) {
     errors.not_negative(&at.child("replicas"), i64::from(spec.replicas.unwrap_or(0)));
     template::validate(errors, &spec.selector, Some(&spec.template), at);
     validate_strategy(errors, spec, &at.child("strategy"));
-    let ready = spec.min_ready_seconds.unwrap_or(0);
-    errors.not_negative(&at.child("minReadySeconds"), i64::from(ready));
+    let min_ready_seconds = spec.min_ready_seconds.unwrap_or(0);
+    errors.not_negative(&at.child("minReadySeconds"), i64::from(min_ready_seconds));
     if let Some(limit) = spec.revision_history_limit {
         errors.not_negative(&at.child("revisionHistoryLimit"), i64::from(limit));
     }
     if let Some(deadline) = spec.progress_deadline_seconds {
         let at = at.child("progressDeadlineSeconds");
         errors.not_negative(&at, i64::from(deadline));
-        if deadline <= ready {
+        if deadline <= min_ready_seconds {
             errors.invalid(&at, deadline, "must be greater than minReadySeconds");
         }
     }
@@ -213,11 +215,13 @@ fn validate_rolling(errors: &mut ErrorList, rolling: &RollingUpdateDeployment, a
             "may not be 0 when `maxSurge` is 0",
         );
     }
-    is_too_much(errors, unavailable, &unavailable_at);
+    at_most_100_percent(errors, unavailable, &unavailable_at);
 }
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use crate::{Object, Resource, Typed};
     use serde_json::{Value, json};

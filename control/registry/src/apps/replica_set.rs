@@ -1,4 +1,4 @@
-//! ReplicaSets.
+//! Defaults and validation of ReplicaSets.
 //!
 //! Follows `pkg/registry/apps/replicaset/strategy.go` and `pkg/apis/apps/{v1,validation}`.
 
@@ -9,12 +9,12 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
 use super::template;
 use crate::core::pod;
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, drop_zero};
 
 impl Strategy for ReplicaSet {
-    const GENERATION: bool = true;
-    const FIELDS: &'static [&'static str] = &["status.replicas"];
+    const TRACKS_GENERATION: bool = true;
+    const SELECTABLE_FIELDS: &'static [&'static str] = &["status.replicas"];
 
     fn amounts(&self) -> Vec<&Amount> {
         let spec = self
@@ -47,11 +47,11 @@ impl Strategy for ReplicaSet {
         pod::defaults::template(spec.template.get_or_insert_default());
     }
 
-    spec_and_status!(
+    standard_methods!(
         prepare_create,
         prepare_update,
         prepare_status,
-        desired_changed
+        increments_generation
     );
 
     fn validate(&self) -> FieldErrors {

@@ -1,4 +1,4 @@
-//! StatefulSets.
+//! Defaults and validation of StatefulSets.
 //!
 //! Follows `pkg/registry/apps/statefulset/strategy.go`, `pkg/apis/apps/v1/defaults.go` and `pkg/apis/apps/validation`.
 
@@ -11,10 +11,10 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 
-use super::amount::{amount, count_or_percent, is_too_much};
+use super::amount::{amount, at_most_100_percent, count_or_percent};
 use crate::core::pod;
 use crate::storage::claim;
-use crate::strategy::{NameRule, Strategy, spec_and_status};
+use crate::strategy::{NameRule, Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
 use crate::validation::labels;
 use crate::validation::names;
@@ -22,7 +22,7 @@ use crate::validation::names;
 impl Strategy for StatefulSet {
     // The name becomes part of each pod's hostname.
     const NAME: NameRule = NameRule::DnsLabel;
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
 
     fn amounts(&self) -> Vec<&Amount> {
         let spec = &self.spec;
@@ -88,7 +88,7 @@ impl Strategy for StatefulSet {
         });
     }
 
-    spec_and_status!(prepare_update, prepare_status, desired_changed);
+    standard_methods!(prepare_update, prepare_status, increments_generation);
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
@@ -103,9 +103,9 @@ impl Strategy for StatefulSet {
         let (spec, before, at) = (&self.spec, &old.spec, At::Root.child("spec"));
         // The template is validated only if the old spec was valid, so that a stored invalid
         // StatefulSet can still be updated.
-        let mut faults = ErrorList::new();
-        validate_spec(&mut faults, before, true, &at);
-        validate_spec(&mut errors, spec, faults.is_empty(), &at);
+        let mut old_errors = ErrorList::new();
+        validate_spec(&mut old_errors, before, true, &at);
+        validate_spec(&mut errors, spec, old_errors.is_empty(), &at);
         let mut allowed = before.clone();
         allowed.replicas = spec.replicas;
         allowed.ordinals.clone_from(&spec.ordinals);
@@ -183,7 +183,7 @@ impl Strategy for StatefulSet {
                 template
                     .spec
                     .as_ref()
-                    .and_then(|spec| claim::fraction(spec, &at)),
+                    .and_then(|spec| claim::fractional_size_warning(spec, &at)),
             );
         }
         if spec.revision_history_limit.is_some_and(|limit| limit < 0) {
@@ -305,7 +305,7 @@ fn validate_rolling(errors: &mut ErrorList, rolling: &RollingUpdateStatefulSetSt
     if amount(unavailable) == Some(0) {
         errors.invalid(&at, json!(unavailable), "cannot be 0");
     }
-    is_too_much(errors, unavailable, &at);
+    at_most_100_percent(errors, unavailable, &at);
 }
 
 /// Returns the template as the controller will use it: with a volume for each claim template, and
@@ -338,6 +338,8 @@ fn effective_template(spec: &StatefulSetSpec) -> PodTemplateSpec {
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use crate::{Object, Resource, Typed};
     use serde_json::{Value, json};

@@ -13,16 +13,19 @@ use crate::core::pod::spec;
 use crate::validation::error_list::{At, ErrorList};
 use crate::validation::labels;
 
-/// Whether the pods of two templates have semantically equal specs.
+/// Whether two templates have semantically equal pod specs. For example, the quantities `1Gi` and
+/// `1024Mi` are equal.
 pub fn same_spec(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
     fn images(spec: &PodSpec) -> impl Iterator<Item = &Option<String>> {
         spec.containers.iter().map(|container| &container.image)
     }
     match (&a.spec, &b.spec) {
-        // Most revisions differ in an image, which can be detected without encoding the specs.
+        // Two revisions of a workload usually differ in an image. The specs are therefore encoded
+        // and compared by value only if their images are the same.
         (Some(a), Some(b)) if a != b && images(a).eq(images(b)) => {
             let (a, b) = (caravel_codec::to_vec(a), caravel_codec::to_vec(b));
             let ty = Schema::get().of("io.k8s.api.core.v1.PodSpec");
+            // A `Tape` is a parsed view of JSON bytes.
             let tapes = Tape::new(&a).zip(Tape::new(&b));
             tapes.is_some_and(|(a, b)| equal(a.root(), b.root(), ty, Quantities::ByValue))
         }

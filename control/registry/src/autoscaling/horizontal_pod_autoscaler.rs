@@ -1,4 +1,4 @@
-//! HorizontalPodAutoscalers.
+//! Defaults and validation of HorizontalPodAutoscalers.
 //!
 //! Follows `pkg/registry/autoscaling/horizontalpodautoscaler/strategy.go`, `pkg/apis/autoscaling/{v2/defaults.go,validation}`.
 //! Upstream's feature `HPAScaleToZero` is on.
@@ -11,18 +11,19 @@ use k8s_openapi::api::autoscaling::v2::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
 use super::metric;
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, NOT_NEGATIVE, drop_zero};
 use crate::validation::quantities;
 
 /// The default target, as a percentage of the requested CPU.
-const UTILIZATION: i32 = 80;
-/// The maximum stabilization window and, below, the maximum period of a policy, in seconds.
+const DEFAULT_UTILIZATION: i32 = 80;
+/// The maximum stabilization window, in seconds.
 const MAX_WINDOW: i32 = 3600;
+/// The maximum period of a scaling policy, in seconds.
 const MAX_PERIOD: i32 = 1800;
 
 impl Strategy for HorizontalPodAutoscaler {
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
 
     fn amounts(&self) -> Vec<&Amount> {
         let targets = self.spec.metrics.iter().flatten().flat_map(metric::targets);
@@ -34,6 +35,8 @@ impl Strategy for HorizontalPodAutoscaler {
     }
 
     fn normalise(&mut self) {
+        // Older API versions carry the fields that they lack in annotations (`STAND_INS`), which
+        // are never stored.
         if let Some(annotations) = &mut self.metadata.annotations {
             annotations
                 .retain(|name, _| !versions::autoscaling::STAND_INS.contains(&name.as_str()));
@@ -75,7 +78,7 @@ impl Strategy for HorizontalPodAutoscaler {
         let spec = &mut self.spec;
         spec.min_replicas.get_or_insert(1);
         if spec.metrics.as_ref().is_none_or(Vec::is_empty) {
-            spec.metrics = Some(vec![cpu(UTILIZATION)]);
+            spec.metrics = Some(vec![cpu(DEFAULT_UTILIZATION)]);
         }
         if let Some(behavior) = &mut spec.behavior {
             let up = behavior.scale_up.get_or_insert_default();
@@ -89,11 +92,11 @@ impl Strategy for HorizontalPodAutoscaler {
         }
     }
 
-    spec_and_status!(
+    standard_methods!(
         prepare_create,
         prepare_update,
         prepare_status,
-        desired_changed
+        increments_generation
     );
 
     fn validate(&self) -> FieldErrors {
@@ -171,7 +174,7 @@ fn validate(hpa: &HorizontalPodAutoscaler, old: Option<&HorizontalPodAutoscaler>
     let target = &spec.scale_target_ref;
     let group = match old.map(|old| &old.spec.scale_target_ref) {
         Some(old) if old.api_version == target.api_version && old.kind == target.kind => Group::Any,
-        // This is the only scalable kind in the core group.
+        // A ReplicationController is the only scalable kind in the core group.
         _ if target.kind == "ReplicationController" => Group::MayBeCore,
         _ => Group::Named,
     };
@@ -296,23 +299,25 @@ fn validate_rules(errors: &mut ErrorList, rules: &HPAScalingRules, at: &At) {
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use crate::{Object, Resource, Typed};
     use serde_json::{Value, json};
 
-    const RULES: Typed<HorizontalPodAutoscaler> = Typed::NEW;
+    const AUTOSCALERS: Typed<HorizontalPodAutoscaler> = Typed::NEW;
 
     fn autoscaler(spec: Value) -> Box<dyn Object> {
-        let mut whole = json!({"scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "d"}, "maxReplicas": 3});
-        whole
+        let mut merged = json!({"scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "d"}, "maxReplicas": 3});
+        merged
             .as_object_mut()
             .unwrap()
             .extend(spec.as_object().unwrap().clone());
-        let mut object = RULES
-            .from_value(json!({"metadata": {"name": "a", "namespace": "n"}, "spec": whole}))
+        let mut object = AUTOSCALERS
+            .from_value(json!({"metadata": {"name": "a", "namespace": "n"}, "spec": merged}))
             .unwrap();
-        RULES.apply_defaults(&mut *object);
-        RULES.prepare_create(&mut *object);
+        AUTOSCALERS.apply_defaults(&mut *object);
+        AUTOSCALERS.prepare_create(&mut *object);
         object
     }
 
@@ -418,19 +423,19 @@ mod tests {
                 "spec.metrics[0].pods: Forbidden: must populate the given metric source only",
             ),
         ] {
-            let message = RULES.validate(&*autoscaler(spec.clone())).message();
+            let message = AUTOSCALERS.validate(&*autoscaler(spec.clone())).message();
             assert!(message.contains(want), "{spec}: {message}");
         }
     }
 
     #[test]
-    fn an_old_autoscaler_may_keep_its_reference_and_counts_changes() {
+    fn an_update_may_keep_a_target_without_a_group_and_increments_the_generation() {
         let old = autoscaler(json!({"scaleTargetRef": {"kind": "Deployment", "name": "d"}}));
         let mut new = autoscaler(
             json!({"scaleTargetRef": {"kind": "Deployment", "name": "d"}, "maxReplicas": 9}),
         );
-        RULES.prepare_update(&mut *new, &*old);
-        assert_eq!(RULES.validate_update(&*new, &*old).message(), "[]");
+        AUTOSCALERS.prepare_update(&mut *new, &*old);
+        assert_eq!(AUTOSCALERS.validate_update(&*new, &*old).message(), "[]");
         assert_eq!(
             (old.meta().generation, new.meta().generation),
             (Some(1), Some(2))

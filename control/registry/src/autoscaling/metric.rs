@@ -68,6 +68,8 @@ pub(super) fn normalise(spec: &mut MetricSpec) {
     }
 }
 
+/// Validates a metric. `group` says which API groups the `describedObject` of an Object metric may
+/// have.
 pub(super) fn validate(errors: &mut ErrorList, spec: &MetricSpec, at: &At, group: Group) {
     let kind = spec.type_.as_str();
     if kind.is_empty() {
@@ -87,11 +89,11 @@ pub(super) fn validate(errors: &mut ErrorList, spec: &MetricSpec, at: &At, group
             spec.container_resource.is_some(),
         ),
     ];
-    for (named, name, is_set) in sources {
-        if named == kind && !is_set {
+    for (source_type, name, is_set) in sources {
+        if source_type == kind && !is_set {
             let why = "must populate information for the given metric source";
             errors.required(&at.child(name), why);
-        } else if named != kind && is_set && TYPES.contains(&kind) {
+        } else if source_type != kind && is_set && TYPES.contains(&kind) {
             let why = "must populate the given metric source only";
             errors.forbidden(&at.child(name), why);
         }
@@ -107,16 +109,17 @@ pub(super) fn validate(errors: &mut ErrorList, spec: &MetricSpec, at: &At, group
                     group,
                 );
                 identifier(errors, &source.metric, &at);
-                let either = "must set either a target value or averageValue";
-                value_or_average(errors, &source.target, &at, either);
+                let missing_message = "must set either a target value or averageValue";
+                value_or_average(errors, &source.target, &at, missing_message);
             }
         }
         "External" => {
             if let Some(source) = &spec.external {
                 let at = at.child("external");
                 identifier(errors, &source.metric, &at);
-                let either = "must set either a target value for metric or a per-pod target";
-                value_or_average(errors, &source.target, &at, either);
+                let missing_message =
+                    "must set either a target value for metric or a per-pod target";
+                value_or_average(errors, &source.target, &at, missing_message);
                 if source.target.value.is_some() && source.target.average_value.is_some() {
                     let why = "may not set both a target value for metric and a per-pod target";
                     errors.forbidden(&at.child("target").child("value"), why);
@@ -166,19 +169,27 @@ fn identifier(errors: &mut ErrorList, metric: &MetricIdentifier, at: &At) {
     }
 }
 
-fn value_or_average(errors: &mut ErrorList, wanted: &MetricTarget, at: &At, either: &str) {
-    target(errors, wanted, at);
-    if wanted.value.is_none() && wanted.average_value.is_none() {
-        errors.required(&at.child("target").child("averageValue"), either);
+fn value_or_average(
+    errors: &mut ErrorList,
+    metric_target: &MetricTarget,
+    at: &At,
+    missing_message: &str,
+) {
+    target(errors, metric_target, at);
+    if metric_target.value.is_none() && metric_target.average_value.is_none() {
+        errors.required(&at.child("target").child("averageValue"), missing_message);
     }
 }
 
-fn resource(errors: &mut ErrorList, name: &str, wanted: &MetricTarget, at: &At) {
+fn resource(errors: &mut ErrorList, name: &str, metric_target: &MetricTarget, at: &At) {
     if name.is_empty() {
         errors.required(&at.child("name"), "must specify a resource name");
     }
-    target(errors, wanted, at);
-    match (wanted.average_utilization, &wanted.average_value) {
+    target(errors, metric_target, at);
+    match (
+        metric_target.average_utilization,
+        &metric_target.average_value,
+    ) {
         (None, None) => {
             let why = "must set either a target raw value or a target utilization";
             errors.required(&at.child("target").child("averageUtilization"), why);

@@ -1,4 +1,4 @@
-//! CronJobs.
+//! Defaults and validation of CronJobs.
 //!
 //! Follows `pkg/registry/batch/cronjob/strategy.go`, `pkg/apis/batch/v1/defaults.go` and `pkg/apis/batch/validation`.
 
@@ -10,10 +10,11 @@ use serde_json::json;
 
 use super::job_spec;
 use crate::core::pod;
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, default_text, text};
 
-/// A Job's name may have 63 characters, and the controller appends 11 for the scheduled time.
+/// The maximum length of a CronJob's name. A Job's name may have 63 characters, and the controller
+/// appends 11 for the scheduled time.
 const NAME_MAX: usize = 52;
 
 fn job_of(cron: &CronJob) -> Option<&JobSpec> {
@@ -21,7 +22,7 @@ fn job_of(cron: &CronJob) -> Option<&JobSpec> {
 }
 
 impl Strategy for CronJob {
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
 
     fn amounts(&self) -> Vec<&Amount> {
         let pod = job_of(self).and_then(|job| job.template.spec.as_ref());
@@ -43,11 +44,11 @@ impl Strategy for CronJob {
         job_spec::apply_defaults(spec.job_template.spec.get_or_insert_default());
     }
 
-    spec_and_status!(
+    standard_methods!(
         prepare_create,
         prepare_update,
         prepare_status,
-        desired_changed
+        increments_generation
     );
 
     fn validate(&self) -> FieldErrors {
@@ -157,6 +158,8 @@ fn time_zone(errors: &mut ErrorList, zone: &str, at: &At) {
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use crate::{Object, Resource, Typed};
     use serde_json::{Value, json};

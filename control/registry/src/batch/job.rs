@@ -1,4 +1,4 @@
-//! Jobs.
+//! Defaults and validation of Jobs.
 //!
 //! Follows `pkg/registry/batch/job/strategy.go`, `pkg/apis/batch/v1/defaults.go` and `pkg/apis/batch/validation`.
 
@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::{job_spec, job_status};
 use crate::core::pod;
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::{validation::labels, validation::names};
 
@@ -30,9 +30,9 @@ fn spec_of(job: &Job) -> &JobSpec {
 }
 
 impl Strategy for Job {
-    const GENERATION: bool = true;
-    const FIELDS: &'static [&'static str] = &["status.successful"];
-    const ORPHANS: bool = true;
+    const TRACKS_GENERATION: bool = true;
+    const SELECTABLE_FIELDS: &'static [&'static str] = &["status.successful"];
+    const ORPHANS_BY_DEFAULT: bool = true;
     const DELETION_WARNING: &'static str = "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them or set propagationPolicy=Orphan to suppress this warning";
 
     fn amounts(&self) -> Vec<&Amount> {
@@ -62,13 +62,13 @@ impl Strategy for Job {
         spec.completion_mode
             .get_or_insert_with(|| "NonIndexed".to_owned());
         spec.suspend.get_or_insert(false);
-        let replaced = if spec.pod_failure_policy.is_some() {
+        let replacement_policy = if spec.pod_failure_policy.is_some() {
             "Failed"
         } else {
             "TerminatingOrFailed"
         };
         spec.pod_replacement_policy
-            .get_or_insert_with(|| replaced.to_owned());
+            .get_or_insert_with(|| replacement_policy.to_owned());
         spec.manual_selector.get_or_insert(false);
         job_spec::apply_defaults(spec);
         default_labels(&mut self.metadata, spec);
@@ -83,11 +83,12 @@ impl Strategy for Job {
         }
     }
 
-    spec_and_status!(prepare_update, desired_changed);
+    standard_methods!(prepare_update, increments_generation);
 
     fn prepare_status(&mut self, old: &Self) {
         if self.spec != old.spec {
-            // Upstream takes the labels from the template that was sent, before it resets the spec.
+            // A Job without labels gets those of its template. Upstream applies that default before
+            // it restores the spec, so the labels come from the template in the request.
             if self.metadata.labels.is_none() {
                 self.metadata.labels = labels_of(&spec_of(self).template).cloned();
             }
@@ -149,14 +150,15 @@ fn labels_of(template: &PodTemplateSpec) -> Option<&std::collections::BTreeMap<S
     template.metadata.as_ref()?.labels.as_ref()
 }
 
-/// Copies the template's labels to a Job that has none. If the selector is generated, this waits
-/// until the generated labels are present.
+/// Copies the template's labels to a Job that has none. If the selector is generated, it does
+/// nothing until `generate_selector` has added its labels to the template, so that they are copied
+/// too.
 fn default_labels(metadata: &mut ObjectMeta, spec: &JobSpec) {
     let template_labels = labels_of(&spec.template);
-    let complete = spec.manual_selector == Some(true)
+    let has_final_labels = spec.manual_selector == Some(true)
         || template_labels.is_some_and(|labels| labels.contains_key(JOB_NAME));
     let own = metadata.labels.as_ref();
-    if complete && own.is_none_or(|own| own.is_empty()) {
+    if has_final_labels && own.is_none_or(|own| own.is_empty()) {
         metadata.labels = template_labels.cloned();
     }
 }
@@ -247,10 +249,10 @@ fn validate_job(errors: &mut ErrorList, job: &Job) {
         }
     }
     let name = text(&job.metadata.name).unwrap_or_default();
-    if let Some(last) = spec.completions.filter(|count| *count > 0)
+    if let Some(completions) = spec.completions.filter(|count| *count > 0)
         && job_spec::is_indexed(spec)
     {
-        let host = format!("{name}-{}", last - 1);
+        let host = format!("{name}-{}", completions - 1);
         if !names::dns_label(&host).is_empty() {
             errors.invalid(
                 &At::Root.child("metadata").child("name"),
@@ -303,8 +305,9 @@ fn validate_changes(errors: &mut ErrorList, job: &Job, old: &Job) {
     );
 }
 
-/// The template is immutable, except while the Job is suspended and idle or unstarted. A queue
-/// controller may then change the scheduling constraints and the resources.
+/// The template is immutable, except while the Job is suspended and either has never started or has
+/// no active pods. A job queueing controller, such as Kueue, may then change the scheduling
+/// constraints and the resources.
 fn validate_template_changes(errors: &mut ErrorList, new: &PodTemplateSpec, old: &Job, at: &At) {
     let status = old.status.clone().unwrap_or_default();
     let idle = status.start_time.is_none()
@@ -316,6 +319,8 @@ fn validate_template_changes(errors: &mut ErrorList, new: &PodTemplateSpec, old:
     let (Some(new), Some(mut before)) = (&new.spec, old.template.spec.clone()) else {
         return;
     };
+    // The fields that may change are copied into `before`, so that any remaining difference is an
+    // error.
     let nodes = new
         .affinity
         .as_ref()
@@ -341,6 +346,8 @@ fn validate_template_changes(errors: &mut ErrorList, new: &PodTemplateSpec, old:
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use crate::{Object, Resource, Typed};
     use serde_json::{Value, json};
@@ -381,8 +388,8 @@ mod tests {
         ] {
             assert_eq!(value.pointer(pointer), Some(&want), "{pointer}");
         }
-        let queue = job(json!({"parallelism": 3})).to_value();
-        assert_eq!(queue["spec"].get("completions"), None);
+        let work_queue_job = job(json!({"parallelism": 3})).to_value();
+        assert_eq!(work_queue_job["spec"].get("completions"), None);
     }
 
     #[test]

@@ -11,9 +11,9 @@ use crate::validation::names;
 
 /// The maximum `parallelism` and `maxFailedIndexes` of an Indexed Job.
 const INDEXED_MAX: i32 = 100_000;
-/// The lower maximum that applies if `completions` exceeds [`INDEXED_MAX`] and
+/// The maximum `parallelism` and `maxFailedIndexes` if `completions` exceeds [`INDEXED_MAX`] and
 /// `backoffLimitPerIndex` is set.
-const INDEXED_MANY_MAX: i32 = 10_000;
+const LARGE_INDEXED_MAX: i32 = 10_000;
 const MANAGED_BY_MAX: usize = 63;
 /// The characters that a URL path may contain besides letters and digits (RFC 3986).
 const PATH: &str = "/-._~%!$&'()*+,;=:";
@@ -27,8 +27,8 @@ pub fn normalise(spec: &mut JobSpec) {
     pod::normalise::template(&mut spec.template);
 }
 
-/// Applies the defaults that a CronJob's template gets too. The others are applied to the Job
-/// itself.
+/// Applies the defaults that both a Job and a CronJob's template get. The Job's strategy applies
+/// those that only a Job gets, such as `backoffLimit`.
 pub fn apply_defaults(spec: &mut JobSpec) {
     let rules = spec
         .pod_failure_policy
@@ -102,8 +102,8 @@ fn managed_by(errors: &mut ErrorList, manager: &str, at: &At) {
     match manager.split_once('/') {
         Some((domain, path)) if !domain.is_empty() && !path.is_empty() => {
             errors.faults(at, domain, names::dns_subdomain(domain));
-            let of_urls = |c: char| c.is_ascii_alphanumeric() || PATH.contains(c);
-            if !path.chars().all(of_urls) {
+            let is_path_character = |c: char| c.is_ascii_alphanumeric() || PATH.contains(c);
+            if !path.chars().all(is_path_character) {
                 let why = format!(
                     "Invalid path (regex used for validation is '[A-Za-z0-9{PATH_AS_REGEX}]+')"
                 );
@@ -145,8 +145,8 @@ fn indexed(errors: &mut ErrorList, spec: &JobSpec, at: &At) {
         let when = format!(
             " when completions are above {INDEXED_MAX} and used with backoff limit per index"
         );
-        at_most(&parallelism_at, parallelism, INDEXED_MANY_MAX, &when);
-        at_most(&failed_at, failed.unwrap_or(0), INDEXED_MANY_MAX, &when);
+        at_most(&parallelism_at, parallelism, LARGE_INDEXED_MAX, &when);
+        at_most(&failed_at, failed.unwrap_or(0), LARGE_INDEXED_MAX, &when);
         if failed.is_none() {
             let why = format!("must be specified when completions is above {INDEXED_MAX}");
             errors.required(&failed_at, why);
@@ -204,7 +204,7 @@ pub fn warnings(spec: &JobSpec, at: &At) -> Vec<String> {
     let mut warnings = Vec::new();
     if is_indexed(spec)
         && spec.completions.unwrap_or(0) > INDEXED_MAX
-        && spec.parallelism.unwrap_or(0) > INDEXED_MANY_MAX
+        && spec.parallelism.unwrap_or(0) > LARGE_INDEXED_MAX
     {
         warnings.push(format!(
             "{}: In Indexed Jobs with a number of completions higher than 10^5 and a parallelism higher than 10^4, Kubernetes might not be able to track completedIndexes when a big number of indexes fail",

@@ -46,7 +46,8 @@ pub fn validate(errors: &mut ErrorList, new: &Job, old: &Job) {
     conditions(errors, &before, &after, &spec, &at);
     times(errors, &before, &after, &spec, &at);
     finished(errors, &before, &after, &at);
-    of_indexes(errors, &before, &after, &spec, &at);
+    index_sets(errors, &before, &after, &spec, &at);
+    // An elastic Indexed Job can be scaled down, which removes succeeded indexes from its count.
     let elastic = job_spec::is_indexed(&spec) && spec.completions == spec.parallelism;
     for (name, before, after) in [
         ("failed", before.failed, after.failed),
@@ -241,7 +242,7 @@ fn finished(errors: &mut ErrorList, before: &JobStatus, after: &JobStatus, at: &
     }
 }
 
-fn of_indexes(
+fn index_sets(
     errors: &mut ErrorList,
     before: &JobStatus,
     after: &JobStatus,

@@ -143,14 +143,14 @@ fn success_rule(errors: &mut ErrorList, rule: &SuccessPolicyRule, completions: i
         let why = "at least one of succeededCount or succeededIndexes must be specified";
         errors.required(at, why);
     }
-    let mut named = None;
+    let mut index_count = None;
     if let Some(text) = &rule.succeeded_indexes {
         let at = at.child("succeededIndexes");
         if text.len() > INDEXES_MAX {
             errors.too_long(&at, INDEXES_MAX);
         }
         match indexes::parse(text, completions) {
-            Ok(intervals) => named = Some(indexes::count(&intervals)),
+            Ok(intervals) => index_count = Some(indexes::count(&intervals)),
             Err(why) => errors.invalid(
                 &at,
                 text.as_str(),
@@ -172,11 +172,11 @@ fn success_rule(errors: &mut ErrorList, rule: &SuccessPolicyRule, completions: i
             ),
         );
     }
-    if let Some(named) = named.filter(|named| count > *named) {
+    if let Some(index_count) = index_count.filter(|index_count| count > *index_count) {
         errors.invalid(
             &at,
             count,
-            format!("must be less than or equal to {named} (the number of indexes in the specified succeededIndexes field)"),
+            format!("must be less than or equal to {index_count} (the number of indexes in the specified succeededIndexes field)"),
         );
     }
 }

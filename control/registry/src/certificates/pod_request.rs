@@ -1,4 +1,4 @@
-//! PodCertificateRequests.
+//! Defaults and validation of PodCertificateRequests.
 
 use caravel_api::{FieldErrors, time};
 use k8s_openapi::api::certificates::v1::{
@@ -6,7 +6,7 @@ use k8s_openapi::api::certificates::v1::{
 };
 
 use super::{signers, x509};
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList};
 use crate::{meta, validation::conditions, validation::names};
 
@@ -16,17 +16,18 @@ const CHAIN_MAX: usize = 100 * 1024;
 
 impl Strategy for PodCertificateRequest {
     const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
-    const FIELDS: &'static [&'static str] = &["spec.nodeName", "spec.podName", "spec.signerName"];
+    const SELECTABLE_FIELDS: &'static [&'static str] =
+        &["spec.nodeName", "spec.podName", "spec.signerName"];
 
     fn apply_defaults(&mut self) {
         self.spec.max_expiration_seconds.get_or_insert(24 * HOUR);
     }
 
-    spec_and_status!(prepare_create, prepare_update);
+    standard_methods!(prepare_create, prepare_update);
 
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);
-        meta::keep_for_status(&mut self.metadata, &old.metadata);
+        meta::reset_for_status_update(&mut self.metadata, &old.metadata);
     }
 
     fn validate(&self) -> FieldErrors {
@@ -58,12 +59,15 @@ impl Strategy for PodCertificateRequest {
             }
         }
         let domain = spec.signer_name.split('/').next().unwrap_or_default();
-        let days = if domain == "kubernetes.io" || domain.ends_with(".kubernetes.io") {
+        let max_days = if domain == "kubernetes.io" || domain.ends_with(".kubernetes.io") {
             1
         } else {
             91
         };
-        let (seconds, max) = (spec.max_expiration_seconds.unwrap_or(0), days * 24 * HOUR);
+        let (seconds, max) = (
+            spec.max_expiration_seconds.unwrap_or(0),
+            max_days * 24 * HOUR,
+        );
         if !(HOUR..=max).contains(&seconds) {
             errors.invalid(
                 &at.child("maxExpirationSeconds"),
@@ -96,7 +100,7 @@ impl Strategy for PodCertificateRequest {
             );
             errors.one_of(&at.child("status"), Some(&condition.status), &["True"]);
         });
-        let bare = PodCertificateRequestStatus {
+        let only_conditions = PodCertificateRequestStatus {
             conditions: new.conditions.clone(),
             ..Default::default()
         };
@@ -111,7 +115,7 @@ impl Strategy for PodCertificateRequest {
             if let Err((field, why)) = issued(&self.spec, &new) {
                 errors.wrong(&at.child(field), why);
             }
-        } else if new != bare {
+        } else if new != only_conditions {
             errors.wrong(&at, "non-condition status fields must be empty unless the PodCertificateRequest is issued");
         }
         errors.into_errors()
@@ -127,6 +131,7 @@ impl Strategy for PodCertificateRequest {
     }
 }
 
+/// Returns the public key in the spec's PKCS#10 request, or the reason why that request is invalid.
 fn requested_key(spec: &PodCertificateRequestSpec) -> Result<Vec<u8>, String> {
     let der = &spec.stub_pkc_s10_request.0;
     if der.len() > REQUEST_MAX {
@@ -161,6 +166,8 @@ fn issued(
     .map(|at| at.as_ref().map(|at| at.0.as_second()));
     let lifetimes = i64::from(HOUR)..=spec.max_expiration_seconds.unwrap_or(0).into();
     let refreshes = leaf.not_before + 600..=leaf.not_after - 600;
+    // Each row has a condition that must hold, and the field and message of the error if it does
+    // not.
     #[rustfmt::skip] // a table
     let rules = [
         (requested_key(spec).is_ok_and(|key| key == leaf.public_key), CHAIN, "leaf certificate was not issued to the requested public key"),
@@ -178,6 +185,9 @@ fn issued(
 
 #[cfg(test)]
 mod tests {
+    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
+    // the expected error, which is empty if the write is valid.
+
     use super::x509::tests::{certificate, request};
     use crate::testing::{Write::*, assert_errors};
     use k8s_openapi::ByteString;

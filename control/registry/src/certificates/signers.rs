@@ -1,7 +1,8 @@
 //! Signer names, and which requests the cluster's own signers accept. Follows `pkg/apis/certificates/helpers.go`.
 //!
-//! The cluster CA also signs the certificates by which servers recognize each other and nodes recognize servers. No
-//! request may name those identities, whoever approves it.
+//! The cluster CA signs approved requests. It also signs the certificates by which control-plane
+//! servers recognize each other, and by which nodes recognize them. A request must therefore never
+//! get a certificate with a server's user name or group, whoever approves it.
 
 use super::x509::Request;
 use crate::validation::error_list::{At, ErrorList};
@@ -52,7 +53,8 @@ pub fn node_name(request: &Request) -> Option<&str> {
 /// Whether a built-in signer may sign the request, and why not.
 pub fn check(signer: &str, request: &Request, usages: &[String]) -> Result<(), Refusal> {
     check_subject(signer, request)?;
-    // Other programs trust this CA too, and would read such a subject differently.
+    // Other programs trust this CA too. If a subject has several common names, or an attribute that
+    // cannot be read here, they might find an identity in it that was never checked.
     if request.unreadable_subject || request.common_names.len() > 1 {
         return Err(Refusal(
             "the subject must have at most one common name, and only UTF-8 or ASCII attributes"
@@ -145,6 +147,8 @@ mod tests {
             "digital signature,client auth",
             "digital signature,server auth",
         );
+        // Columns: signer, common names, organizations, DNS names, usages, and a part of the error
+        // (empty if the request may be signed).
         #[rustfmt::skip]
         let cases = [
             (CLIENT, "jane", "dev ops", "", "client auth", ""),

@@ -1,4 +1,6 @@
-//! CertificateSigningRequests. `status` and `approval` share the status rules; admission adds what differs between them.
+//! Validation of CertificateSigningRequests. The subresources `status` and `approval` are both
+//! validated by `validate_status`. An admission plugin restricts which fields each of them may
+//! change.
 
 use caravel_api::{FieldErrors, time};
 use k8s_openapi::api::certificates::v1::{
@@ -6,7 +8,7 @@ use k8s_openapi::api::certificates::v1::{
 };
 
 use super::{signers, x509};
-use crate::strategy::{NameRule, Strategy, spec_and_status};
+use crate::strategy::{NameRule, Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, drop_zero};
 
 const USAGES: &[&str] = &[
@@ -52,19 +54,20 @@ pub fn certificate(request: &CertificateSigningRequest) -> Option<&[u8]> {
 
 impl Strategy for CertificateSigningRequest {
     const NAME: NameRule = NameRule::PathSegment;
-    const FIELDS: &'static [&'static str] = &["spec.signerName"];
+    const SELECTABLE_FIELDS: &'static [&'static str] = &["spec.signerName"];
 
     fn normalise(&mut self) {
         let status = self.status.get_or_insert_default();
         drop_zero(&mut status.certificate);
-        // The write path drops empty strings only from fields that have owners.
+        // The API server removes empty strings only from fields that have an owner in
+        // managedFields. The conditions may have none, so their empty strings are removed here.
         for condition in status.conditions.iter_mut().flatten() {
             drop_zero(&mut condition.reason);
             drop_zero(&mut condition.message);
         }
     }
 
-    spec_and_status!(prepare_create);
+    standard_methods!(prepare_create);
 
     fn prepare_update(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);
@@ -183,6 +186,9 @@ impl Strategy for CertificateSigningRequest {
 
 #[cfg(test)]
 mod tests {
+    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
+    // the expected error, which is empty if the write is valid.
+
     use super::x509::tests::{certificate, request};
     use crate::testing::{Write::*, assert_errors, assert_stored};
     use k8s_openapi::ByteString;

@@ -1,4 +1,4 @@
-//! ClusterTrustBundles.
+//! Validation of ClusterTrustBundles.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ const BUNDLE_MAX: usize = 1024 * 1024;
 impl Strategy for ClusterTrustBundle {
     const NAME: NameRule = NameRule::PathSegment;
     const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
-    const FIELDS: &'static [&'static str] = &["spec.signerName"];
+    const SELECTABLE_FIELDS: &'static [&'static str] = &["spec.signerName"];
 
     fn normalise(&mut self) {
         drop_zero(&mut self.spec.signer_name);
@@ -87,6 +87,9 @@ fn anchors(bundle: &str) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
+    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
+    // the expected error, which is empty if the write is valid.
+
     use super::x509::tests::certificate;
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;

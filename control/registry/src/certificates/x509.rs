@@ -9,15 +9,15 @@ use x509_parser::prelude::{
 };
 use x509_parser::public_key::PublicKey;
 
-/// Real requests are a few KiB.
+/// The maximum size of a request in PEM, in bytes. Real requests are a few KiB.
 const REQUEST_MAX: usize = 64 * 1024;
 
 /// A request whose signature is verified.
 #[derive(Clone, Debug, Default)]
 pub struct Request {
-    /// DER.
+    /// The subject, in DER.
     pub subject: Vec<u8>,
-    /// SubjectPublicKeyInfo in DER.
+    /// The SubjectPublicKeyInfo, in DER.
     pub public_key: Vec<u8>,
     pub rsa_bits: Option<usize>,
     pub common_names: Vec<String>,
@@ -144,7 +144,7 @@ pub struct Certificate {
     pub der: Vec<u8>,
     pub public_key: Vec<u8>,
     pub is_ca: bool,
-    /// Seconds since 1970.
+    /// The start of the validity period, in seconds since 1970. `not_after` is its end.
     pub not_before: i64,
     pub not_after: i64,
 }
@@ -212,7 +212,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_request_with_any_byte_changed_or_cut_off_is_refused() {
+    fn a_request_that_is_truncated_or_has_a_changed_byte_is_refused() {
         let der = request().der().to_vec();
         let parsed = Request::from_der(&der).unwrap();
         assert_eq!(
@@ -223,7 +223,8 @@ pub(super) mod tests {
             assert!(Request::from_der(&der[..at]).is_err());
             let mut changed = der.clone();
             changed[at] ^= 0x10;
-            // The framing around the signed part is not signed.
+            // The signature does not cover the DER headers around the signed part. A change there
+            // may be accepted, but the parsed fields must then be unchanged.
             let same = |other: Request| {
                 (other.subject, other.public_key, other.dns_names)
                     == (

@@ -1,4 +1,4 @@
-//! Leases.
+//! Validation of Leases.
 //!
 //! Follows `pkg/apis/coordination/validation`.
 
@@ -60,6 +60,8 @@ impl Strategy for Lease {
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use serde_json::json;
 

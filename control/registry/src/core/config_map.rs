@@ -65,6 +65,8 @@ impl Strategy for ConfigMap {
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use serde_json::json;
 

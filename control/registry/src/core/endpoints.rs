@@ -1,4 +1,4 @@
-//! Endpoints.
+//! Defaults and validation of Endpoints.
 //!
 //! Follows `ValidateEndpoints` of `pkg/apis/core/validation` and `pkg/api/v1/endpoints` (deprecated since 1.33).
 
@@ -46,9 +46,9 @@ impl Strategy for Endpoints {
         let at = At::Root.child("subsets");
         for (index, subset) in self.subsets.iter().flatten().enumerate() {
             let at = at.index(index);
-            let none =
+            let is_empty =
                 |list: &Option<Vec<EndpointAddress>>| list.as_ref().is_none_or(Vec::is_empty);
-            if none(&subset.addresses) && none(&subset.not_ready_addresses) {
+            if is_empty(&subset.addresses) && is_empty(&subset.not_ready_addresses) {
                 errors.required(&at, "must specify `addresses` or `notReadyAddresses`");
             }
             for (name, list) in [
@@ -145,6 +145,8 @@ pub fn non_special_ip(errors: &mut ErrorList, text: &str, at: &At) {
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use serde_json::json;
 

@@ -14,8 +14,8 @@ const NOTE_MAX: usize = 1024;
 
 impl Strategy for Event {
     const ALLOW_CREATE_ON_UPDATE: bool = true;
-    const ANY_FINALIZER: bool = true;
-    const FIELDS: &'static [&'static str] = &[
+    const ALLOW_UNQUALIFIED_FINALIZERS: bool = true;
+    const SELECTABLE_FIELDS: &'static [&'static str] = &[
         "action",
         "involvedObject.apiVersion",
         "involvedObject.fieldPath",
@@ -108,20 +108,20 @@ pub fn field(event: &Event, path: &str) -> Option<String> {
 pub fn validate(event: &Event, names: Names) -> FieldErrors {
     let mut errors = ErrorList::new();
     let namespace = event.metadata.namespace();
-    let about = event
+    let object_namespace = event
         .involved_object
         .namespace
         .as_deref()
         .unwrap_or_default();
     let object_at = At::Root.child(names.object);
     let at = object_at.child("namespace");
-    if about.is_empty() {
+    if object_namespace.is_empty() {
         // An Event about a cluster-scoped object must be in `default` or `kube-system`.
         if !matches!(namespace, "default" | "kube-system") {
-            errors.invalid(&at, about, "does not match event.namespace");
+            errors.invalid(&at, object_namespace, "does not match event.namespace");
         }
-    } else if about != namespace && event.event_time.is_none() {
-        errors.invalid(&at, about, "does not match event.namespace");
+    } else if object_namespace != namespace && event.event_time.is_none() {
+        errors.invalid(&at, object_namespace, "does not match event.namespace");
     }
     if event.event_time.is_none() {
         return errors.into_errors();
@@ -163,6 +163,8 @@ pub fn validate(event: &Event, names: Names) -> FieldErrors {
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use serde_json::json;
 

@@ -7,7 +7,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
 
 use crate::meta::{self, NameRule};
-use crate::strategy::{Grace, Strategy, Subresource, spec_and_status};
+use crate::strategy::{Grace, Strategy, Subresource, standard_methods};
 use crate::validation::error_list::{At, ErrorList, default_text};
 
 const NAME_LABEL: &str = "kubernetes.io/metadata.name";
@@ -16,11 +16,11 @@ const FINALIZER: &str = "kubernetes";
 impl Strategy for Namespace {
     const RETURN_DELETED_OBJECT: bool = true;
     const NAME: NameRule = NameRule::DnsLabel;
-    const FIELDS: &'static [&'static str] = &["status.phase"];
+    const SELECTABLE_FIELDS: &'static [&'static str] = &["status.phase"];
     const SUBRESOURCES: &'static [Subresource<Self>] = &[Subresource {
         name: "finalize",
         prepare: |new, old| {
-            meta::carry(&mut new.metadata, &old.metadata);
+            meta::keep_server_fields(&mut new.metadata, &old.metadata);
             new.status.clone_from(&old.status);
         },
         validate: |new, old| meta::validate_update(&new.metadata, &old.metadata),
@@ -38,8 +38,8 @@ impl Strategy for Namespace {
     }
 
     fn prepare_create(&mut self) {
-        // The defaults run again, because the name label needs a name that may have been generated
-        // since.
+        // The defaults are applied again, because the label with the name can only be set once the
+        // server has turned `generateName` into a name.
         self.status = None;
         self.apply_defaults();
         let finalizers = self
@@ -58,7 +58,7 @@ impl Strategy for Namespace {
         self.status.clone_from(&old.status);
     }
 
-    spec_and_status!(prepare_status);
+    standard_methods!(prepare_status);
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
@@ -106,6 +106,7 @@ impl Strategy for Namespace {
         self.status.get_or_insert_default().phase = Some("Terminating".to_owned());
     }
 
+    /// Whether `spec.finalizers` still delays the Namespace's removal.
     fn held(&self) -> bool {
         self.spec
             .as_ref()

@@ -1,4 +1,4 @@
-//! Nodes.
+//! Defaults and validation of Nodes.
 //!
 //! Follows `pkg/registry/core/node/strategy.go` and `ValidateNode*` of `pkg/apis/core/validation`.
 
@@ -16,7 +16,7 @@ use crate::validation::names;
 use crate::validation::quantities;
 
 impl Strategy for Node {
-    const FIELDS: &'static [&'static str] = &["spec.unschedulable"];
+    const SELECTABLE_FIELDS: &'static [&'static str] = &["spec.unschedulable"];
 
     fn normalise(&mut self) {
         let spec = self.spec.get_or_insert_default();
@@ -59,12 +59,14 @@ impl Strategy for Node {
     }
 
     fn prepare_create(&mut self) {
-        // A node registers itself with its status.
+        // Unlike other kinds, a new Node keeps the status that was sent, because a node registers
+        // itself with its status.
         self.status.get_or_insert_with(NodeStatus::default).config = None;
         self.spec.get_or_insert_default().config_source = None;
     }
 
-    /// Dynamic kubelet configuration was removed, so only a Node that has its fields keeps them.
+    /// Kubernetes has removed dynamic kubelet configuration. Its fields, `spec.configSource` and
+    /// `status.config`, are dropped from an update unless the stored Node already has them.
     fn prepare_update(&mut self, old: &Self) {
         self.status.clone_from(&old.status);
         if old
@@ -192,7 +194,7 @@ fn resources(errors: &mut ErrorList, node: &Node) {
     }
 }
 
-/// Errors have the path `metadata.taints`, as upstream's do.
+/// Validates `spec.taints`. The errors have the path `metadata.taints`, as upstream's do.
 fn taints(errors: &mut ErrorList, spec: &NodeSpec) {
     let at = At::Root.child("metadata");
     let at = at.child("taints");
@@ -222,6 +224,8 @@ fn taints(errors: &mut ErrorList, spec: &NodeSpec) {
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use crate::{Object, Resource, Typed};
     use serde_json::{Value, json};

@@ -1,4 +1,5 @@
-//! Pods. The submodules have the defaults and validation, which workload templates share.
+//! The strategy of pods. The submodules have the defaults and validation, which workload templates
+//! share.
 //!
 //! Follows `pkg/registry/core/pod/strategy.go`.
 
@@ -27,13 +28,13 @@ use caravel_pod::status::is_terminal;
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
-use crate::strategy::{Grace, Strategy, Subresource, spec_and_status};
+use crate::strategy::{Grace, Strategy, Subresource, standard_methods};
 use crate::validation::error_list::{At, ErrorList, text};
 
 impl Strategy for Pod {
     const RETURN_DELETED_OBJECT: bool = true;
-    const GENERATION: bool = true;
-    const FIELDS: &'static [&'static str] = &[
+    const TRACKS_GENERATION: bool = true;
+    const SELECTABLE_FIELDS: &'static [&'static str] = &[
         "spec.hostNetwork",
         "spec.nodeName",
         "spec.restartPolicy",
@@ -80,7 +81,7 @@ impl Strategy for Pod {
     fn prepare_create(&mut self) {
         label_keys::apply(self);
         let spec = self.spec.get_or_insert_default();
-        pod_level::requests_of_unlimited(spec);
+        pod_level::default_requests_without_limit(spec);
         let gated = spec
             .scheduling_gates
             .as_ref()
@@ -105,7 +106,7 @@ impl Strategy for Pod {
 
     fn prepare_update(&mut self, old: &Self) {
         self.status.clone_from(&old.status);
-        label_keys::keep_merged(self, old);
+        label_keys::merge_if_unchanged(self, old);
         if let (Some(new), Some(old)) = (&mut self.spec, &old.spec) {
             new.ephemeral_containers
                 .clone_from(&old.ephemeral_containers);
@@ -129,7 +130,7 @@ impl Strategy for Pod {
         }
     }
 
-    spec_and_status!(desired_changed);
+    standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
@@ -272,7 +273,7 @@ fn validate_pod(errors: &mut ErrorList, pod: &Pod) {
         ),
     ] {
         for (index, container) in containers.iter().enumerate() {
-            container::image_spaces(
+            container::forbid_image_whitespace(
                 errors,
                 container.image.as_deref(),
                 &at.child(list).index(index),

@@ -1,4 +1,4 @@
-//! PodTemplates.
+//! Defaults and validation of PodTemplates.
 //!
 //! Follows `pkg/registry/core/podtemplate/strategy.go`.
 
@@ -12,7 +12,7 @@ use crate::validation::error_list::{At, ErrorList};
 
 impl Strategy for PodTemplate {
     const RETURN_DELETED_OBJECT: bool = true;
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
 
     fn amounts(&self) -> Vec<&Amount> {
         let pod = self
@@ -30,7 +30,7 @@ impl Strategy for PodTemplate {
         pod::defaults::template(self.template.get_or_insert_default());
     }
 
-    fn desired_changed(&self, old: &Self) -> bool {
+    fn increments_generation(&self, old: &Self) -> bool {
         self.template != old.template
     }
 

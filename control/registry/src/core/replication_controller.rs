@@ -14,7 +14,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use serde_json::json;
 
 use super::pod;
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, drop_zero};
 
 fn spec_of(controller: &ReplicationController) -> &ReplicationControllerSpec {
@@ -29,9 +29,9 @@ fn labels_of(template: &PodTemplateSpec) -> Option<&BTreeMap<String, String>> {
 }
 
 impl Strategy for ReplicationController {
-    const GENERATION: bool = true;
-    const ORPHANS: bool = true;
-    const FIELDS: &'static [&'static str] = &["status.replicas"];
+    const TRACKS_GENERATION: bool = true;
+    const ORPHANS_BY_DEFAULT: bool = true;
+    const SELECTABLE_FIELDS: &'static [&'static str] = &["status.replicas"];
 
     fn amounts(&self) -> Vec<&Amount> {
         let template = spec_of(self).template.as_ref();
@@ -73,9 +73,10 @@ impl Strategy for ReplicationController {
         }
     }
 
-    spec_and_status!(prepare_create, prepare_update, desired_changed);
+    standard_methods!(prepare_create, prepare_update, increments_generation);
 
-    /// The labels default to those of the stored template.
+    /// Keeps the old spec. If the request has no labels, they default to those of the stored
+    /// template.
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);
         if self.metadata.labels.is_none() {
@@ -171,6 +172,8 @@ fn validate_template(
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use crate::{Object, Resource, Typed};
     use serde_json::Value;

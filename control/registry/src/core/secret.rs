@@ -15,7 +15,7 @@ use crate::validation::names;
 const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
 
 impl Strategy for Secret {
-    const FIELDS: &'static [&'static str] = &["type"];
+    const SELECTABLE_FIELDS: &'static [&'static str] = &["type"];
 
     fn normalise(&mut self) {
         if let Some(plain) = self.string_data.take() {
@@ -136,6 +136,8 @@ fn docker(errors: &mut ErrorList, value: Option<&[u8]>, at: &At) {
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use crate::{Resource, Typed};
     use serde_json::json;

@@ -1,4 +1,5 @@
-//! Services. Addresses and node ports are allocated by the API server's admission, before validation.
+//! Defaults and validation of Services. The API server allocates cluster IPs and node ports during
+//! admission, before validation.
 //!
 //! Follows `pkg/registry/core/service/strategy.go`, `pkg/apis/core/v1/defaults.go` and `ValidateService*` of
 //! `pkg/apis/core/validation`.
@@ -19,7 +20,7 @@ use super::endpoints::non_special_ip;
 use super::pod::container::PROTOCOLS;
 use super::pod::probe;
 use crate::meta::NameRule;
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
 use crate::validation::labels;
 use crate::validation::names;
@@ -30,13 +31,13 @@ const AFFINITY_SECONDS_MAX: i32 = 86_400;
 const TYPES: &[&str] = &["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
 const POLICIES: &[&str] = &["Cluster", "Local"];
 const DISTRIBUTIONS: &[&str] = &["PreferClose", "PreferSameNode", "PreferSameZone"];
-const BALANCER_ONLY: &str = "may only be used when `type` is 'LoadBalancer'";
+const LOAD_BALANCER_ONLY: &str = "may only be used when `type` is 'LoadBalancer'";
 
 impl Strategy for Service {
     const RETURN_DELETED_OBJECT: bool = true;
     const ALLOW_CREATE_ON_UPDATE: bool = true;
     const NAME: NameRule = NameRule::DnsLabel;
-    const FIELDS: &'static [&'static str] = &["spec.clusterIP", "spec.type"];
+    const SELECTABLE_FIELDS: &'static [&'static str] = &["spec.clusterIP", "spec.type"];
 
     fn normalise(&mut self) {
         let spec = self.spec.get_or_insert_default();
@@ -92,7 +93,7 @@ impl Strategy for Service {
         if spec.type_.as_deref() != Some("ExternalName") {
             default_text(&mut spec.internal_traffic_policy, "Cluster");
         }
-        if is_balancer(spec) {
+        if is_load_balancer(spec) {
             spec.allocate_load_balancer_node_ports.get_or_insert(true);
             let balancer = self
                 .status
@@ -115,17 +116,17 @@ impl Strategy for Service {
             ..ServiceStatus::default()
         });
         let spec = self.spec.get_or_insert_default();
-        addresses::pair(spec);
+        addresses::sync_cluster_ip_fields(spec);
         drop_internal_policy(spec);
     }
 
     fn prepare_update(&mut self, old: &Self) {
         self.status.clone_from(&old.status);
         if let (Some(new), Some(old)) = (&mut self.spec, &old.spec) {
-            addresses::carry(new, old);
+            addresses::prepare_update(new, old);
             drop_type_dependent_fields(new, old);
             drop_internal_policy(new);
-            if !is_balancer(new)
+            if !is_load_balancer(new)
                 && let Some(status) = &mut self.status
                 && let Some(balancer) = &mut status.load_balancer
             {
@@ -134,7 +135,7 @@ impl Strategy for Service {
         }
     }
 
-    spec_and_status!(prepare_status);
+    standard_methods!(prepare_status);
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
@@ -149,8 +150,8 @@ impl Strategy for Service {
         if let (Some(new), Some(old)) = (&self.spec, &old.spec) {
             let at = At::Root.child("spec");
             addresses::validate_change(&mut error_list, new, old, &at);
-            if is_balancer(new)
-                && is_balancer(old)
+            if is_load_balancer(new)
+                && is_load_balancer(old)
                 && new.load_balancer_class != old.load_balancer_class
             {
                 error_list.invalid(
@@ -183,7 +184,7 @@ impl Strategy for Service {
         let ingress = status
             .and_then(|status| status.ingress.as_deref())
             .unwrap_or_default();
-        if !ingress.is_empty() && !self.spec.as_ref().is_some_and(is_balancer) {
+        if !ingress.is_empty() && !self.spec.as_ref().is_some_and(is_load_balancer) {
             errors.forbidden(
                 &at.child("ingress"),
                 "may only be used when `spec.type` is 'LoadBalancer'",
@@ -232,7 +233,7 @@ impl Strategy for Service {
     }
 }
 
-fn is_balancer(spec: &ServiceSpec) -> bool {
+fn is_load_balancer(spec: &ServiceSpec) -> bool {
     spec.type_.as_deref() == Some("LoadBalancer")
 }
 
@@ -246,10 +247,11 @@ fn externally_accessible(spec: &ServiceSpec) -> bool {
 }
 
 fn needs_health_check(spec: &ServiceSpec) -> bool {
-    is_balancer(spec) && spec.external_traffic_policy.as_deref() == Some("Local")
+    is_load_balancer(spec) && spec.external_traffic_policy.as_deref() == Some("Local")
 }
 
-/// An ExternalName Service has no traffic to route. An invalid value is left for validation.
+/// Clears `internalTrafficPolicy` in an ExternalName Service, which has no traffic to route. An
+/// invalid value is kept, so that validation rejects it.
 fn drop_internal_policy(spec: &mut ServiceSpec) {
     if spec.type_.as_deref() == Some("ExternalName") {
         let policy = &mut spec.internal_traffic_policy;
@@ -272,7 +274,7 @@ fn drop_type_dependent_fields(new: &mut ServiceSpec, old: &ServiceSpec) {
     {
         new.health_check_node_port = None;
     }
-    if is_balancer(old) && !is_balancer(new) {
+    if is_load_balancer(old) && !is_load_balancer(new) {
         if new.allocate_load_balancer_node_ports == old.allocate_load_balancer_node_ports {
             new.allocate_load_balancer_node_ports = None;
         }
@@ -315,21 +317,24 @@ fn validate_spec(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
         .as_deref()
         .unwrap_or_default();
     let ranges_at = at.child("LoadBalancerSourceRanges");
-    if !ranges.is_empty() && !is_balancer(spec) {
-        errors.forbidden(&ranges_at, BALANCER_ONLY);
+    if !ranges.is_empty() && !is_load_balancer(spec) {
+        errors.forbidden(&ranges_at, LOAD_BALANCER_ONLY);
     }
     for (index, range) in ranges.iter().enumerate() {
         errors.faults(&ranges_at.index(index), range, names::cidr(range.trim()));
     }
-    if spec.allocate_load_balancer_node_ports.is_some() && !is_balancer(spec) {
-        errors.forbidden(&at.child("allocateLoadBalancerNodePorts"), BALANCER_ONLY);
+    if spec.allocate_load_balancer_node_ports.is_some() && !is_load_balancer(spec) {
+        errors.forbidden(
+            &at.child("allocateLoadBalancerNodePorts"),
+            LOAD_BALANCER_ONLY,
+        );
     }
     if let Some(class) = &spec.load_balancer_class {
         let at = at.child("loadBalancerClass");
-        if is_balancer(spec) {
+        if is_load_balancer(spec) {
             errors.faults(&at, class, names::qualified_name(class));
         } else {
-            errors.forbidden(&at, BALANCER_ONLY);
+            errors.forbidden(&at, LOAD_BALANCER_ONLY);
         }
     }
     traffic(errors, spec, kind, at);

@@ -7,7 +7,8 @@ use crate::strategy::Strategy;
 impl Strategy for ServiceAccount {
     const RETURN_DELETED_OBJECT: bool = true;
 
-    /// A Secret is in the account's namespace, so its reference has only a name.
+    /// Reduces each reference in `secrets` to its name. A Secret is always in the account's
+    /// namespace, so the other fields mean nothing.
     fn prepare_create(&mut self) {
         self.secrets.take_if(|secrets| secrets.is_empty());
         for secret in self.secrets.iter_mut().flatten() {

@@ -15,12 +15,12 @@ use crate::{decoding::footprint, decoding::lenient};
 /// Why JSON cannot be decoded as an object of the kind. For a request body, the response is 400.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DecodeError {
-    /// Not JSON at all, or not an object.
+    /// The body is not JSON, or is not a JSON object.
     #[error(
         "the object provided is unrecognized (must be of type {kind}): couldn't get version/kind; json parse error: {cause}"
     )]
     Syntax { kind: String, cause: String },
-    /// JSON that does not fit the type.
+    /// The body is JSON, but does not fit the kind's type.
     #[error("{kind} in version {version:?} cannot be handled as a {kind}: {cause}")]
     Type {
         kind: String,
@@ -72,26 +72,26 @@ pub(crate) fn single_pass<K: Strategy>(source: &mut dyn Source<'_>) -> Option<K>
         return None;
     }
     let ty = caravel_schema::Schema::get().of(&K::resource_type().definition);
-    let mut source = SchemaChecked::new(source, ty, !K::KEEPS_EMPTIES);
-    checked(caravel_codec::from_source(&mut source).ok()?).ok()
+    let mut source = SchemaChecked::new(source, ty, !K::KEEPS_EMPTY_COLLECTIONS);
+    check_and_normalise(caravel_codec::from_source(&mut source).ok()?).ok()
 }
 
 /// Decodes any request body.
 pub(crate) fn body<K: Strategy>(json: &[u8]) -> Result<K, DecodeError> {
-    // A small body without nulls or empty collections needs no rewriting, so it is decoded
-    // directly.
+    // The function `value` treats nulls and empty collections as Go does, and limits the decoded
+    // size. A small body without nulls or empty collections needs neither, and is decoded directly.
     if !K::QUANTITIES_BY_SCHEMA
         && !lenient::has_empties(json)
         && footprint::is_small(json)
         && let Ok(object) = caravel_codec::from_slice(json)
     {
-        return checked(object);
+        return check_and_normalise(object);
     }
     value(serde_json::from_slice(json).map_err(|cause| explain(K::resource_type(), json, &cause))?)
 }
 
 /// Checks that the object's quantities can be parsed, and normalises it.
-fn checked<K: Strategy>(mut object: K) -> Result<K, DecodeError> {
+fn check_and_normalise<K: Strategy>(mut object: K) -> Result<K, DecodeError> {
     for amount in object.amounts() {
         Quantity::parse(&amount.0).map_err(|cause| DecodeError::Type {
             kind: K::resource_type().kind.to_string(),
@@ -124,17 +124,19 @@ pub(crate) fn value<K: Strategy>(mut value: Value) -> Result<K, DecodeError> {
     if let Some(meta) = value.get_mut("metadata") {
         lenient::keep_ownership_reset(meta);
     }
-    if !K::KEEPS_EMPTIES {
+    if !K::KEEPS_EMPTY_COLLECTIONS {
         lenient::drop_empties(&mut value, ty);
     }
     let json = value.to_string().into_bytes();
-    checked(
+    check_and_normalise(
         caravel_codec::from_slice(&json)
             .map_err(|cause| explain(K::resource_type(), &json, &cause))?,
     )
 }
 
-/// serde offers only the text of an error, so this and its helpers parse it. The tests decode real input for each form.
+/// Converts serde's error into upstream's. serde offers only the text of an error, so this function
+/// and its helpers parse that text. The tests decode real input for each form of message, so they
+/// fail if serde changes its wording.
 fn explain(resource_type: &ResourceType, json: &[u8], cause: &serde_json::Error) -> DecodeError {
     if cause.is_syntax() || cause.is_eof() || cause.is_io() {
         return DecodeError::Syntax {
@@ -168,20 +170,20 @@ fn explain(resource_type: &ResourceType, json: &[u8], cause: &serde_json::Error)
     DecodeError::Type {
         kind: resource_type.kind.to_string(),
         version: resource_type.version.to_string(),
-        cause: in_gos_words(&resource_type.kind, &path, text),
+        cause: to_go_message(&resource_type.kind, &path, text),
     }
 }
 
 /// Translates serde's message into that of Go's decoder.
-fn in_gos_words(kind: &str, path: &str, text: &str) -> String {
+fn to_go_message(kind: &str, path: &str, text: &str) -> String {
     if let Some(at) = base64_offset(text) {
         return format!("illegal base64 data at input byte {at} ({path})");
     }
-    if let Some((what, expected)) = text
+    if let Some((found_type, expected)) = text
         .strip_prefix("invalid type: ")
         .and_then(|rest| rest.rsplit_once(", expected "))
     {
-        let what = match what.split([' ', '`']).next().unwrap_or_default() {
+        let found_type = match found_type.split([' ', '`']).next().unwrap_or_default() {
             "string" => "string",
             "integer" | "floating" => "number",
             "boolean" => "bool",
@@ -199,10 +201,10 @@ fn in_gos_words(kind: &str, path: &str, text: &str) -> String {
             other => other.strip_prefix("a base64-encoded ").unwrap_or(other),
         };
         if path.is_empty() {
-            return format!("json: cannot unmarshal {what} into Go value of type {expected}");
+            return format!("json: cannot unmarshal {found_type} into Go value of type {expected}");
         }
         return format!(
-            "json: cannot unmarshal {what} into Go struct field {kind}.{path} of type {expected}"
+            "json: cannot unmarshal {found_type} into Go struct field {kind}.{path} of type {expected}"
         );
     }
     format!("json: {path}: {text}")
@@ -237,7 +239,7 @@ fn path_at(json: &[u8], end: usize) -> String {
         Item(usize),
     }
     let mut segments: Vec<Segment> = Vec::new();
-    let mut last = String::new();
+    let mut last_string = String::new();
     let mut at = 0;
     while at < end {
         match json[at] {
@@ -247,17 +249,18 @@ fn path_at(json: &[u8], end: usize) -> String {
                 while at < json.len() && json[at] != b'"' {
                     at += if json[at] == b'\\' { 2 } else { 1 };
                 }
-                last = String::from_utf8_lossy(&json[start..at.min(json.len())]).into_owned();
+                last_string =
+                    String::from_utf8_lossy(&json[start..at.min(json.len())]).into_owned();
             }
             b':' => {
                 if let Some(Segment::Member(name)) = segments.last_mut() {
-                    *name = std::mem::take(&mut last);
+                    *name = std::mem::take(&mut last_string);
                 }
             }
             b'{' if at + 1 < end => segments.push(Segment::Member(String::new())),
             b'[' if at + 1 < end => segments.push(Segment::Item(0)),
-            // The parser reports a bad scalar after reading past it, so a closing bracket in the
-            // last byte is ignored.
+            // The parser reports a bad scalar after it has read one more byte. A bracket or comma
+            // in that last byte is ignored, so that the path still names the scalar.
             b'}' | b']' if at + 1 < end => {
                 segments.pop();
             }
@@ -292,7 +295,7 @@ mod tests {
     use k8s_openapi::api::{apps::v1::Deployment, core::v1::Secret};
 
     #[test]
-    fn refusals_say_where_and_what() {
+    fn errors_name_the_field_and_the_cause() {
         let deployment = |json: &str| body::<Deployment>(json.as_bytes()).unwrap_err().to_string();
         for (json, want) in [
             (

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::extension::custom::{self, Replicas};
 
-/// The types of a kind's fields, for ownership and patches.
+/// Returns the types of a kind's fields, which managedFields and patches need.
 pub fn types(resource_type: &ResourceType) -> TypeRef<'_> {
     match custom::rules(resource_type) {
         Some(rules) => rules.types(),
@@ -33,7 +33,7 @@ pub fn unknown_fields(resource_type: &ResourceType, json: &[u8]) -> Vec<String> 
     violations.iter().map(ToString::to_string).collect()
 }
 
-/// The typed form of [`unknown_fields`].
+/// Like [`unknown_fields`], but returns the violations instead of their messages.
 pub fn strict_violations(resource_type: &ResourceType, json: &[u8]) -> Vec<Violation> {
     match custom::rules(resource_type) {
         Some(rules) => rules.unknown(json),

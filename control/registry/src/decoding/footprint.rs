@@ -5,15 +5,15 @@
 use caravel_schema::tree::{Shape, TypeRef};
 use serde_json::Value;
 
-/// The memory that one object's list items may use: about 8,000 volumes or 60,000 environment
-/// variables.
+/// The memory that one object's list items may use, in bytes: about 8,000 volumes or 60,000
+/// environment variables.
 const MAX_FOOTPRINT: usize = 32 << 20;
-/// No API type is larger.
+/// An upper bound for the size of any API struct, in bytes.
 const LARGEST_STRUCT: usize = 16 << 10;
 /// An object with at most this many list items cannot exceed the limit.
 pub(super) const FEW_ITEMS: usize = MAX_FOOTPRINT / LARGEST_STRUCT;
 /// The inline size of a string, list or map.
-const FIELD: usize = size_of::<String>();
+const FIELD_SIZE: usize = size_of::<String>();
 
 /// Whether `json` has too few objects to exceed the limit, whatever their types.
 pub(crate) fn is_small(json: &[u8]) -> bool {
@@ -21,7 +21,7 @@ pub(crate) fn is_small(json: &[u8]) -> bool {
 }
 
 pub(crate) fn check(value: &Value, ty: TypeRef<'_>) -> Result<(), String> {
-    if count_items(value) <= FEW_ITEMS || of_lists(value, ty) <= MAX_FOOTPRINT {
+    if count_items(value) <= FEW_ITEMS || size_of_lists(value, ty) <= MAX_FOOTPRINT {
         return Ok(());
     }
     Err(format!(
@@ -30,7 +30,8 @@ pub(crate) fn check(value: &Value, ty: TypeRef<'_>) -> Result<(), String> {
     ))
 }
 
-/// Much cheaper than [`of_lists`], which looks up every member's type.
+/// Counts the items of all lists in `value`. That is much cheaper than [`size_of_lists`], which looks up
+/// the type of every member.
 fn count_items(value: &Value) -> usize {
     match value {
         Value::Array(items) => items.iter().map(|item| 1 + count_items(item)).sum(),
@@ -39,32 +40,40 @@ fn count_items(value: &Value) -> usize {
     }
 }
 
-fn of_lists(value: &Value, ty: TypeRef<'_>) -> usize {
+/// Estimates the bytes that the items of all lists in `value` take once they are decoded.
+fn size_of_lists(value: &Value, ty: TypeRef<'_>) -> usize {
     match (ty.shape(), value) {
         (Shape::List { .. }, Value::Array(items)) if !items.is_empty() => {
-            let own = inline(ty.item());
+            let item_size = inline_size(ty.item());
             items
                 .iter()
-                .map(|item| own + of_lists(item, ty.item()))
+                .map(|item| item_size + size_of_lists(item, ty.item()))
                 .sum()
         }
         (Shape::Struct { .. } | Shape::Map { .. }, Value::Object(members)) => members
             .iter()
-            .filter_map(|(name, member)| Some(of_lists(member, ty.child(name)?)))
+            .filter_map(|(name, member)| Some(size_of_lists(member, ty.child(name)?)))
             .sum(),
         _ => 0,
     }
 }
 
-fn inline(ty: TypeRef<'_>) -> usize {
+/// Estimates `size_of` the Rust type for `ty`, which excludes anything on the heap.
+fn inline_size(ty: TypeRef<'_>) -> usize {
     let Shape::Struct { fields, .. } = ty.shape() else {
-        return FIELD;
+        return FIELD_SIZE;
     };
     let types = fields.iter().filter_map(|field| ty.child(&field.name));
     // A field of the struct's own type is boxed.
     let boxed = |field: TypeRef<'_>| std::ptr::eq(field.shape(), ty.shape());
     types
-        .map(|field| if boxed(field) { FIELD } else { inline(field) })
+        .map(|field| {
+            if boxed(field) {
+                FIELD_SIZE
+            } else {
+                inline_size(field)
+            }
+        })
         .sum()
 }
 
@@ -80,8 +89,9 @@ mod tests {
             ("Volume", size_of::<Volume>()),
             ("Container", size_of::<Container>()),
         ] {
-            let estimate =
-                inline(caravel_schema::Schema::get().of(&format!("io.k8s.api.core.v1.{name}")));
+            let estimate = inline_size(
+                caravel_schema::Schema::get().of(&format!("io.k8s.api.core.v1.{name}")),
+            );
             assert!(
                 (size / 2..size * 2).contains(&estimate),
                 "{name}: {estimate} for {size}"

@@ -1,10 +1,10 @@
 //! Rewrites JSON that Go's decoder accepts and serde's does not, guided by the schema, before it is
 //! decoded into a typed object.
 //!
-//! A null in a map or a list, as a template writes for an unset value, becomes the type's zero
-//! value. Base64 may contain line breaks. An empty list or map equals an absent one (`omitempty`);
-//! otherwise an object would differ from itself after a round trip. Untyped content is never
-//! changed.
+//! A null in a map or a list, which a Helm template writes for an unset value, becomes the type's
+//! zero value. Base64 may contain line breaks. An empty list or map is removed, because Go omits it
+//! when it encodes (`omitempty`), so the object would otherwise change in a round trip. Content
+//! that the schema gives no type is never changed.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{GeneralPurpose, PAD, STANDARD};
@@ -28,17 +28,18 @@ pub fn fill(value: &mut Value, ty: TypeRef<'_>) {
     match (ty.shape(), value) {
         (Shape::List { .. }, Value::Array(items)) => {
             let has_claims =
-                matches!(items.first(), Some(Value::Object(_))) && is(ty.item(), CLAIM);
+                matches!(items.first(), Some(Value::Object(_))) && is_type(ty.item(), CLAIM);
             for item in items {
                 element(item, ty.item());
-                // Go ignores the type that a StatefulSet's claim template names.
+                // Go ignores the `apiVersion` and `kind` of a StatefulSet's claim template, whereas
+                // the decoder here would reject wrong ones.
                 if has_claims && let Value::Object(members) = item {
                     members.retain(|name, _| name != "apiVersion" && name != "kind");
                 }
             }
         }
         (shape @ (Shape::Struct { .. } | Shape::Map { .. }), Value::Object(members)) => {
-            require(members, ty);
+            set_required_fields(members, ty);
             for (name, member) in members {
                 match (shape, ty.child(name)) {
                     (Shape::Map { .. }, Some(ty)) => element(member, ty),
@@ -53,7 +54,7 @@ pub fn fill(value: &mut Value, ty: TypeRef<'_>) {
 }
 
 /// Sets required times and quantities that are missing. The decoder has a valid zero value for every other type.
-fn require(members: &mut Map<String, Value>, ty: TypeRef<'_>) {
+fn set_required_fields(members: &mut Map<String, Value>, ty: TypeRef<'_>) {
     let Shape::Struct { fields, .. } = ty.shape() else {
         return;
     };
@@ -67,19 +68,20 @@ fn require(members: &mut Map<String, Value>, ty: TypeRef<'_>) {
     }
 }
 
+/// Whether the decoder has no valid zero value for a missing field of this type.
 pub(super) fn has_no_default(ty: TypeRef<'_>) -> bool {
     is_time(ty) || matches!(ty.shape(), Shape::Scalar(Scalar::Quantity))
 }
 
 fn is_time(ty: TypeRef<'_>) -> bool {
-    is(ty, TIME) || is(ty, MICRO_TIME)
+    is_type(ty, TIME) || is_type(ty, MICRO_TIME)
 }
 
 fn zero(ty: TypeRef<'_>) -> Value {
     match ty.shape() {
         Shape::Struct { .. } => {
             let mut members = Map::new();
-            require(&mut members, ty);
+            set_required_fields(&mut members, ty);
             Value::Object(members)
         }
         Shape::Scalar(_) if is_time(ty) => json!(ZERO_TIME),
@@ -89,12 +91,12 @@ fn zero(ty: TypeRef<'_>) -> Value {
         Shape::Scalar(Scalar::Quantity) => json!("0"),
         Shape::Scalar(Scalar::Number | Scalar::IntOrString) => json!(0),
         Shape::Scalar(Scalar::Boolean) => json!(false),
-        Shape::Untyped { .. } if is(ty, SCHEMA_OR_NAMES) => json!([]),
+        Shape::Untyped { .. } if is_type(ty, SCHEMA_OR_NAMES) => json!([]),
         Shape::Untyped { .. } | Shape::BuiltIn(_) => Value::Null,
     }
 }
 
-fn is(ty: TypeRef<'_>, definition: &str) -> bool {
+fn is_type(ty: TypeRef<'_>, definition: &str) -> bool {
     std::ptr::eq(ty.shape(), Schema::get().of(definition).shape())
 }
 
@@ -109,7 +111,8 @@ pub(crate) fn metadata(mut meta: Value) -> Value {
     meta
 }
 
-/// Empty managedFields reset the ownership. This writes them as one empty entry, which means the same and survives [`drop_empties`].
+/// A client clears an object's managedFields by sending an empty list, which [`drop_empties`] would
+/// remove. This replaces that list by `[{}]`, which has the same meaning and is kept.
 pub(crate) fn keep_ownership_reset(meta: &mut Value) {
     if let Some(Value::Array(entries)) = meta.get_mut("managedFields")
         && entries.is_empty()
@@ -118,7 +121,8 @@ pub(crate) fn keep_ownership_reset(meta: &mut Value) {
     }
 }
 
-/// Go skips CR and LF, and ignores the unused bits before the padding. Invalid text is left for the decoder to report.
+/// Rewrites base64 in its canonical form. Go's decoder skips CR and LF, and ignores the unused bits
+/// before the padding. Invalid text is left for the decoder to report.
 fn canonical_base64(text: &mut String) {
     const GO: GeneralPurpose = GeneralPurpose::new(
         &base64::alphabet::STANDARD,
@@ -201,6 +205,8 @@ mod tests {
 
     #[test]
     fn bodies_decode_as_in_go() {
+        // Columns: kind, request body, a JSON pointer, and the decoded value there (null if
+        // absent).
         #[rustfmt::skip]
         let cases = [
             ("Pod", json!({"spec": {"securityContext": {"supplementalGroups": [null]}}}), "/spec/securityContext/supplementalGroups", json!([0])),
@@ -230,13 +236,14 @@ mod tests {
         }
     }
 
-    /// One value for each map and list that `ty` contains, with a null in that place.
-    fn nulls(ty: TypeRef<'_>, above: &mut Vec<*const Shape>) -> Vec<Value> {
-        if above.contains(&std::ptr::from_ref(ty.shape())) {
+    /// Returns one value for each map and list that `ty` contains, with a null in that map or list.
+    /// `enclosing` holds the types that are being visited, which stops the recursion.
+    fn nulls(ty: TypeRef<'_>, enclosing: &mut Vec<*const Shape>) -> Vec<Value> {
+        if enclosing.contains(&std::ptr::from_ref(ty.shape())) {
             return Vec::new();
         }
-        above.push(ty.shape());
-        let mut below = |ty| nulls(ty, above).into_iter();
+        enclosing.push(ty.shape());
+        let mut below = |ty| nulls(ty, enclosing).into_iter();
         let found = match ty.shape() {
             Shape::List { .. } => below(ty.item())
                 .chain([Value::Null])
@@ -252,7 +259,7 @@ mod tests {
                 .collect(),
             _ => Vec::new(),
         };
-        above.pop();
+        enclosing.pop();
         found
     }
 

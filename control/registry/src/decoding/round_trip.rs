@@ -17,7 +17,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, Time
 
 use crate::object::Object;
 
-/// Whether the codec decodes this object's JSON into an equal object. Only the kinds that are written most often are known.
+/// Whether encoding this object as JSON and decoding it gives an equal object. Only the kinds that
+/// are written most often are examined, and any other gives `false`. Each function below answers
+/// the same question for one part of an object.
 pub fn is_exact(object: &dyn Object) -> bool {
     fn check<K: 'static>(object: &dyn Object, is_exact: fn(&K) -> bool) -> bool {
         object.typed().is_some_and(is_exact)
@@ -39,11 +41,11 @@ fn is_multiple(at: Timestamp, nanoseconds: i32) -> bool {
     at >= Timestamp::UNIX_EPOCH && at.subsec_nanosecond() % nanoseconds == 0
 }
 
-fn seconds(time: &Option<Time>) -> bool {
+fn is_whole_seconds(time: &Option<Time>) -> bool {
     time.iter().all(|time| is_multiple(time.0, 1_000_000_000))
 }
 
-fn microseconds(time: &Option<MicroTime>) -> bool {
+fn is_whole_microseconds(time: &Option<MicroTime>) -> bool {
     time.iter().all(|time| is_multiple(time.0, 1000))
 }
 
@@ -53,8 +55,8 @@ fn all<T>(list: &Option<Vec<T>>, is_exact: impl Fn(&T) -> bool) -> bool {
 
 fn metadata(meta: &ObjectMeta) -> bool {
     meta.managed_fields.is_none()
-        && seconds(&meta.creation_timestamp)
-        && seconds(&meta.deletion_timestamp)
+        && is_whole_seconds(&meta.creation_timestamp)
+        && is_whole_seconds(&meta.deletion_timestamp)
 }
 
 fn pod(pod: &Pod) -> bool {
@@ -66,14 +68,16 @@ fn template(template: &PodTemplateSpec) -> bool {
 }
 
 fn pod_spec(spec: &PodSpec) -> bool {
+    // The claim template of an ephemeral volume has metadata with times, which are not examined.
     all(&spec.volumes, |volume| volume.ephemeral.is_none())
 }
 
 fn pod_status(status: &PodStatus) -> bool {
-    seconds(&status.start_time)
+    is_whole_seconds(&status.start_time)
         && status.volume_health.is_none()
         && all(&status.conditions, |condition| {
-            seconds(&condition.last_probe_time) && seconds(&condition.last_transition_time)
+            is_whole_seconds(&condition.last_probe_time)
+                && is_whole_seconds(&condition.last_transition_time)
         })
         && all(&status.container_statuses, container)
         && all(&status.init_container_statuses, container)
@@ -83,32 +87,36 @@ fn pod_status(status: &PodStatus) -> bool {
 fn container(status: &ContainerStatus) -> bool {
     status.state.iter().chain(&status.last_state).all(|state| {
         let mut terminated = state.terminated.iter();
-        state.running.iter().all(|run| seconds(&run.started_at))
-            && terminated.all(|run| seconds(&run.started_at) && seconds(&run.finished_at))
+        state
+            .running
+            .iter()
+            .all(|run| is_whole_seconds(&run.started_at))
+            && terminated
+                .all(|run| is_whole_seconds(&run.started_at) && is_whole_seconds(&run.finished_at))
     })
 }
 
 fn lease(lease: &Lease) -> bool {
-    lease
-        .spec
-        .iter()
-        .all(|spec| microseconds(&spec.acquire_time) && microseconds(&spec.renew_time))
+    lease.spec.iter().all(|spec| {
+        is_whole_microseconds(&spec.acquire_time) && is_whole_microseconds(&spec.renew_time)
+    })
 }
 
 fn event(event: &Event) -> bool {
     let mut series = event.series.iter();
-    seconds(&event.first_timestamp)
-        && seconds(&event.last_timestamp)
-        && microseconds(&event.event_time)
-        && series.all(|series| microseconds(&series.last_observed_time))
+    is_whole_seconds(&event.first_timestamp)
+        && is_whole_seconds(&event.last_timestamp)
+        && is_whole_microseconds(&event.event_time)
+        && series.all(|series| is_whole_microseconds(&series.last_observed_time))
 }
 
 fn node(node: &Node) -> bool {
     let mut spec = node.spec.iter();
-    spec.all(|spec| all(&spec.taints, |taint| seconds(&taint.time_added)))
+    spec.all(|spec| all(&spec.taints, |taint| is_whole_seconds(&taint.time_added)))
         && node.status.iter().all(|status| {
             all(&status.conditions, |condition| {
-                seconds(&condition.last_heartbeat_time) && seconds(&condition.last_transition_time)
+                is_whole_seconds(&condition.last_heartbeat_time)
+                    && is_whole_seconds(&condition.last_transition_time)
             })
         })
 }
@@ -117,7 +125,7 @@ fn replica_set(set: &ReplicaSet) -> bool {
     set.spec.template.iter().all(template)
         && set.status.iter().all(|status| {
             all(&status.conditions, |condition| {
-                seconds(&condition.last_transition_time)
+                is_whole_seconds(&condition.last_transition_time)
             })
         })
 }
@@ -126,7 +134,8 @@ fn deployment(deployment: &Deployment) -> bool {
     template(&deployment.spec.template)
         && deployment.status.iter().all(|status| {
             all(&status.conditions, |condition| {
-                seconds(&condition.last_update_time) && seconds(&condition.last_transition_time)
+                is_whole_seconds(&condition.last_update_time)
+                    && is_whole_seconds(&condition.last_transition_time)
             })
         })
 }
@@ -138,17 +147,20 @@ fn daemon_set(set: &DaemonSet) -> bool {
 fn job(job: &Job) -> bool {
     job.spec.iter().all(|spec| template(&spec.template))
         && job.status.iter().all(|status| {
-            seconds(&status.start_time)
-                && seconds(&status.completion_time)
+            is_whole_seconds(&status.start_time)
+                && is_whole_seconds(&status.completion_time)
                 && all(&status.conditions, |condition| {
-                    seconds(&condition.last_probe_time) && seconds(&condition.last_transition_time)
+                    is_whole_seconds(&condition.last_probe_time)
+                        && is_whole_seconds(&condition.last_transition_time)
                 })
         })
 }
 
-/// Whether the codec's JSON has an empty list or an empty map. An empty struct is neither.
+/// Whether `json` has an empty list or an empty map. An empty struct is neither. The JSON must have
+/// no whitespace, as the encoder writes it.
 pub(crate) fn has_empty_collection(json: &[u8], ty: TypeRef<'_>) -> bool {
-    // The last string before each open container, which is its key unless its parent is a list.
+    // For each open object or list, this holds the last string that came before it. That string is
+    // its key, unless its parent is a list.
     let mut path: Vec<&[u8]> = Vec::with_capacity(16);
     let mut string: &[u8] = b"";
     let mut rest = json;

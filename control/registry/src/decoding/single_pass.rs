@@ -1,7 +1,13 @@
-//! Checks a body against the schema while it is decoded, and drops its empty lists and maps.
+//! The fast path for decoding a request body. It wraps the source of JSON tokens, checks each token
+//! against the schema while the body is decoded, and drops empty lists and maps.
 //!
-//! It stops at anything that the general decoder would report, limit or rewrite: an unknown or duplicate field, a null in a list
-//! or a map, a float, or too many items. So it has no messages of its own, and what it accepts has no warnings.
+//! The *general decoder* is the slower path, which parses the whole body first and handles every
+//! case.
+//!
+//! The fast path fails at anything that the general decoder would report, limit or rewrite: an
+//! unknown or duplicate field, a null in a list or a map, a float, or too many items. The caller
+//! then decodes the body again with the general decoder. So this module needs no error messages,
+//! and a body that it accepts causes no warnings.
 
 use std::borrow::Cow;
 
@@ -11,33 +17,43 @@ use serde_json::{Error, Result};
 
 use super::{footprint, lenient};
 
-/// This limit and the next are well below the API server's limits for a body.
+/// The maximum nesting depth. Like `MAX_CONTAINERS`, it is well below the API server's own limit
+/// for a body, so the fast path never accepts a body that exceeds that limit.
 const MAX_DEPTH: usize = 64;
+/// The maximum number of JSON objects and lists in a body.
 const MAX_CONTAINERS: usize = 10_000;
 
 pub(crate) struct SchemaChecked<'s, 'a> {
     source: &'s mut dyn Source<'a>,
+    /// The objects and lists that have begun and not yet ended, outermost first.
     open: Vec<Container>,
+    /// The rules for the next value.
     next: Position,
     /// The hashes of the keys in the open maps, to detect duplicates. A collision only causes a
     /// fallback to the general decoder.
     key_hashes: Vec<u64>,
+    /// The number of objects and lists so far.
     containers: usize,
+    /// The number of list items so far.
     items: usize,
 }
 
-/// The rules for one value.
+/// The rules for one value, which follow from its position in the schema.
 #[derive(Clone, Copy)]
 struct Position {
     ty: TypeRef<'static>,
+    /// Whether the value is a field of a struct, and not an item of a list or map.
     is_field: bool,
     may_be_null: bool,
     drops_empties: bool,
 }
 
+/// A JSON object or list that is being read.
 struct Container {
     position: Position,
+    /// For a struct, one bit for each field that has occurred, by the field's index in the schema.
     seen_fields: u128,
+    /// For a map, the index in `key_hashes` at which its keys begin.
     first_key_hash: usize,
 }
 
@@ -63,7 +79,7 @@ impl<'s, 'a> SchemaChecked<'s, 'a> {
     }
 
     fn close_object(&mut self) -> Result<()> {
-        let closed = self.open.pop().ok_or_else(unusual)?;
+        let closed = self.open.pop().ok_or_else(needs_general_decoder)?;
         let ty = closed.position.ty;
         if let Shape::Struct { fields, .. } = ty.shape() {
             let mut missing = fields
@@ -83,15 +99,19 @@ impl<'s, 'a> SchemaChecked<'s, 'a> {
 }
 
 #[cold]
-fn unusual() -> Error {
+fn needs_general_decoder() -> Error {
     serde::de::Error::custom("the body needs the general decoder")
 }
 
 fn ensure(holds: bool) -> Result<()> {
-    if holds { Ok(()) } else { Err(unusual()) }
+    if holds {
+        Ok(())
+    } else {
+        Err(needs_general_decoder())
+    }
 }
 
-/// FNV-1a.
+/// Hashes a key with FNV-1a.
 fn hash(key: &str) -> u64 {
     key.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
@@ -123,7 +143,9 @@ impl<'a> Source<'a> for SchemaChecked<'_, 'a> {
                     first_key_hash: self.key_hashes.len(),
                 });
             }
-            (Token::Object | Token::List | Token::Float(_), _) => return Err(unusual()),
+            (Token::Object | Token::List | Token::Float(_), _) => {
+                return Err(needs_general_decoder());
+            }
             (Token::Null, _) => ensure(self.next.may_be_null)?,
             _ => {}
         }
@@ -139,19 +161,23 @@ impl<'a> Source<'a> for SchemaChecked<'_, 'a> {
         let Some(key) = self.source.key()? else {
             return self.close_object().map(|()| None);
         };
-        let container = self.open.last_mut().ok_or_else(unusual)?;
+        let container = self.open.last_mut().ok_or_else(needs_general_decoder)?;
         let Position {
             ty, drops_empties, ..
         } = container.position;
         self.next = if let Shape::Struct { fields, .. } = ty.shape() {
-            // Few names have the same length, so this compares less than a binary search. No type has more than 128 fields.
+            // A linear search is faster than a binary search here, because most names differ in
+            // length and so need no comparison of bytes. No type has more than 128 fields, so the
+            // index fits `seen_fields`.
             let index = fields
                 .iter()
                 .position(|field| *field.name == *key)
-                .ok_or_else(unusual)?;
+                .ok_or_else(needs_general_decoder)?;
             ensure(container.seen_fields & (1 << index) == 0)?;
             container.seen_fields |= 1 << index;
             let field = &fields[index];
+            // An empty `managedFields` list asks to clear them, so it must not be dropped like
+            // other empty lists.
             ensure(&*key != "managedFields" || !matches!(self.source.peek(), Peeked::EmptyList))?;
             let ty = ty.field_type(field);
             let may_be_null = !field.required || !matches!(ty.shape(), Shape::Scalar(_));
@@ -164,7 +190,7 @@ impl<'a> Source<'a> for SchemaChecked<'_, 'a> {
         } else {
             self.key_hashes.push(hash(&key));
             Position {
-                ty: ty.child(&key).ok_or_else(unusual)?,
+                ty: ty.child(&key).ok_or_else(needs_general_decoder)?,
                 is_field: false,
                 may_be_null: matches!(ty.shape(), Shape::Untyped { .. }),
                 drops_empties: false,
@@ -180,7 +206,7 @@ impl<'a> Source<'a> for SchemaChecked<'_, 'a> {
         }
         self.items += 1;
         ensure(self.items <= footprint::FEW_ITEMS)?;
-        let list = self.open.last().ok_or_else(unusual)?.position;
+        let list = self.open.last().ok_or_else(needs_general_decoder)?.position;
         self.next = Position {
             ty: list.ty.item(),
             is_field: false,

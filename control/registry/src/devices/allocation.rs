@@ -1,4 +1,5 @@
-//! A ResourceClaim's status: the allocated devices, their state, and the pods that reserved them.
+//! Validates a ResourceClaim's status: the allocated devices, their state, and the pods that
+//! reserved them.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,8 @@ use crate::core::pod::placement::validate_node_selector;
 use crate::validation::error_list::{At, ErrorList};
 use crate::{validation::conditions, validation::names};
 
-/// Driver, pool, device and share.
+/// Identifies an allocated device by its driver, pool and name, and by its `shareID` if several
+/// allocations can use it.
 type DeviceId<'a> = (&'a str, &'a str, &'a str, Option<&'a str>);
 
 fn id(device: &AllocatedDeviceStatus) -> DeviceId<'_> {

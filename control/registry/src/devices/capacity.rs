@@ -1,4 +1,5 @@
-//! The request policy of a device's capacity: which amounts a claim may consume.
+//! Validates the request policy of a device's capacity, which says what amounts a claim may
+//! consume.
 
 use k8s_openapi::api::resource::v1::DeviceCapacity;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
@@ -6,11 +7,16 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use crate::validation::error_list::{At, ErrorList};
 use crate::validation::quantities::parsed;
 
-pub fn validate(errors: &mut ErrorList, capacity: &DeviceCapacity, shared: bool, at: &At) {
+pub fn validate(
+    errors: &mut ErrorList,
+    capacity: &DeviceCapacity,
+    allows_multiple_allocations: bool,
+    at: &At,
+) {
     let (Some(policy), at) = (&capacity.request_policy, at.child("requestPolicy")) else {
         return;
     };
-    if !shared {
+    if !allows_multiple_allocations {
         return errors.forbidden(&at, "allowMultipleAllocations must be true");
     }
     let nanos = |amount: &Amount| parsed(amount).nanos();
@@ -31,18 +37,19 @@ pub fn validate(errors: &mut ErrorList, capacity: &DeviceCapacity, shared: bool,
         }
         (None, Some(range), Some(default)) => {
             let (min, max, step) = (nanos(&range.min), range.max.as_ref().map(nanos), range.step.as_ref().map(nanos));
-            let on_step = |value: i128| step.is_none_or(|step| step > 0 && value.saturating_sub(min) % step == 0);
+            let is_multiple_of_step = |value: i128| step.is_none_or(|step| step > 0 && value.saturating_sub(min) % step == 0);
             let rules = [
                 (max.unwrap_or(total) <= total, "max is larger than the capacity value"),
                 (min.saturating_add(step.unwrap_or(0)) <= total, "min plus one step is larger than the capacity value"),
                 (min <= default && max.is_none_or(|max| default <= max), "default is not between min and max"),
-                (on_step(default) && max.is_none_or(on_step), "default and max must be min plus a multiple of a positive step"),
+                (is_multiple_of_step(default) && max.is_none_or(is_multiple_of_step), "default and max must be min plus a multiple of a positive step"),
             ];
             require(errors, &rules, &at.child("validRange"));
         }
     }
 }
 
+/// Reports the message of each rule whose condition is false.
 fn require(errors: &mut ErrorList, rules: &[(bool, &str)], at: &At) {
     for (_, why) in rules.iter().filter(|(holds, _)| !holds) {
         errors.wrong(at, *why);

@@ -1,4 +1,5 @@
-//! ResourceClaims and ResourceClaimTemplates. A claim's status is in `allocation`.
+//! Defaults and validation of ResourceClaims and ResourceClaimTemplates. The module `allocation`
+//! validates a claim's status.
 
 use std::collections::BTreeSet;
 
@@ -10,11 +11,11 @@ use k8s_openapi::api::resource::v1::{
 
 use super::fields::{self, LIST_MAX};
 use super::{allocation, taint};
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
 use crate::{meta, validation::labels, validation::names};
 
-const ONE_FORM: &str = "exactly one of `exactly` or `firstAvailable` is required";
+const EXACTLY_OR_FIRST_AVAILABLE: &str = "exactly one of `exactly` or `firstAvailable` is required";
 
 impl Strategy for ResourceClaim {
     const RETURN_DELETED_OBJECT: bool = true;
@@ -35,11 +36,11 @@ impl Strategy for ResourceClaim {
         }
     }
 
-    spec_and_status!(prepare_create, prepare_update);
+    standard_methods!(prepare_create, prepare_update);
 
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);
-        crate::meta::keep_for_status(&mut self.metadata, &old.metadata);
+        crate::meta::reset_for_status_update(&mut self.metadata, &old.metadata);
         allocation::drop_deallocated(self, old);
     }
 
@@ -211,11 +212,14 @@ fn request(errors: &mut ErrorList, request: &DeviceRequest, at: &At) {
         names::dns_label(&request.name),
     );
     match (&request.exactly, &request.first_available) {
-        (None, None) => errors.required(at, ONE_FORM),
-        (Some(_), Some(_)) => errors.wrong(at, format!("{ONE_FORM}, but multiple fields are set")),
+        (None, None) => errors.required(at, EXACTLY_OR_FIRST_AVAILABLE),
+        (Some(_), Some(_)) => errors.wrong(
+            at,
+            format!("{EXACTLY_OR_FIRST_AVAILABLE}, but multiple fields are set"),
+        ),
         (Some(exact), None) => {
             let at = at.child("exactly");
-            filters(
+            device_selection(
                 errors,
                 &exact.device_class_name,
                 &exact.selectors,
@@ -233,7 +237,7 @@ fn request(errors: &mut ErrorList, request: &DeviceRequest, at: &At) {
                     &choice.name,
                     names::dns_label(&choice.name),
                 );
-                filters(
+                device_selection(
                     errors,
                     &choice.device_class_name,
                     &choice.selectors,
@@ -246,7 +250,7 @@ fn request(errors: &mut ErrorList, request: &DeviceRequest, at: &At) {
     }
 }
 
-fn filters(
+fn device_selection(
     errors: &mut ErrorList,
     class: &str,
     selectors: &Option<Vec<DeviceSelector>>,
@@ -275,6 +279,9 @@ fn count(errors: &mut ErrorList, mode: Option<&str>, count: Option<i64>, at: &At
 
 #[cfg(test)]
 mod tests {
+    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
+    // the expected error, which is empty if the write is valid.
+
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;
 

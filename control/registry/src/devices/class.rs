@@ -1,22 +1,22 @@
-//! DeviceClasses.
+//! Validation of DeviceClasses.
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::resource::v1::DeviceClass;
 
 use super::fields::{self, LIST_MAX};
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList};
 use crate::validation::quantities;
 
 impl Strategy for DeviceClass {
     const RETURN_DELETED_OBJECT: bool = true;
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
 
     fn apply_defaults(&mut self) {
         self.spec.get_or_insert_default();
     }
 
-    spec_and_status!(desired_changed);
+    standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
         let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
@@ -46,6 +46,9 @@ impl Strategy for DeviceClass {
 
 #[cfg(test)]
 mod tests {
+    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
+    // the expected error, which is empty if the write is valid.
+
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;
 

@@ -1,4 +1,5 @@
-//! Fields that classes, claims and slices share: names, CEL selectors, driver configuration, binding conditions.
+//! Validates the fields that DeviceClasses, ResourceClaims and ResourceSlices share: names, CEL
+//! selectors, driver configuration and binding conditions.
 
 use caravel_api::names::c_identifier;
 use caravel_cel::Program;
@@ -8,9 +9,9 @@ use serde_json::Value;
 use crate::validation::error_list::{At, ErrorList};
 use crate::{validation::labels, validation::names};
 
-/// The limit of most lists: requests, selectors, constraints, configurations.
+/// The maximum length of most lists: requests, selectors, constraints and configurations.
 pub const LIST_MAX: usize = 32;
-/// The limit of an expression and of a driver's JSON.
+/// The maximum size of a CEL expression and of a driver's JSON, in bytes.
 const TEXT_MAX: usize = 10 * 1024;
 
 pub fn pool_name(errors: &mut ErrorList, name: &str, at: &At) {
@@ -36,7 +37,8 @@ pub fn attribute_name(errors: &mut ErrorList, name: &str, at: &At) {
     errors.faults(at, id, c_identifier(id));
 }
 
-/// Checks syntax only, as earlier releases did. The scheduler reports a type error.
+/// Validates CEL selectors. Only their syntax is checked, because earlier releases accepted
+/// expressions with type errors. The scheduler reports those.
 pub fn selectors(errors: &mut ErrorList, selectors: &Option<Vec<DeviceSelector>>, at: &At) {
     errors.bounded(
         &at.child("selectors"),

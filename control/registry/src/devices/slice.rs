@@ -1,4 +1,4 @@
-//! ResourceSlices: the devices that a driver publishes.
+//! Defaults and validation of ResourceSlices, in which a driver publishes its devices.
 
 use std::collections::BTreeMap;
 
@@ -9,24 +9,25 @@ use k8s_openapi::api::resource::v1::{Counter, Device, DeviceAttribute, ResourceS
 use super::fields::{self, LIST_MAX};
 use super::{capacity, taint};
 use crate::core::pod::placement::validate_node_selector;
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList};
 use crate::validation::names;
 
 impl Strategy for ResourceSlice {
     const RETURN_DELETED_OBJECT: bool = true;
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
     const QUANTITIES_BY_SCHEMA: bool = true;
-    const FIELDS: &'static [&'static str] = &["spec.driver", "spec.nodeName", "spec.pool.name"];
+    const SELECTABLE_FIELDS: &'static [&'static str] =
+        &["spec.driver", "spec.nodeName", "spec.pool.name"];
 
     fn apply_defaults(&mut self) {
         let devices = self.spec.devices.iter_mut().flatten();
         devices
             .flat_map(|device| device.taints.iter_mut().flatten())
-            .for_each(taint::stamp);
+            .for_each(taint::default_time_added);
     }
 
-    spec_and_status!(desired_changed);
+    standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
         let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));
@@ -46,14 +47,14 @@ impl Strategy for ResourceSlice {
             spec.per_device_node_selection,
             &at.child("perDeviceNodeSelection"),
         );
-        let set = nodes(
+        let node_selection_count = nodes(
             &mut errors,
             &spec.node_name,
             &spec.node_selector,
             spec.all_nodes,
             &at,
         );
-        if set + usize::from(per_device) != 1 {
+        if node_selection_count + usize::from(per_device) != 1 {
             errors.required(&at, "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required");
         }
         if spec
@@ -69,7 +70,7 @@ impl Strategy for ResourceSlice {
         if spec.shared_counters.is_some() && spec.devices.is_some() {
             errors.wrong(&at, "only one of `sharedCounters` or `devices` is allowed");
         }
-        let advanced = spec
+        let has_taints_or_counters = spec
             .devices
             .iter()
             .flatten()
@@ -82,7 +83,7 @@ impl Strategy for ResourceSlice {
         errors.bounded(
             &list,
             &spec.devices,
-            if advanced { 64 } else { 128 },
+            if has_taints_or_counters { 64 } else { 128 },
             |errors, entry, at| device(errors, entry, per_device, at),
         );
         let list = at.child("sharedCounters");
@@ -127,6 +128,7 @@ impl Strategy for ResourceSlice {
     }
 }
 
+/// Rejects an explicit `false`, and returns whether the flag is `true`.
 fn only_true(errors: &mut ErrorList, flag: Option<bool>, at: &At) -> bool {
     if flag == Some(false) {
         errors.invalid(at, false, "must be either unset or set to true");
@@ -254,6 +256,9 @@ fn counters(errors: &mut ErrorList, counters: &BTreeMap<String, Counter>, at: &A
 
 #[cfg(test)]
 mod tests {
+    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
+    // the expected error, which is empty if the write is valid.
+
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;
 

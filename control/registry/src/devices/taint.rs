@@ -4,7 +4,7 @@ use caravel_api::{FieldErrors, time};
 use k8s_openapi::api::resource::v1::{DeviceTaint, DeviceTaintRule, DeviceToleration};
 
 use super::fields;
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::{validation::conditions, validation::labels, validation::names};
 
@@ -12,13 +12,13 @@ const EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "None"];
 
 impl Strategy for DeviceTaintRule {
     const RETURN_DELETED_OBJECT: bool = true;
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
 
     fn apply_defaults(&mut self) {
-        stamp(&mut self.spec.taint);
+        default_time_added(&mut self.spec.taint);
     }
 
-    spec_and_status!(prepare_create, desired_changed);
+    standard_methods!(prepare_create, increments_generation);
 
     fn prepare_update(&mut self, old: &Self) {
         self.status.clone_from(&old.status);
@@ -31,7 +31,7 @@ impl Strategy for DeviceTaintRule {
 
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);
-        crate::meta::keep_for_status(&mut self.metadata, &old.metadata);
+        crate::meta::reset_for_status_update(&mut self.metadata, &old.metadata);
     }
 
     fn validate(&self) -> FieldErrors {
@@ -65,7 +65,7 @@ impl Strategy for DeviceTaintRule {
     }
 }
 
-pub fn stamp(taint: &mut DeviceTaint) {
+pub fn default_time_added(taint: &mut DeviceTaint) {
     taint
         .time_added
         .get_or_insert_with(|| time::time(time::now()));
@@ -103,6 +103,9 @@ pub fn toleration(errors: &mut ErrorList, toleration: &DeviceToleration, at: &At
 
 #[cfg(test)]
 mod tests {
+    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
+    // the expected error, which is empty if the write is valid.
+
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;
 

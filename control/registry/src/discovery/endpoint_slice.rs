@@ -1,4 +1,4 @@
-//! EndpointSlices.
+//! Defaults and validation of EndpointSlices.
 //!
 //! Follows `pkg/apis/discovery/{v1,validation}`.
 
@@ -19,7 +19,7 @@ const ADDRESSES_MAX: usize = 100;
 const FAMILIES: &[&str] = &["FQDN", "IPv4", "IPv6"];
 
 impl Strategy for EndpointSlice {
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
 
     fn apply_defaults(&mut self) {
         for port in self.ports.iter_mut().flatten() {
@@ -34,7 +34,9 @@ impl Strategy for EndpointSlice {
         }
     }
 
-    /// `deprecatedTopology` cannot be written. Kubernetes counts the generation before it drops the field.
+    /// Drops `deprecatedTopology` from changed endpoints, because it cannot be written. Kubernetes
+    /// compares the endpoints before it drops that field, so a change to it alone still increments
+    /// the generation.
     fn prepare_update(&mut self, old: &Self) {
         if self.endpoints != old.endpoints {
             self.metadata.generation = Some(old.metadata.generation.unwrap_or(0) + 1);
@@ -42,7 +44,7 @@ impl Strategy for EndpointSlice {
         }
     }
 
-    fn desired_changed(&self, old: &Self) -> bool {
+    fn increments_generation(&self, old: &Self) -> bool {
         self.endpoints != old.endpoints
             || self.ports != old.ports
             || self.metadata.labels != old.metadata.labels
@@ -163,6 +165,8 @@ fn validate_ports(errors: &mut ErrorList, ports: &[EndpointPort], at: &At) {
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use serde_json::json;
 

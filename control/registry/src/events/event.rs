@@ -13,7 +13,7 @@ use crate::validation::error_list::{At, ErrorList, drop_zero, text};
 
 impl Strategy for Event {
     const ALLOW_CREATE_ON_UPDATE: bool = true;
-    const FIELDS: &'static [&'static str] = &[
+    const SELECTABLE_FIELDS: &'static [&'static str] = &[
         "action",
         "reason",
         "regarding.apiVersion",
@@ -199,7 +199,7 @@ mod tests {
     use serde_json::{Value, json};
 
     #[test]
-    fn two_views_of_one_event() {
+    fn an_event_is_stored_as_a_core_event_and_reads_back_unchanged() {
         let events = Typed::<Event>::NEW;
         let written = json!({
             "apiVersion": "events.k8s.io/v1", "kind": "Event", "metadata": {"name": "e", "namespace": "n"}, "eventTime": "2020-01-01T00:00:00.000000Z",

@@ -23,7 +23,7 @@ pub use scale::{AccessorError, Replicas};
 #[derive(Clone, Debug, PartialEq)]
 pub struct Custom {
     pub meta: ObjectMeta,
-    /// All members but `metadata`; `apiVersion` and `kind` are among them.
+    /// All top-level fields except `metadata`, including `apiVersion` and `kind`.
     pub members: Map<String, Value>,
     /// Whether defaulting exceeded its size limit. Validation then rejects the object.
     defaults_too_large: bool,

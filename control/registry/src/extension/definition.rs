@@ -9,7 +9,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceDefinitionSpec, CustomResourceDefinitionStatus, JSONSchemaProps,
 };
 
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
 
 mod approval;
@@ -27,10 +27,10 @@ mod tests;
 pub const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 
 impl Strategy for CustomResourceDefinition {
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
     const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
-    const ANY_FINALIZER: bool = true;
-    const KEEPS_EMPTIES: bool = true;
+    const ALLOW_UNQUALIFIED_FINALIZERS: bool = true;
+    const KEEPS_EMPTY_COLLECTIONS: bool = true;
 
     fn normalise(&mut self) {
         drop_zero(&mut self.spec.preserve_unknown_fields);
@@ -40,7 +40,8 @@ impl Strategy for CustomResourceDefinition {
             drop_zero(&mut version.deprecated);
             drop_zero(&mut version.additional_printer_columns);
             drop_zero(&mut version.selectable_fields);
-            // This type has no fields, but it is decoded as any JSON.
+            // In Go, `subresources.status` is a struct without fields. Here it is decoded as
+            // arbitrary JSON, so any content is dropped.
             let subresources = version.subresources.iter_mut();
             for status in subresources.filter_map(|all| all.status.as_mut()) {
                 status.0 = serde_json::json!({});
@@ -74,27 +75,27 @@ impl Strategy for CustomResourceDefinition {
 
     fn prepare_create(&mut self) {
         self.status = Some(CustomResourceDefinitionStatus::default());
-        store_version(self);
+        record_storage_version(self);
     }
 
     fn prepare_update(&mut self, old: &Self) {
         self.status.clone_from(&old.status);
-        store_version(self);
+        record_storage_version(self);
     }
 
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);
-        let own = |new: &mut Self| {
+        let restore_metadata = |new: &mut Self| {
             let (metadata, old) = (&mut new.metadata, &old.metadata);
             metadata.labels.clone_from(&old.labels);
             metadata.annotations.clone_from(&old.annotations);
             metadata.finalizers.clone_from(&old.finalizers);
             metadata.owner_references.clone_from(&old.owner_references);
         };
-        own(self);
+        restore_metadata(self);
     }
 
-    spec_and_status!(desired_changed);
+    standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
@@ -145,8 +146,8 @@ impl Strategy for CustomResourceDefinition {
         warnings
     }
 
-    /// The first delete request never removes a CRD. It only sets the deletion timestamp and adds
-    /// the cleanup finalizer.
+    /// Whether the CRD's removal is delayed, apart from its finalizers. The first delete request
+    /// never removes a CRD: it only sets the deletion timestamp and adds the cleanup finalizer.
     fn held(&self) -> bool {
         self.metadata.deletion_timestamp.is_none()
     }
@@ -167,8 +168,12 @@ impl Strategy for CustomResourceDefinition {
 }
 
 /// Adds the current storage version to `status.storedVersions`.
-fn store_version(definition: &mut CustomResourceDefinition) {
-    let storage = definition.spec.versions.iter().find(|one| one.storage);
+fn record_storage_version(definition: &mut CustomResourceDefinition) {
+    let storage = definition
+        .spec
+        .versions
+        .iter()
+        .find(|version| version.storage);
     let Some(name) = storage.map(|version| version.name.clone()) else {
         return;
     };
@@ -179,6 +184,7 @@ fn store_version(definition: &mut CustomResourceDefinition) {
     }
 }
 
+/// Whether the CRD's condition of the type `kind` is `True`.
 pub fn condition(definition: &CustomResourceDefinition, kind: &str) -> bool {
     let status = definition.status.iter();
     status
@@ -190,18 +196,18 @@ pub fn condition(definition: &CustomResourceDefinition, kind: &str) -> bool {
 pub fn set_condition(
     definition: &mut CustomResourceDefinition,
     kind: &str,
-    holds: bool,
+    is_true: bool,
     reason: &str,
     message: &str,
 ) {
-    let status = if holds { "True" } else { "False" };
+    let status = if is_true { "True" } else { "False" };
     let conditions = definition
         .status
         .get_or_insert_default()
         .conditions
         .get_or_insert_default();
-    let place = conditions.iter().position(|known| known.type_ == kind);
-    let since = place
+    let existing_index = conditions.iter().position(|known| known.type_ == kind);
+    let since = existing_index
         .map(|at| &conditions[at])
         .filter(|known| known.status == status)
         .and_then(|known| known.last_transition_time.clone());
@@ -213,7 +219,7 @@ pub fn set_condition(
         last_transition_time: Some(since.unwrap_or_else(|| time::time(time::now()))),
         ..CustomResourceDefinitionCondition::default()
     };
-    match place {
+    match existing_index {
         Some(at) => conditions[at] = condition,
         None => conditions.push(condition),
     }

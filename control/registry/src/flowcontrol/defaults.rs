@@ -5,7 +5,8 @@ use std::sync::LazyLock;
 use k8s_openapi::api::flowcontrol::v1 as api;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-/// While this annotation is `true`, a changed spec is restored.
+/// While this annotation is `true` on a default object, a controller reverts any change to its
+/// spec.
 pub const AUTO_UPDATE: &str = "apf.kubernetes.io/autoupdate-spec";
 /// The names of the two schemas and the two levels whose specs are fixed.
 pub const EXEMPT: &str = "exempt";
@@ -14,7 +15,9 @@ pub const CATCH_ALL: &str = "catch-all";
 pub static LEVELS: LazyLock<Vec<api::PriorityLevelConfiguration>> = LazyLock::new(levels);
 pub static SCHEMAS: LazyLock<Vec<api::FlowSchema>> = LazyLock::new(schemas);
 
-/// Name, shares, lendable percent, queues (0: requests are rejected instead) and hand size.
+/// The priority levels of the type `Limited`. Columns: name, `nominalConcurrencyShares`,
+/// `lendablePercent`, `queues` and `handSize`. A level with 0 queues rejects requests instead of
+/// queuing them.
 #[rustfmt::skip] // a table
 const LIMITED: &[(&str, i32, i32, i32, i32)] = &[
     ("node-high", 40, 25, 64, 6),
@@ -26,6 +29,7 @@ const LIMITED: &[(&str, i32, i32, i32, i32)] = &[
     (CATCH_ALL, 5, 0, 0, 0),
 ];
 
+/// The set of requests that a FlowSchema matches. `rule` lists the verbs and resources of each.
 #[derive(Clone, Copy)]
 enum Requests {
     All,
@@ -38,15 +42,18 @@ enum Requests {
 
 const EVERYONE: &str = "group=system:unauthenticated group=system:authenticated";
 
-/// Name, level, precedence, distinguisher, subjects and requests.
+/// The FlowSchemas. Columns: name, priority level, `matchingPrecedence`, distinguisher method,
+/// subjects and requests. A subject is `user=NAME`, `group=NAME`, or `account=NAME` for a service
+/// account of kube-system.
 #[rustfmt::skip] // a table
-const ROUTES: &[(&str, &str, i32, &str, &str, Requests)] = &[
+const FLOW_SCHEMAS: &[(&str, &str, i32, &str, &str, Requests)] = &[
     (EXEMPT, EXEMPT, 1, "", "group=system:masters", Requests::All),
     ("probes", EXEMPT, 2, "", EVERYONE, Requests::Probes),
     ("system-leader-election", "leader-election", 100, "ByUser", "user=system:kube-controller-manager user=system:kube-scheduler account=*", Requests::Elections),
     ("endpoint-controller", "workload-high", 150, "ByUser", "account=endpoint-controller", Requests::Endpoints),
-    // Upstream lacks this schema, because its kubelet lists only its own Node. Our nodes list all
-    // Nodes, which would use up the seats of heartbeats.
+    // Upstream lacks this schema, because its kubelet lists only its own Node. Caravel's nodes list
+    // all Nodes. Without this schema, those lists would match the next one, and use up the
+    // concurrency that is meant for heartbeats.
     ("system-node-lists", "system", 399, "ByUser", "group=system:nodes", Requests::NodeLists),
     ("system-node-high", "node-high", 400, "ByUser", "group=system:nodes", Requests::Heartbeats),
     ("system-nodes", "system", 500, "ByUser", "group=system:nodes", Requests::All),
@@ -105,23 +112,24 @@ fn levels() -> Vec<api::PriorityLevelConfiguration> {
 }
 
 fn schemas() -> Vec<api::FlowSchema> {
-    let all =
-        ROUTES.iter().map(
-            |&(name, level, precedence, by, subjects, requests)| api::FlowSchema {
-                metadata: metadata(name),
-                spec: api::FlowSchemaSpec {
-                    priority_level_configuration: api::PriorityLevelConfigurationReference {
-                        name: level.to_owned(),
-                    },
-                    matching_precedence: Some(precedence),
-                    distinguisher_method: (!by.is_empty()).then(|| api::FlowDistinguisherMethod {
-                        type_: by.to_owned(),
-                    }),
-                    rules: Some(vec![rule(subjects, requests)]),
+    let all = FLOW_SCHEMAS.iter().map(
+        |&(name, level, precedence, distinguisher, subjects, requests)| api::FlowSchema {
+            metadata: metadata(name),
+            spec: api::FlowSchemaSpec {
+                priority_level_configuration: api::PriorityLevelConfigurationReference {
+                    name: level.to_owned(),
                 },
-                status: None,
+                matching_precedence: Some(precedence),
+                distinguisher_method: (!distinguisher.is_empty()).then(|| {
+                    api::FlowDistinguisherMethod {
+                        type_: distinguisher.to_owned(),
+                    }
+                }),
+                rules: Some(vec![rule(subjects, requests)]),
             },
-        );
+            status: None,
+        },
+    );
     all.collect()
 }
 
@@ -168,7 +176,7 @@ fn rule(subjects: &str, requests: Requests) -> api::PolicyRulesWithSubjects {
     }
 }
 
-/// An `account` is a service account of kube-system.
+/// Builds a subject. The kind `account` means a service account of kube-system.
 fn subject((kind, name): (&str, &str)) -> api::Subject {
     let (mut subject, name) = (api::Subject::default(), name.to_owned());
     let kind = match kind {
@@ -209,7 +217,8 @@ mod tests {
         }
     }
 
-    /// Otherwise the controller that restores them would never finish.
+    /// If storing a default object changed it, the controller that restores the defaults would
+    /// rewrite it forever.
     #[test]
     fn the_defaults_are_stored_as_they_are() {
         assert_stable(&LEVELS);

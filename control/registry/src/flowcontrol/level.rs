@@ -1,4 +1,4 @@
-//! PriorityLevelConfigurations.
+//! Defaults and validation of PriorityLevelConfigurations.
 
 use caravel_api::{FieldErrors, ObjectMetaExt};
 use k8s_openapi::api::flowcontrol::v1::{
@@ -6,7 +6,7 @@ use k8s_openapi::api::flowcontrol::v1::{
 };
 
 use super::defaults::{CATCH_ALL, EXEMPT, LEVELS};
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, drop_zero};
 use crate::validation::names::inclusive_range;
 
@@ -15,7 +15,7 @@ const QUEUES_MAX: i32 = 10_000_000;
 const HASH_BITS: f64 = 60.0;
 
 impl Strategy for PriorityLevelConfiguration {
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
 
     fn apply_defaults(&mut self) {
         if let Some(exempt) = &mut self.spec.exempt {
@@ -39,7 +39,7 @@ impl Strategy for PriorityLevelConfiguration {
         }
     }
 
-    spec_and_status!(prepare_create, prepare_update, desired_changed);
+    standard_methods!(prepare_create, prepare_update, increments_generation);
 
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);
@@ -166,6 +166,9 @@ fn queuing(errors: &mut ErrorList, config: &QueuingConfiguration, at: &At) {
 
 #[cfg(test)]
 mod tests {
+    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
+    // the expected error, which is empty if the write is valid.
+
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;
 

@@ -1,4 +1,4 @@
-//! FlowSchemas.
+//! Defaults and validation of FlowSchemas.
 
 use caravel_api::{FieldErrors, ObjectMetaExt};
 use k8s_openapi::api::flowcontrol::v1::{
@@ -6,7 +6,7 @@ use k8s_openapi::api::flowcontrol::v1::{
 };
 
 use super::defaults::{CATCH_ALL, EXEMPT, SCHEMAS};
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, drop_zero};
 use crate::validation::names::{self, Problems};
 
@@ -23,7 +23,7 @@ const VERBS: &[&str] = &[
 ];
 
 impl Strategy for FlowSchema {
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
 
     fn normalise(&mut self) {
         drop_zero(&mut self.spec.matching_precedence);
@@ -37,7 +37,7 @@ impl Strategy for FlowSchema {
         self.spec.matching_precedence.get_or_insert(1000);
     }
 
-    spec_and_status!(prepare_create, prepare_update, desired_changed);
+    standard_methods!(prepare_create, prepare_update, increments_generation);
 
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);
@@ -194,7 +194,7 @@ fn resource_rule(errors: &mut ErrorList, rule: &ResourcePolicyRule, at: &At) {
     }
 }
 
-/// A list is `*` alone, or one or more values that follow `rule`.
+/// Validates a list that must be either `*` alone, or one or more values that follow `rule`.
 fn values(
     errors: &mut ErrorList,
     field: &str,
@@ -238,6 +238,9 @@ fn url(path: &str) -> Problems {
 
 #[cfg(test)]
 mod tests {
+    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
+    // the expected error, which is empty if the write is valid.
+
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;
 

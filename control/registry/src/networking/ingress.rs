@@ -1,4 +1,4 @@
-//! Ingresses. Follows `pkg/apis/networking/validation`.
+//! Validation of Ingresses. Follows `pkg/apis/networking/validation`.
 
 use std::net::IpAddr;
 
@@ -7,14 +7,14 @@ use k8s_openapi::api::networking::v1::{
     HTTPIngressPath, Ingress, IngressBackend, IngressLoadBalancerStatus, IngressStatus,
 };
 
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, drop_zero, text};
 
 const PATH_TYPES: &[&str] = &["Exact", "ImplementationSpecific", "Prefix"];
 const NOT_AN_ADDRESS: &str = "must be a DNS name, not an IP address";
 
 impl Strategy for Ingress {
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
 
     fn normalise(&mut self) {
         let rules = self.spec.get_or_insert_default().rules.iter_mut().flatten();
@@ -27,7 +27,7 @@ impl Strategy for Ingress {
         });
     }
 
-    spec_and_status!(prepare_update, prepare_status, desired_changed);
+    standard_methods!(prepare_update, prepare_status, increments_generation);
 
     fn validate(&self) -> FieldErrors {
         let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
@@ -86,14 +86,14 @@ impl Strategy for Ingress {
             At::Root.child("status.loadBalancer.ingress"),
         );
         let balancer = self.status.iter().flat_map(|status| &status.load_balancer);
-        for (index, point) in balancer
+        for (index, entry) in balancer
             .flat_map(|balancer| balancer.ingress.iter().flatten())
             .enumerate()
         {
-            if let Some(ip) = text(&point.ip) {
+            if let Some(ip) = text(&entry.ip) {
                 errors.faults(&at.index(index).child("ip"), ip, names::ip(ip));
             }
-            if let Some(name) = text(&point.hostname) {
+            if let Some(name) = text(&entry.hostname) {
                 host(&mut errors, name, &at.index(index).child("hostname"));
             }
         }
@@ -180,9 +180,11 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn each_fault_is_named() {
+    fn errors_name_the_invalid_field() {
         let good = json!({"spec": {"tls": [{"hosts": ["*.example.com"]}], "rules": [{"host": "a.example.com", "http": {"paths": [
             {"path": "/a", "pathType": "Prefix", "backend": {"service": {"name": "web", "port": {"number": 80}}}}]}}]}});
+        // Each case replaces the text `from` by `to` in the valid Ingress, and gives the path of
+        // the expected error.
         for (from, to, expected) in [
             ("/a", "/b", ""),
             ("a.example.com", "10.0.0.1", "spec.rules[0].host"),

@@ -3,10 +3,10 @@
 use caravel_api::{FieldErrors, names};
 use k8s_openapi::api::networking::v1::IngressClass;
 
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, default_text, text};
 
-const LONGEST_CONTROLLER: usize = 250;
+const MAX_CONTROLLER_LENGTH: usize = 250;
 
 fn controller(class: &IngressClass) -> &str {
     let spec = class.spec.as_ref();
@@ -15,7 +15,7 @@ fn controller(class: &IngressClass) -> &str {
 }
 
 impl Strategy for IngressClass {
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
 
     fn apply_defaults(&mut self) {
         if let Some(parameters) = &mut self.spec.get_or_insert_default().parameters {
@@ -23,14 +23,16 @@ impl Strategy for IngressClass {
         }
     }
 
-    spec_and_status!(desired_changed);
+    standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
         let (mut errors, spec) = (ErrorList::new(), At::Root.child("spec"));
         let (controller, at) = (controller(self), spec.child("controller"));
         match controller.split_once('/') {
             _ if controller.is_empty() => errors.required(&at, ""),
-            _ if controller.len() > LONGEST_CONTROLLER => errors.too_long(&at, LONGEST_CONTROLLER),
+            _ if controller.len() > MAX_CONTROLLER_LENGTH => {
+                errors.too_long(&at, MAX_CONTROLLER_LENGTH)
+            }
             Some((domain, path)) if !path.is_empty() => {
                 errors.faults(&at, domain, names::dns_subdomain(domain))
             }

@@ -1,4 +1,5 @@
-//! IPAddresses: which object holds an address of a ServiceCIDR.
+//! Validation of IPAddresses. Each records the object to which one address of a ServiceCIDR is
+//! allocated.
 //!
 //! Follows `ValidateIPAddress` of `pkg/apis/networking/validation`.
 
@@ -56,6 +57,8 @@ impl Strategy for IPAddress {
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use crate::{Resource, Typed};
     use serde_json::json;

@@ -7,14 +7,14 @@ use k8s_openapi::api::networking::v1::{
 };
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList};
 use crate::{validation::labels, validation::names};
 
 const TYPES: &[&str] = &["Ingress", "Egress"];
 
 impl Strategy for NetworkPolicy {
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
 
     fn apply_defaults(&mut self) {
         let spec = self.spec.get_or_insert_default();
@@ -37,7 +37,7 @@ impl Strategy for NetworkPolicy {
         }
     }
 
-    spec_and_status!(desired_changed);
+    standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
         let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
@@ -52,14 +52,14 @@ impl Strategy for NetworkPolicy {
             ingress.map(|(index, rule)| ("ingress", index, &rule.ports, "from", &rule.from));
         let egress = spec.egress.iter().flatten().enumerate();
         let egress = egress.map(|(index, rule)| ("egress", index, &rule.ports, "to", &rule.to));
-        for (direction, index, ports, side, peers) in ingress.chain(egress) {
+        for (direction, index, ports, peers_field, peers) in ingress.chain(egress) {
             let list = at.child(direction);
             let at = list.index(index);
             for (index, one) in ports.iter().flatten().enumerate() {
                 port(&mut errors, one, &at.child("ports").index(index));
             }
             for (index, one) in peers.iter().flatten().enumerate() {
-                peer(&mut errors, one, &at.child(side).index(index));
+                peer(&mut errors, one, &at.child(peers_field).index(index));
             }
         }
         let at = at.child("policyTypes");

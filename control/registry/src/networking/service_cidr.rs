@@ -6,16 +6,16 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use serde_json::json;
 
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList};
 use crate::validation::names;
 
 impl Strategy for ServiceCIDR {
-    spec_and_status!(prepare_create, prepare_update);
+    standard_methods!(prepare_create, prepare_update);
 
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);
-        crate::meta::keep_for_status(&mut self.metadata, &old.metadata);
+        crate::meta::reset_for_status_update(&mut self.metadata, &old.metadata);
     }
 
     fn validate(&self) -> FieldErrors {
@@ -69,6 +69,8 @@ fn cidrs(object: &ServiceCIDR) -> &[String] {
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use serde_json::json;
 

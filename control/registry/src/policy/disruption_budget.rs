@@ -3,14 +3,14 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 
-use crate::apps::amount::{count_or_percent, is_too_much};
-use crate::strategy::{Strategy, spec_and_status};
+use crate::apps::amount::{at_most_100_percent, count_or_percent};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList};
 use crate::validation::labels;
 
 impl Strategy for PodDisruptionBudget {
-    const GENERATION: bool = true;
-    const ANY_FINALIZER: bool = true;
+    const TRACKS_GENERATION: bool = true;
+    const ALLOW_UNQUALIFIED_FINALIZERS: bool = true;
     const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     fn prepare_create(&mut self) {
@@ -23,7 +23,7 @@ impl Strategy for PodDisruptionBudget {
         });
     }
 
-    spec_and_status!(prepare_update, prepare_status, desired_changed);
+    standard_methods!(prepare_update, prepare_status, increments_generation);
 
     fn validate(&self) -> FieldErrors {
         let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
@@ -37,7 +37,7 @@ impl Strategy for PodDisruptionBudget {
         ] {
             if let Some(amount) = amount {
                 count_or_percent(&mut errors, amount, &at.child(name));
-                is_too_much(&mut errors, amount, &at.child(name));
+                at_most_100_percent(&mut errors, amount, &at.child(name));
             }
         }
         if let Some(selector) = &spec.selector {

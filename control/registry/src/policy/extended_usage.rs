@@ -1,5 +1,7 @@
-//! Counts a ResourceClaim's devices as the extended resources of their classes too, so that a quota
-//! limits both ways of requesting them.
+//! Computes the extended resources for which a ResourceClaim is charged in a ResourceQuota. A pod
+//! can request a device through a claim, or as an extended resource such as `example.com/gpu` that
+//! a DeviceClass provides. A claim's devices therefore count as the extended resources of their
+//! classes too, so that one quota limits both ways.
 //!
 //! Follows `pkg/quota/v1/evaluator/core/resource_claims.go`.
 
@@ -13,7 +15,7 @@ use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
 
 use super::usage;
 
-/// Marks the claim that the scheduler makes for a pod's extended resources.
+/// The annotation on a claim that the scheduler has created for a pod's extended resources.
 pub const ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
 /// The prefix of the implicit extended resource of a DeviceClass. The class's name follows it.
 pub const IMPLICIT: &str = "deviceclass.resource.kubernetes.io/";
@@ -78,6 +80,8 @@ mod tests {
         };
         let container = json!({"name": "c", "resources": {"requests": {"e.com/gpu": "2"}}});
         let pod: Pod = from_value(json!({"spec": {"containers": [container]}})).unwrap();
+        // The claim requests three devices. The pod is already charged for two of them under the
+        // first name.
         for (pod, expected) in [(None, [3, 3]), (Some(&pod), [1, 3])] {
             let used = of_claim(&claim, class, pod, Timestamp::UNIX_EPOCH);
             let names = [

@@ -90,7 +90,8 @@ impl Strategy for LimitRange {
 }
 
 fn validate_item(errors: &mut ErrorList, item: &LimitRangeItem, at: &At) {
-    // The lists are in ascending order: no amount may exceed that of a later list.
+    // Each row has a field, its name in messages, and its amounts. The rows are in ascending order:
+    // no amount may exceed the same resource's amount in a later row.
     let lists = [
         ("min", "min", &item.min),
         ("defaultRequest", "default request", &item.default_request),

@@ -1,30 +1,32 @@
-//! PodPresets. Follows `pkg/apis/settings/validation` of Kubernetes 1.19.
+//! Defaults and validation of PodPresets, which add environment variables and volumes to the new
+//! pods that they select. Follows `pkg/apis/settings/validation` of Kubernetes 1.19, the last
+//! release that had them.
 
 use caravel_api::FieldErrors;
 use caravel_api::pod_preset::PodPreset;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 
 use crate::core::pod::{env, volume};
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList};
 use crate::validation::labels;
 
 impl Strategy for PodPreset {
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
 
     /// Applies the pod defaults, so that a preset's field compares equal to the same field in a
     /// pod.
     fn apply_defaults(&mut self) {
-        let own = &mut self.spec;
+        let preset = &mut self.spec;
         let container = Container {
-            env: Some(own.env.clone()),
-            volume_mounts: Some(own.volume_mounts.clone()),
+            env: Some(preset.env.clone()),
+            volume_mounts: Some(preset.volume_mounts.clone()),
             ..Container::default()
         };
         let mut pod = Pod {
             spec: Some(PodSpec {
                 containers: vec![container],
-                volumes: Some(own.volumes.clone()),
+                volumes: Some(preset.volumes.clone()),
                 ..PodSpec::default()
             }),
             ..Pod::default()
@@ -33,12 +35,12 @@ impl Strategy for PodPreset {
         pod.apply_defaults();
         let mut spec = pod.spec.unwrap_or_default();
         let container = spec.containers.pop().unwrap_or_default();
-        own.volumes = spec.volumes.unwrap_or_default();
-        own.env = container.env.unwrap_or_default();
-        own.volume_mounts = container.volume_mounts.unwrap_or_default();
+        preset.volumes = spec.volumes.unwrap_or_default();
+        preset.env = container.env.unwrap_or_default();
+        preset.volume_mounts = container.volume_mounts.unwrap_or_default();
     }
 
-    spec_and_status!(desired_changed);
+    standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
         let (mut errors, at, spec) = (ErrorList::new(), At::Root.child("spec"), &self.spec);

@@ -12,10 +12,10 @@ pub const SYSTEM: [(&str, i32); 2] = [
     ("system-cluster-critical", CRITICAL),
     ("system-node-critical", CRITICAL + 1000),
 ];
-const HIGHEST_OF_USERS: i32 = 1_000_000_000;
+const MAX_USER_PRIORITY: i32 = 1_000_000_000;
 
 impl Strategy for PriorityClass {
-    const GENERATION: bool = true;
+    const TRACKS_GENERATION: bool = true;
 
     fn normalise(&mut self) {
         drop_zero(&mut self.global_default);
@@ -37,10 +37,10 @@ impl Strategy for PriorityClass {
                     "priority class names with 'system-' prefix are reserved for system use only",
                 );
             }
-        } else if value > HIGHEST_OF_USERS {
+        } else if value > MAX_USER_PRIORITY {
             errors.forbidden(
                 &At::Root.child("value"),
-                format!("maximum allowed value of a user defined priority is {HIGHEST_OF_USERS}"),
+                format!("maximum allowed value of a user defined priority is {MAX_USER_PRIORITY}"),
             );
         }
         errors.one_of(

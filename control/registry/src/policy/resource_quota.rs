@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{ResourceQuota, ScopedResourceSelectorRequiremen
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
 use super::usage::{COMPUTE, COUNTED, scopes};
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList};
 use crate::{validation::names, validation::quantities};
 
@@ -20,7 +20,9 @@ const SCOPES: &[&str] = &[
     "Terminating",
     "VolumeAttributesClass",
 ];
-const OTHERS: &[&str] = &[
+/// The standard quota resources besides CPU and memory (`COMPUTE`) and most object counts
+/// (`COUNTED`).
+const OTHER_STANDARD_RESOURCES: &[&str] = &[
     "ephemeral-storage",
     "limits.ephemeral-storage",
     "pods",
@@ -57,7 +59,7 @@ impl Strategy for ResourceQuota {
             .collect()
     }
 
-    spec_and_status!(prepare_create, prepare_update, prepare_status);
+    standard_methods!(prepare_create, prepare_update, prepare_status);
 
     fn validate(&self) -> FieldErrors {
         let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
@@ -65,8 +67,9 @@ impl Strategy for ResourceQuota {
         let standard: Vec<&str> = hard
             .flat_map(|hard| validate_amounts(&mut errors, hard, &at.child("hard")))
             .collect();
+        // This list has the entries of `spec.scopes` first, and then those of `spec.scopeSelector`.
         let scopes = scopes(self);
-        let plain = self
+        let plain_scope_count = self
             .spec
             .iter()
             .flat_map(|spec| spec.scopes.iter().flatten())
@@ -76,7 +79,7 @@ impl Strategy for ResourceQuota {
             .map(|scope| scope.scope_name.as_str())
             .collect();
         for (index, scope) in scopes.iter().enumerate() {
-            let at = at.child(if index < plain {
+            let at = at.child(if index < plain_scope_count {
                 "scopes"
             } else {
                 "scopeSelector.matchExpressions"
@@ -122,7 +125,7 @@ pub(crate) fn validate_amounts<'a>(
         let (at, name) = (at.key(name), name.as_str());
         errors.faults(&at, name, names::qualified_name(name));
         quantities::validate_amount(errors, name, amount, &at);
-        if [COMPUTE, COUNTED, OTHERS]
+        if [COMPUTE, COUNTED, OTHER_STANDARD_RESOURCES]
             .iter()
             .any(|names| names.contains(&name))
         {

@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::resource::v1::ResourceClaim;
 
-/// Every container must state these if a quota limits them.
+/// The CPU and memory resources. If a quota limits one of them, every container must specify it.
 pub const COMPUTE: &[&str] = &[
     "cpu",
     "limits.cpu",
@@ -37,7 +37,7 @@ pub const COUNTED: &[&str] = &[
 /// Appended to a DeviceClass's name, this gives the quota name for its requested devices.
 pub(super) const DEVICES: &str = ".deviceclass.resource.k8s.io/devices";
 
-/// `scopes` and `scopeSelector` as one list.
+/// Returns the quota's `scopes` and `scopeSelector` as one list.
 pub fn scopes(quota: &ResourceQuota) -> Vec<Scope> {
     let Some(spec) = &quota.spec else {
         return Vec::new();
@@ -72,7 +72,9 @@ pub enum ScopeFacts {
         crosses_namespaces: bool,
         priority_class: Option<String>,
     },
-    /// While a volume is modified, its claim counts for the current attributes class, the target and the desired one.
+    /// A PersistentVolumeClaim, with its VolumeAttributesClasses. While its volume is being
+    /// modified, it counts for the class in its spec, the current class and the target of the
+    /// modification.
     Claim { classes: Vec<String> },
 }
 
@@ -155,26 +157,28 @@ fn crosses_namespaces(pod: &PodSpec) -> bool {
     let Some(affinity) = &pod.affinity else {
         return false;
     };
-    let near = affinity.pod_affinity.iter().map(|rules| {
+    let attracting = affinity.pod_affinity.iter().map(|rules| {
         (
             &rules.required_during_scheduling_ignored_during_execution,
             &rules.preferred_during_scheduling_ignored_during_execution,
         )
     });
-    let apart = affinity.pod_anti_affinity.iter().map(|rules| {
+    let repelling = affinity.pod_anti_affinity.iter().map(|rules| {
         (
             &rules.required_during_scheduling_ignored_during_execution,
             &rules.preferred_during_scheduling_ignored_during_execution,
         )
     });
-    let mut terms = near.chain(apart).flat_map(|(required, preferred)| {
-        required.iter().flatten().chain(
-            preferred
-                .iter()
-                .flatten()
-                .map(|term| &term.pod_affinity_term),
-        )
-    });
+    let mut terms = attracting
+        .chain(repelling)
+        .flat_map(|(required, preferred)| {
+            required.iter().flatten().chain(
+                preferred
+                    .iter()
+                    .flatten()
+                    .map(|term| &term.pod_affinity_term),
+            )
+        });
     terms.any(|term| term.namespaces.is_some() || term.namespace_selector.is_some())
 }
 
@@ -189,8 +193,9 @@ pub fn of_count(resource_type: &ResourceType, count: i64) -> ResourceList {
     used
 }
 
-/// Returns when a terminating pod stops counting against quota. Its node may be down, and its
-/// replacement needs the quota.
+/// Returns when a terminating pod stops counting against quota, which is the end of its grace
+/// period. The pod may remain for much longer if its node is down, and its replacement needs the
+/// quota.
 pub fn counts_until(pod: &Pod) -> Option<Timestamp> {
     let meta = &pod.metadata;
     Some(time::after(
@@ -242,10 +247,11 @@ pub fn of_object(resource_type: &ResourceType, object: &dyn Any, now: Timestamp)
     used
 }
 
-/// Counts a claim's devices by class. Of a request's alternatives, the largest of each class
-/// counts.
+/// Counts a ResourceClaim's devices by class. If a request has alternatives (`firstAvailable`),
+/// each class is charged for the largest alternative that names it.
 pub(super) fn devices(claim: &ResourceClaim) -> ResourceList {
-    /// The maximum size of an allocation, which a request for all devices is charged.
+    /// The maximum number of devices in an allocation. A request for all devices is charged this
+    /// many.
     const ALL: i64 = 32;
     let requests = claim
         .spec
@@ -273,7 +279,9 @@ pub(super) fn devices(claim: &ResourceClaim) -> ResourceList {
     used
 }
 
-/// A request may be lowered during an expansion, but the volume still grows to what was allocated.
+/// Returns the storage that a claim is charged for, which is the larger of its request and its
+/// allocation. The request may be lowered during an expansion, but the volume still grows to what
+/// was allocated.
 fn storage(claim: &PersistentVolumeClaim) -> Option<Quantity> {
     let requested = claimed(claim).remove("storage")?;
     let status = claim.status.as_ref();
@@ -286,6 +294,7 @@ fn storage(claim: &PersistentVolumeClaim) -> Option<Quantity> {
     )
 }
 
+/// Returns the claim's `spec.resources.requests`.
 pub fn claimed(claim: &PersistentVolumeClaim) -> ResourceList {
     resources::read(
         claim
@@ -295,7 +304,8 @@ pub fn claimed(claim: &PersistentVolumeClaim) -> ResourceList {
     )
 }
 
-/// Requests and limits under the names that quotas have for them.
+/// Returns requests and limits under their names in a quota, such as `limits.cpu`, `requests.cpu`
+/// and `cpu`.
 pub fn by_quota_names(requests: ResourceList, limits: ResourceList) -> ResourceList {
     let mut used: ResourceList = limits
         .into_iter()

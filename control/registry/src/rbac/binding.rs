@@ -32,7 +32,7 @@ impl Strategy for RoleBinding {
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        changed(&self.role_ref, &old.role_ref, self.validate())
+        forbid_role_ref_change(&self.role_ref, &old.role_ref, self.validate())
     }
 }
 
@@ -55,7 +55,7 @@ impl Strategy for ClusterRoleBinding {
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        changed(&self.role_ref, &old.role_ref, self.validate())
+        forbid_role_ref_change(&self.role_ref, &old.role_ref, self.validate())
     }
 }
 
@@ -76,7 +76,7 @@ fn defaults(role: &mut RoleRef, subjects: Option<&mut [Subject]>) {
     }
 }
 
-fn changed(new: &RoleRef, old: &RoleRef, mut errors: FieldErrors) -> FieldErrors {
+fn forbid_role_ref_change(new: &RoleRef, old: &RoleRef, mut errors: FieldErrors) -> FieldErrors {
     let mut error_list = ErrorList::new();
     if new != old {
         error_list.invalid(
@@ -159,6 +159,8 @@ fn validate_subject(errors: &mut ErrorList, subject: &Subject, namespaced: bool,
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
 
     #[test]

@@ -1,4 +1,5 @@
-//! Roles and ClusterRoles. The API server checks for privilege escalation.
+//! Validation of Roles and ClusterRoles. The check for privilege escalation is not here, but in the
+//! API server.
 //!
 //! Follows `pkg/apis/rbac/validation`.
 
@@ -98,6 +99,8 @@ fn validate_rule(errors: &mut ErrorList, rule: &PolicyRule, namespaced: bool, at
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
 
     #[test]

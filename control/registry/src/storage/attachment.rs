@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::PersistentVolumeSpec;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 
 use super::{claim, volume};
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList};
 use crate::validation::names;
 
@@ -17,11 +17,11 @@ impl Strategy for VolumeAttachment {
     const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
     const QUANTITIES_BY_SCHEMA: bool = true;
 
-    spec_and_status!(prepare_create, prepare_update);
+    standard_methods!(prepare_create, prepare_update);
 
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);
-        crate::meta::keep_for_status(&mut self.metadata, &old.metadata);
+        crate::meta::reset_for_status_update(&mut self.metadata, &old.metadata);
     }
 
     fn validate(&self) -> FieldErrors {
@@ -118,12 +118,15 @@ fn inline_volume(errors: &mut ErrorList, spec: &PersistentVolumeSpec, at: &At) {
 
 #[cfg(test)]
 mod tests {
+    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
+    // the expected error, which is empty if the write is valid.
+
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;
 
     #[test]
     #[rustfmt::skip]
-    fn an_attachment_has_one_fixed_source() {
+    fn an_attachment_has_exactly_one_source_which_is_immutable() {
         let base = json!({"metadata": {"name": "a"}, "spec": {"attacher": "d", "nodeName": "n", "source": {"persistentVolumeName": "v"}}});
         assert_errors("VolumeAttachment", &base, &[
             (Status, json!({"status": {"attached": true}}), ""),

@@ -46,12 +46,15 @@ impl Strategy for VolumeAttributesClass {
 
 #[cfg(test)]
 mod tests {
+    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
+    // the expected error, which is empty if the write is valid.
+
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;
 
     #[test]
     #[rustfmt::skip]
-    fn a_class_has_fixed_parameters() {
+    fn parameters_are_required_and_immutable() {
         let base = json!({"metadata": {"name": "a"}, "driverName": "e.com/d", "parameters": {"iops": "1"}});
         assert_errors("VolumeAttributesClass", &base, &[
             (Create, json!({}), ""),

@@ -73,12 +73,15 @@ impl Strategy for CSIStorageCapacity {
 
 #[cfg(test)]
 mod tests {
+    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
+    // the expected error, which is empty if the write is valid.
+
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;
 
     #[test]
     #[rustfmt::skip]
-    fn only_the_amounts_change() {
+    fn only_the_capacity_is_mutable() {
         let base = json!({"metadata": {"name": "a", "namespace": "n"}, "storageClassName": "s", "capacity": "1Gi"});
         assert_errors("CSIStorageCapacity", &base, &[
             (Update, json!({"capacity": "2Gi"}), ""),

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use serde_json::json;
 
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::difference::difference;
 use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
 use crate::validation::labels;
@@ -66,7 +66,7 @@ impl Strategy for PersistentVolumeClaim {
         }
     }
 
-    spec_and_status!(prepare_status);
+    standard_methods!(prepare_status);
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
@@ -95,22 +95,22 @@ impl Strategy for PersistentVolumeClaim {
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
         let mut warnings = Vec::new();
         if annotation(&self.metadata, OLD_CLASS).is_some() {
-            warnings.push(old_class());
+            warnings.push(class_annotation_warning());
         }
-        warnings.extend(fraction(&spec_of(self), "spec"));
+        warnings.extend(fractional_size_warning(&spec_of(self), "spec"));
         warnings
     }
 }
 
 /// Returns the warning about the deprecated storage class annotation.
-pub(super) fn old_class() -> String {
+pub(super) fn class_annotation_warning() -> String {
     format!(
         "metadata.annotations[{OLD_CLASS}]: deprecated since v1.8; use \"storageClassName\" attribute instead"
     )
 }
 
 /// Warns if the requested storage is not a whole number of bytes.
-pub fn fraction(spec: &PersistentVolumeClaimSpec, at: &str) -> Option<String> {
+pub fn fractional_size_warning(spec: &PersistentVolumeClaimSpec, at: &str) -> Option<String> {
     let size = requested(spec)?;
     (quantities::parsed(size).nanos() % 1_000_000_000 != 0).then(|| {
         format!(
@@ -167,8 +167,9 @@ pub fn default_spec(spec: &mut PersistentVolumeClaimSpec) {
     default_text(&mut spec.volume_mode, "Filesystem");
 }
 
-/// Kubernetes drops a `dataSource` that is neither a claim nor a snapshot. One with an API group is kept here, because a populator
-/// fills the volume from it.
+/// Drops a `dataSource` that cannot name a source, unless `dataSourceRef` is set. Kubernetes drops
+/// every `dataSource` that is neither a claim nor a snapshot. Caravel keeps one that has an API
+/// group and a kind, because a volume populator may fill the volume from it.
 fn drop_unknown_source(spec: &mut PersistentVolumeClaimSpec) {
     if spec.data_source_ref.is_none() {
         spec.data_source
@@ -182,21 +183,21 @@ fn drop_unknown_source(spec: &mut PersistentVolumeClaimSpec) {
 /// Copies `dataSource` to `dataSourceRef`, or the reverse, if only one is set. A reference with a
 /// namespace is not copied, because `dataSource` cannot express it.
 fn sync_data_sources(spec: &mut PersistentVolumeClaimSpec) {
-    if let Some(old) = &spec.data_source {
+    if let Some(source) = &spec.data_source {
         spec.data_source_ref
             .get_or_insert_with(|| TypedObjectReference {
-                api_group: old.api_group.clone(),
-                kind: old.kind.clone(),
-                name: old.name.clone(),
+                api_group: source.api_group.clone(),
+                kind: source.kind.clone(),
+                name: source.name.clone(),
                 namespace: None,
             });
-    } else if let Some(new) = &spec.data_source_ref
-        && text(&new.namespace).is_none()
+    } else if let Some(reference) = &spec.data_source_ref
+        && text(&reference.namespace).is_none()
     {
         spec.data_source = Some(TypedLocalObjectReference {
-            api_group: new.api_group.clone(),
-            kind: new.kind.clone(),
-            name: new.name.clone(),
+            api_group: reference.api_group.clone(),
+            kind: reference.kind.clone(),
+            name: reference.name.clone(),
         });
     }
 }
@@ -218,11 +219,11 @@ pub(super) fn access_modes(
             errors.not_supported(at, mode.as_str(), ACCESS_MODES);
         }
     }
-    let single = modes.iter().any(|mode| mode == "ReadWriteOncePod");
-    let other = modes
+    let has_once_pod = modes.iter().any(|mode| mode == "ReadWriteOncePod");
+    let has_other_mode = modes
         .iter()
         .any(|mode| mode != "ReadWriteOncePod" && ACCESS_MODES.contains(&mode.as_str()));
-    if single && other {
+    if has_once_pod && has_other_mode {
         errors.forbidden(at, "may not use ReadWriteOncePod with other access modes");
     }
 }
@@ -310,12 +311,14 @@ fn data_sources(errors: &mut ErrorList, spec: &PersistentVolumeClaimSpec, at: &A
             );
         }
     }
-    let (Some(old), Some(new)) = (&spec.data_source, &spec.data_source_ref) else {
+    let (Some(source), Some(reference)) = (&spec.data_source, &spec.data_source_ref) else {
         return;
     };
-    let detail = if text(&new.namespace).is_some() {
+    let detail = if text(&reference.namespace).is_some() {
         "may not be specified when dataSourceRef.namespace is specified"
-    } else if (&old.api_group, &old.kind, &old.name) != (&new.api_group, &new.kind, &new.name) {
+    } else if (&source.api_group, &source.kind, &source.name)
+        != (&reference.api_group, &reference.kind, &reference.name)
+    {
         "must match dataSourceRef"
     } else {
         return;
@@ -336,9 +339,11 @@ fn validate_change(
         .status
         .as_ref()
         .is_some_and(|status| status.phase.as_deref() == Some("Bound"));
-    let mut allowed = wanted.clone();
+    // Each change that is allowed is reverted in this copy of the new spec. Any difference that
+    // then remains between the copy and the old spec is forbidden.
+    let mut reverted = wanted.clone();
     if text(&before.volume_name).is_none() {
-        allowed.volume_name.clone_from(&before.volume_name);
+        reverted.volume_name.clone_from(&before.volume_name);
     }
     let class = annotation(&old.metadata, OLD_CLASS);
     let is_moved_to_field = annotation(&new.metadata, OLD_CLASS).is_none()
@@ -361,32 +366,32 @@ fn validate_change(
         && wanted.storage_class_name.is_some()
         && class.is_none_or(|class| wanted.storage_class_name.as_deref() == Some(class))
     {
-        allowed.storage_class_name = None;
+        reverted.storage_class_name = None;
     }
     if bound {
         let size = requested(&before).cloned();
-        if let (Some(resources), Some(size)) = (&mut allowed.resources, size) {
+        if let (Some(resources), Some(size)) = (&mut reverted.resources, size) {
             let requests = resources.requests.get_or_insert_default();
             requests.insert("storage".to_owned(), size);
         }
-        allowed
+        reverted
             .volume_attributes_class_name
             .clone_from(&before.volume_attributes_class_name);
     }
-    if allowed != before {
+    if reverted != before {
         let detail = format!(
             "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims\n{}",
-            difference("spec", &json!(before), &json!(allowed))
+            difference("spec", &json!(before), &json!(reverted))
         );
         errors.forbidden(&At::Root.child("spec"), detail);
     }
     let size = |amount: Option<&Amount>| amount.map_or(Quantity::ZERO, quantities::parsed).nanos();
-    let (now, then) = (size(requested(&wanted)), size(requested(&before)));
-    let has = old
+    let (new_size, old_size) = (size(requested(&wanted)), size(requested(&before)));
+    let capacity = old
         .status
         .as_ref()
         .and_then(|status| status.capacity.as_ref()?.get("storage"));
-    if now < then && now <= size(has) {
+    if new_size < old_size && new_size <= size(capacity) {
         let at = At::Root.child("spec");
         let at = at.child("resources");
         let at = at.child("requests");
@@ -404,6 +409,8 @@ fn validate_change(
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use crate::{Object, Resource, Typed};
     use serde_json::Value;
@@ -419,7 +426,7 @@ mod tests {
         object
     }
 
-    fn wanting(more: Value) -> Value {
+    fn spec_with(more: Value) -> Value {
         let mut spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
         for (member, value) in more.as_object().unwrap() {
             spec[member] = value.clone();
@@ -430,17 +437,17 @@ mod tests {
     #[test]
     fn new_claims() {
         for (spec, want) in [
-            (wanting(json!({})), "[]"),
+            (spec_with(json!({})), "[]"),
             (
                 json!({"resources": {"requests": {"storage": "1Gi"}}}),
                 "spec.accessModes: Required value: at least 1 access mode is required",
             ),
             (
-                wanting(json!({"accessModes": ["Anyhow"]})),
+                spec_with(json!({"accessModes": ["Anyhow"]})),
                 "spec.accessModes: Unsupported value: \"Anyhow\": supported values: \"ReadOnlyMany\", \"ReadWriteMany\", \"ReadWriteOnce\", \"ReadWriteOncePod\"",
             ),
             (
-                wanting(json!({"accessModes": ["ReadWriteOncePod", "ReadOnlyMany"]})),
+                spec_with(json!({"accessModes": ["ReadWriteOncePod", "ReadOnlyMany"]})),
                 "spec.accessModes: Forbidden: may not use ReadWriteOncePod with other access modes",
             ),
             (
@@ -448,11 +455,11 @@ mod tests {
                 "spec.resources[storage]: Required value",
             ),
             (
-                wanting(json!({"resources": {"requests": {"storage": "0"}}})),
+                spec_with(json!({"resources": {"requests": {"storage": "0"}}})),
                 "spec.resources[storage]: Invalid value: \"0\": must be greater than zero",
             ),
             (
-                wanting(json!({"dataSource": {"kind": "Disk", "name": "d"}})),
+                spec_with(json!({"dataSource": {"kind": "Disk", "name": "d"}})),
                 "spec.dataSource: Invalid value: \"Disk\": must be 'PersistentVolumeClaim'",
             ),
         ] {
@@ -488,8 +495,8 @@ mod tests {
                 "spec.resources.requests.storage: Forbidden: field can not be less than status.capacity",
             ),
         ] {
-            let old = claim(wanting(before.clone()), phase);
-            let new = claim(wanting(after.clone()), phase);
+            let old = claim(spec_with(before.clone()), phase);
+            let new = claim(spec_with(after.clone()), phase);
             let message = CLAIMS.validate_update(&*new, &*old).message();
             assert!(message.contains(want), "{before} -> {after}: {message}");
         }

@@ -1,4 +1,4 @@
-//! StorageClasses.
+//! Defaults and validation of StorageClasses.
 //!
 //! Follows `ValidateStorageClass*` of `pkg/apis/storage/validation` and `pkg/apis/storage/v1/defaults.go`.
 
@@ -15,21 +15,24 @@ use crate::validation::names;
 use crate::validation::node_labels;
 
 const POLICIES: &[&str] = &["Delete", "Retain"];
-const BINDING: &[&str] = &["Immediate", "WaitForFirstConsumer"];
-const PARAMETERS: usize = 512;
-const PARAMETERS_SIZE: usize = 256 * 1024;
+const BINDING_MODES: &[&str] = &["Immediate", "WaitForFirstConsumer"];
+const MAX_PARAMETERS: usize = 512;
+const MAX_PARAMETERS_SIZE: usize = 256 * 1024;
 
 impl Strategy for StorageClass {
     const RETURN_DELETED_OBJECT: bool = true;
 
     fn apply_defaults(&mut self) {
-        // An empty policy is stored. The class's volumes then get their own default, which is `Retain`.
+        // Only an absent policy gets the default, and an empty string is stored as it is. The
+        // volumes of such a class get the default of a PersistentVolume, which is `Retain`.
         self.reclaim_policy
             .get_or_insert_with(|| "Delete".to_owned());
         default_text(&mut self.volume_binding_mode, "Immediate");
     }
 
-    /// Releases up to 0.5.0 stored an empty policy as `Delete`, so an update may send one for the other.
+    /// Keeps the stored `reclaimPolicy` if an update changes it between `""` and `Delete`. Releases
+    /// up to 0.5.0 stored an empty policy as `Delete`, so applying the same manifest again would
+    /// otherwise change an immutable field.
     fn prepare_update(&mut self, old: &Self) {
         let is_default =
             |class: &Self| matches!(class.reclaim_policy.as_deref(), Some("" | "Delete"));
@@ -73,7 +76,7 @@ impl Strategy for StorageClass {
         errors.one_of(
             &At::Root.child("volumeBindingMode"),
             self.volume_binding_mode.as_deref(),
-            BINDING,
+            BINDING_MODES,
         );
         topologies(
             &mut errors,
@@ -119,8 +122,8 @@ pub(super) fn parameters(errors: &mut ErrorList, parameters: Option<&BTreeMap<St
     let Some(parameters) = parameters else {
         return;
     };
-    if parameters.len() > PARAMETERS {
-        return errors.too_long(&at, PARAMETERS);
+    if parameters.len() > MAX_PARAMETERS {
+        return errors.too_long(&at, MAX_PARAMETERS);
     }
     if parameters.contains_key("") {
         errors.invalid(&at, "", "field can not be empty.");
@@ -129,8 +132,8 @@ pub(super) fn parameters(errors: &mut ErrorList, parameters: Option<&BTreeMap<St
         .iter()
         .map(|(name, value)| name.len() + value.len())
         .sum();
-    if size > PARAMETERS_SIZE {
-        errors.too_long(&at, PARAMETERS_SIZE);
+    if size > MAX_PARAMETERS_SIZE {
+        errors.too_long(&at, MAX_PARAMETERS_SIZE);
     }
 }
 
@@ -164,6 +167,8 @@ fn topologies(errors: &mut ErrorList, terms: &[TopologySelectorTerm]) {
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use crate::{Resource, Typed};
     use serde_json::json;

@@ -3,7 +3,7 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::storage::v1::CSIDriver;
 
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, default_text};
 
 const DEFAULT_FS_GROUP_POLICY: &str = "ReadWriteOnceWithFSType";
@@ -28,7 +28,7 @@ impl Strategy for CSIDriver {
             .get_or_insert_with(|| vec!["Persistent".to_owned()]);
     }
 
-    spec_and_status!(desired_changed);
+    standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
         let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));
@@ -111,6 +111,9 @@ impl Strategy for CSIDriver {
 
 #[cfg(test)]
 mod tests {
+    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
+    // the expected error, which is empty if the write is valid.
+
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;
 

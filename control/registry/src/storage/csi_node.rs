@@ -50,7 +50,7 @@ impl Strategy for CSINode {
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let fixed = |driver: &CSINodeDriver| CSINodeDriver {
+        let immutable_part = |driver: &CSINodeDriver| CSINodeDriver {
             allocatable: None,
             ..driver.clone()
         };
@@ -58,14 +58,14 @@ impl Strategy for CSINode {
             .spec
             .drivers
             .iter()
-            .map(|driver| (&driver.name, fixed(driver)))
+            .map(|driver| (&driver.name, immutable_part(driver)))
             .collect();
         let mut errors = ErrorList::new();
         for driver in &self.spec.drivers {
             if let Some(before) = before.get(&driver.name) {
                 errors.immutable(
                     &At::Root.child("spec").child("drivers"),
-                    &fixed(driver),
+                    &immutable_part(driver),
                     before,
                 );
             }
@@ -80,12 +80,15 @@ impl Strategy for CSINode {
 
 #[cfg(test)]
 mod tests {
+    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
+    // the expected error, which is empty if the write is valid.
+
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;
 
     #[test]
     #[rustfmt::skip]
-    fn only_a_drivers_volume_count_changes() {
+    fn only_a_drivers_volume_count_is_mutable() {
         let base = json!({"metadata": {"name": "n"}, "spec": {"drivers": [{"name": "d", "nodeID": "1"}]}});
         assert_errors("CSINode", &base, &[
             (Update, json!({"spec": {"drivers": [{"name": "d", "nodeID": "1", "allocatable": {"count": 3}}]}}), ""),

@@ -3,7 +3,7 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::storagemigration::v1::StorageVersionMigration;
 
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::conditions::{self, is_true};
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::validation::names;
@@ -11,11 +11,11 @@ use crate::validation::names;
 impl Strategy for StorageVersionMigration {
     const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
-    spec_and_status!(prepare_create, prepare_update);
+    standard_methods!(prepare_create, prepare_update);
 
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);
-        crate::meta::keep_for_status(&mut self.metadata, &old.metadata);
+        crate::meta::reset_for_status_update(&mut self.metadata, &old.metadata);
     }
 
     fn validate(&self) -> FieldErrors {
@@ -78,6 +78,9 @@ impl Strategy for StorageVersionMigration {
 
 #[cfg(test)]
 mod tests {
+    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
+    // the expected error, which is empty if the write is valid.
+
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;
 

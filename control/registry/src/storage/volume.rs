@@ -1,4 +1,4 @@
-//! PersistentVolumes.
+//! Defaults and validation of PersistentVolumes.
 //!
 //! Provider-specific sources are only checked for being the volume's sole source. Follows
 //! `pkg/registry/core/persistentvolume`, `ValidatePersistentVolume*` of `pkg/apis/core/validation`
@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::claim::{self, VOLUME_MODES};
 use crate::core::pod::{placement, volume as pod_volume};
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::{Strategy, standard_methods};
 use crate::validation::difference::difference;
 use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
 use crate::validation::names;
@@ -70,7 +70,7 @@ impl Strategy for PersistentVolume {
         });
     }
 
-    spec_and_status!(prepare_update, prepare_status);
+    standard_methods!(prepare_update, prepare_status);
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
@@ -98,7 +98,7 @@ impl Strategy for PersistentVolume {
         );
         if let Some(affinity) = &mut old.node_affinity {
             if let Some((old, new)) = affinity.required.as_mut().zip(required_nodes(&new)) {
-                node_labels::follow_renames(old, new);
+                node_labels::rename_beta_labels(old, new);
             }
             errors.immutable(
                 &At::Root.child("nodeAffinity"),
@@ -112,7 +112,7 @@ impl Strategy for PersistentVolume {
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
         let mut warnings = Vec::new();
         if annotation(&self.metadata, OLD_CLASS).is_some() {
-            warnings.push(claim::old_class());
+            warnings.push(claim::class_annotation_warning());
         }
         if spec_of(self).persistent_volume_reclaim_policy.as_deref() == Some("Recycle") {
             warnings.push("spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is deprecated. Instead, the recommended approach is to use dynamic provisioning.".to_owned());
@@ -214,7 +214,7 @@ fn source(spec: &PersistentVolumeSpec) -> PersistentVolumeSpec {
         volume_mode: None,
         ..spec.clone()
     };
-    // The secret for expansion may be added after creation.
+    // `controllerExpandSecretRef` may be added after creation, so it is left out of the comparison.
     if let Some(csi) = &mut source.csi {
         csi.controller_expand_secret_ref = None;
     }
@@ -289,11 +289,11 @@ fn validate_spec(errors: &mut ErrorList, spec: &PersistentVolumeSpec, at: &At) {
 }
 
 pub(super) fn validate_source(errors: &mut ErrorList, spec: &PersistentVolumeSpec, at: &At) {
-    let mut named = sources(spec);
-    if named.next().is_none() {
+    let mut set_sources = sources(spec);
+    if set_sources.next().is_none() {
         errors.required(at, "must specify a volume type");
     }
-    for extra in named {
+    for extra in set_sources {
         errors.forbidden(&at.child(extra), "may not specify more than 1 volume type");
     }
     if let Some(source) = &spec.host_path {
@@ -337,6 +337,8 @@ pub(super) fn validate_source(errors: &mut ErrorList, spec: &PersistentVolumeSpe
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use crate::{Object, Resource, Typed};
     use serde_json::Value;

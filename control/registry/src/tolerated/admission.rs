@@ -1,5 +1,5 @@
-//! Tolerated errors in webhook configurations and admission policies. Follows
-//! `pkg/apis/admissionregistration/validation`.
+//! Tolerated errors in webhook configurations and admission policies: Kubernetes rejects them, and
+//! Caravel only warns. Follows `pkg/apis/admissionregistration/validation`.
 
 use k8s_openapi::api::admissionregistration::v1::{
     MatchResources, MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding, MutatingWebhook,

@@ -18,7 +18,8 @@ pub(super) fn service(errors: &mut ErrorList, new: &Service, old: Option<&Servic
     let old = old.and_then(|old| old.spec.as_ref());
     let had_address = old.is_some_and(|old| old.cluster_ip.is_some());
     if spec.type_.as_deref() == Some("ExternalName") {
-        // Unchanged values are not reported, because a change of the type drops them.
+        // Unchanged values are not reported, because an update to the type ExternalName may keep
+        // them, and they are then dropped.
         macro_rules! is_new {
             ($field:ident) => {
                 spec.$field.is_some() && old.is_none_or(|old| old.$field != spec.$field)
@@ -40,7 +41,8 @@ pub(super) fn service(errors: &mut ErrorList, new: &Service, old: Option<&Servic
     headless_families(errors, spec, old);
 }
 
-/// For a Service that is not headless, these are errors. Follows `initIPFamilies`.
+/// Checks that `ipFamilies` agrees with `ipFamilyPolicy`. This matters only for a headless Service,
+/// because any other Service with these mistakes is refused. Follows `initIPFamilies`.
 fn headless_families(errors: &mut ErrorList, spec: &ServiceSpec, old: Option<&ServiceSpec>) {
     let policy = spec.ip_family_policy.as_ref();
     let policy = policy.or_else(|| old?.ip_family_policy.as_ref());
@@ -65,23 +67,30 @@ pub(super) fn service_status(errors: &mut ErrorList, new: &Service, _: Option<&S
     let kind = new.spec.as_ref().and_then(|spec| text(&spec.type_));
     let balancer = new.status.iter().flat_map(|status| &status.load_balancer);
     let ingress = balancer.flat_map(|balancer| &balancer.ingress);
-    each(&STATUS.child("loadBalancer.ingress"), ingress, |one, at| {
-        not_empty(errors, &at.child("ipMode"), &one.ip_mode);
-        if text(&one.ip_mode).is_some() && text(&one.ip).is_none() {
-            errors.required(&at.child("ip"), "when `ipMode` is set");
-        }
-        // The default depends on the type that was sent, although the spec is then reset.
-        if one.ip_mode.is_none() && text(&one.ip).is_some() && kind != Some("LoadBalancer") {
-            errors.required(
-                &at.child("ipMode"),
-                "unless the request has the type LoadBalancer",
-            );
-        }
-        if let Some(name) = text(&one.hostname).filter(|name| name.parse::<IpAddr>().is_ok()) {
-            let why = "must be a DNS name, not an IP address";
-            errors.invalid(&at.child("hostname"), name, why);
-        }
-    });
+    each(
+        &STATUS.child("loadBalancer.ingress"),
+        ingress,
+        |entry, at| {
+            not_empty(errors, &at.child("ipMode"), &entry.ip_mode);
+            if text(&entry.ip_mode).is_some() && text(&entry.ip).is_none() {
+                errors.required(&at.child("ip"), "when `ipMode` is set");
+            }
+            // Kubernetes defaults `ipMode` only if the request's own spec has the type LoadBalancer,
+            // although a status update then discards that spec.
+            if entry.ip_mode.is_none() && text(&entry.ip).is_some() && kind != Some("LoadBalancer")
+            {
+                errors.required(
+                    &at.child("ipMode"),
+                    "unless the request has the type LoadBalancer",
+                );
+            }
+            if let Some(name) = text(&entry.hostname).filter(|name| name.parse::<IpAddr>().is_ok())
+            {
+                let why = "must be a DNS name, not an IP address";
+                errors.invalid(&at.child("hostname"), name, why);
+            }
+        },
+    );
 }
 
 pub(super) fn endpoint_slice(
@@ -92,20 +101,24 @@ pub(super) fn endpoint_slice(
     each(&At::Root.child("ports"), &new.ports, |port, at| {
         not_empty(errors, &at.child("protocol"), &port.protocol);
     });
-    each(&At::Root.child("endpoints"), &new.endpoints, |one, at| {
-        let Some(nodes) = one
-            .hints
-            .as_ref()
-            .and_then(|hints| hints.for_nodes.as_ref())
-        else {
-            return;
-        };
-        let at = at.child("hints.forNodes");
-        errors.no_duplicates(&at, nodes.iter().map(|node| &node.name));
-        each(&at, Some(nodes), |node, at| {
-            errors.required_name(&at.child("name"), &node.name, names::dns_subdomain);
-        });
-    });
+    each(
+        &At::Root.child("endpoints"),
+        &new.endpoints,
+        |endpoint, at| {
+            let Some(nodes) = endpoint
+                .hints
+                .as_ref()
+                .and_then(|hints| hints.for_nodes.as_ref())
+            else {
+                return;
+            };
+            let at = at.child("hints.forNodes");
+            errors.no_duplicates(&at, nodes.iter().map(|node| &node.name));
+            each(&at, Some(nodes), |node, at| {
+                errors.required_name(&at.child("name"), &node.name, names::dns_subdomain);
+            });
+        },
+    );
 }
 
 pub(super) fn ingress_class(errors: &mut ErrorList, new: &IngressClass, _: Option<&IngressClass>) {

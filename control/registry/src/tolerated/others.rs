@@ -17,7 +17,7 @@ use crate::policy::resource_quota;
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::validation::{conditions, names, quantities};
 
-/// The default at a schema's root is a whole object.
+/// A default at the root of a schema is a whole object, so it must have `apiVersion` and `kind`.
 pub(super) fn custom_resource_definition(
     errors: &mut ErrorList,
     new: &CustomResourceDefinition,
@@ -129,14 +129,15 @@ fn limit_amounts(errors: &mut ErrorList, item: &LimitRangeItem, at: &At) {
     }
 }
 
-/// The validation of a new Namespace checks only its finalizers.
+/// Checks the finalizers that the `finalize` subresource writes. It reuses the validation of a new
+/// Namespace, which checks nothing else.
 pub(super) fn namespace_finalizers(errors: &mut ErrorList, new: &Namespace, _: Option<&Namespace>) {
     new.validate()
         .into_iter()
         .for_each(|error| errors.push(error));
 }
 
-/// Validates the pod CIDRs that an update adds.
+/// Checks the pod CIDRs that an update adds, and the Node's swap capacity.
 pub(super) fn node(errors: &mut ErrorList, new: &Node, old: Option<&Node>) {
     let has_ranges = |node: &Node| {
         node.spec
@@ -148,7 +149,7 @@ pub(super) fn node(errors: &mut ErrorList, new: &Node, old: Option<&Node>) {
             .into_iter()
             .for_each(|error| errors.push(error));
     }
-    // An update keeps the old status, which Kubernetes then validates.
+    // An update of a Node keeps the old status, so that is the status which Kubernetes validates.
     let status = old.unwrap_or(new).status.as_ref();
     let swap = status.and_then(|status| status.node_info.as_ref()?.swap.as_ref()?.capacity);
     if let Some(capacity @ ..=0) = swap {
@@ -182,8 +183,16 @@ pub(super) fn runtime_class(
     each(
         &At::Root.child("scheduling.tolerations"),
         tolerations,
-        |one, at| {
-            if !seen.insert([&one.key, &one.operator, &one.value, &one.effect].map(text)) {
+        |toleration, at| {
+            if !seen.insert(
+                [
+                    &toleration.key,
+                    &toleration.operator,
+                    &toleration.value,
+                    &toleration.effect,
+                ]
+                .map(text),
+            ) {
                 errors.forbidden(at, "the toleration repeats another");
             }
         },

@@ -158,25 +158,30 @@ fn host_processes(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
 
 /// Follows `validatePodResourceConsistency`.
 fn pod_resources(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
-    let Some(own) = &spec.resources else { return };
+    let Some(pod_level) = &spec.resources else {
+        return;
+    };
     let sums = resources::requests(&PodSpec {
         containers: spec.containers.clone(),
         init_containers: spec.init_containers.clone(),
         ..PodSpec::default()
     });
-    // An absent request defaults to at most the limit.
-    let mut granted = limited(Some(own));
-    granted.extend(requested(Some(own)));
-    for (name, amount) in granted {
+    // A pod-level request that is absent defaults to at most the limit, so the limit is checked in
+    // its place.
+    let mut pod_requests = limited(Some(pod_level));
+    pod_requests.extend(requested(Some(pod_level)));
+    for (name, amount) in pod_requests {
         if let Some(sum) = sums.get(&name).filter(|sum| **sum > amount) {
             let why = format!("is less than the containers' requests of {sum}");
             errors.invalid(&at.key(&name), amount.to_string(), why);
         }
     }
-    for (name, limit) in limited(Some(own)) {
+    for (name, limit) in limited(Some(pod_level)) {
         let exceeds = |container: &Container| {
             let limits = limited(container.resources.as_ref());
-            limits.get(&name).is_some_and(|own| *own > limit)
+            limits
+                .get(&name)
+                .is_some_and(|container_limit| *container_limit > limit)
         };
         if spec.containers.iter().any(exceeds) {
             let why = "is less than a container's limit";

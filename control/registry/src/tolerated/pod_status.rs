@@ -83,11 +83,12 @@ fn observed_generation(errors: &mut ErrorList, generation: Option<i64>, at: &At)
     }
 }
 
-fn named<'a>(spec: &'a PodSpec, name: &str) -> Option<&'a Container> {
+fn container_named<'a>(spec: &'a PodSpec, name: &str) -> Option<&'a Container> {
     containers(spec).find(|container| container.name == name)
 }
 
-/// `resource` is a request's name, or `claim:NAME` with an optional `/REQUEST`.
+/// Whether the container requests `resource`. That is the name of a resource, such as `cpu`, or it
+/// names one of the container's claims as `claim:NAME` or `claim:NAME/REQUEST`.
 fn uses(container: &Container, resource: &str) -> bool {
     let Some(resources) = &container.resources else {
         return false;
@@ -113,7 +114,7 @@ fn extended_claim(errors: &mut ErrorList, claim: &PodExtendedResourceClaimStatus
     }
     each(&at, Some(&claim.request_mappings), |mapping, at| {
         let (container, resource) = (&mapping.container_name, &mapping.resource_name);
-        if !named(spec, container).is_some_and(|container| uses(container, resource)) {
+        if !container_named(spec, container).is_some_and(|container| uses(container, resource)) {
             errors.not_found(at, format!("{resource} in the container {container}"));
         }
         errors.required_name(
@@ -133,7 +134,9 @@ fn container(errors: &mut ErrorList, status: &ContainerStatus, spec: &PodSpec, a
     }
     let at = at.child("allocatedResourcesStatus");
     each(&at, &status.allocated_resources_status, |resource, at| {
-        if named(spec, &status.name).is_some_and(|container| !uses(container, &resource.name)) {
+        if container_named(spec, &status.name)
+            .is_some_and(|container| !uses(container, &resource.name))
+        {
             errors.not_found(&at.child("name"), resource.name.as_str());
         }
         let (at, devices) = (at.child("resources"), &resource.resources);

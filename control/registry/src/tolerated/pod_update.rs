@@ -25,6 +25,8 @@ pub(super) fn pod(errors: &mut ErrorList, new: &Pod, old: Option<&Pod>) {
             errors.forbidden(&SPEC.child("ephemeralContainers"), why);
         }
     }
+    // The remaining checks are about the affinity, which only a pod with scheduling gates may
+    // change.
     if old.scheduling_gates.is_none() {
         return;
     }

@@ -1,10 +1,13 @@
-//! Each case is a JSON merge patch of a base object, and a part of its only warning. An empty part means no warning.
+//! Tests of the warnings about writes that Kubernetes refuses and Caravel accepts.
+//!
+//! Each case consists of the request, a JSON merge patch of a base object, and a part of the only
+//! warning that is expected. If that part is empty, there must be no warning.
 
 use serde_json::{Value, json};
 
 use crate::testing::{decoded, defaulted, patched};
 
-/// `write` is `create`, `update` or the name of a subresource.
+/// Checks each case. Its request is `create`, `update` or the name of a subresource.
 fn assert_warnings(kind: &str, base: &Value, cases: &[(&str, Value, &str)]) {
     let old = defaulted(kind, base);
     for (write, patch, expected) in cases {
@@ -126,7 +129,7 @@ fn storage() {
 
 #[test]
 #[rustfmt::skip]
-fn a_runtime_class_is_updated_with_its_version() {
+fn an_update_of_a_runtime_class_needs_a_resource_version() {
     assert_warnings("RuntimeClass", &json!({}), &[
         ("create", json!({}), ""),
         ("update", json!({}), "metadata.resourceVersion: Required"),
@@ -136,7 +139,7 @@ fn a_runtime_class_is_updated_with_its_version() {
 
 #[test]
 #[rustfmt::skip]
-fn a_headless_service_releases_a_family_by_its_policy() {
+fn a_headless_service_needs_single_stack_to_release_an_ip_family() {
     let service = json!({"spec": {"clusterIP": "None", "ipFamilyPolicy": "RequireDualStack", "ipFamilies": ["IPv4", "IPv6"]}});
     assert_warnings("Service", &service, &[
         ("update", json!({"spec": {"ipFamilyPolicy": "SingleStack"}}), ""),

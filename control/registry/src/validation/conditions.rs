@@ -5,33 +5,39 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use crate::validation::error_list::{At, ErrorList};
 use crate::validation::names;
 
-/// Go's zero time, which the decoder puts in place of a missing one.
+/// Go's zero time, in seconds since 1970. The decoder uses it for a required time that is missing.
 pub const ZERO_TIME: i64 = -62_135_596_800;
-const REASON: &str = "a condition reason must start with alphabetic character, optionally followed by a string of alphanumeric characters or '_,:', and must end with an alphanumeric character or '_'";
+const INVALID_REASON: &str = "a condition reason must start with alphabetic character, optionally followed by a string of alphanumeric characters or '_,:', and must end with an alphanumeric character or '_'";
 
 pub fn validate(errors: &mut ErrorList, conditions: &Option<Vec<Condition>>, max: usize, at: &At) {
-    errors.no_duplicates(at, conditions.iter().flatten().map(|one| &one.type_));
-    errors.bounded(at, conditions, max, |errors, one, at| {
+    errors.no_duplicates(
+        at,
+        conditions
+            .iter()
+            .flatten()
+            .map(|condition| &condition.type_),
+    );
+    errors.bounded(at, conditions, max, |errors, condition, at| {
         errors.faults(
             &at.child("type"),
-            &one.type_,
-            names::qualified_name(&one.type_),
+            &condition.type_,
+            names::qualified_name(&condition.type_),
         );
         errors.one_of(
             &at.child("status"),
-            Some(&one.status),
+            Some(&condition.status),
             &["False", "True", "Unknown"],
         );
         errors.not_negative(
             &at.child("observedGeneration"),
-            one.observed_generation.unwrap_or(0),
+            condition.observed_generation.unwrap_or(0),
         );
-        if one.last_transition_time.0.as_second() == ZERO_TIME {
+        if condition.last_transition_time.0.as_second() == ZERO_TIME {
             errors.required(&at.child("lastTransitionTime"), "");
         }
-        errors.required_name(&at.child("reason"), &one.reason, reason);
-        errors.at_most_bytes(&at.child("reason"), &one.reason, 1024);
-        errors.at_most_bytes(&at.child("message"), &one.message, 32 * 1024);
+        errors.required_name(&at.child("reason"), &condition.reason, reason);
+        errors.at_most_bytes(&at.child("reason"), &condition.reason, 1024);
+        errors.at_most_bytes(&at.child("message"), &condition.message, 32 * 1024);
     });
 }
 
@@ -44,7 +50,7 @@ fn reason(text: &str) -> names::Problems {
     if valid {
         Vec::new()
     } else {
-        vec![REASON.to_owned()]
+        vec![INVALID_REASON.to_owned()]
     }
 }
 
@@ -53,5 +59,5 @@ pub fn is_true(conditions: &Option<Vec<Condition>>, kind: &str) -> bool {
     conditions
         .iter()
         .flatten()
-        .any(|one| one.type_ == kind && one.status == "True")
+        .any(|condition| condition.type_ == kind && condition.status == "True")
 }

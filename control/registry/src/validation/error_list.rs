@@ -19,8 +19,9 @@ impl<'a> At<'a> {
         At::Member(self, name)
     }
 
-    pub fn index(&self, at: usize) -> At<'_> {
-        At::Item(self, at)
+    /// Returns the path of a list item.
+    pub fn index(&self, index: usize) -> At<'_> {
+        At::Item(self, index)
     }
 
     pub fn key<'b>(&'b self, key: &'b str) -> At<'b> {
@@ -127,7 +128,7 @@ impl ErrorList {
         }
     }
 
-    /// The value must be set and one of these.
+    /// Reports an error unless the value is set and is one of `supported`.
     pub fn one_of(&mut self, at: &At, value: Option<&str>, supported: &[&str]) {
         match value {
             None | Some("") => self.required(at, ""),

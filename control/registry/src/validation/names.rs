@@ -1,5 +1,6 @@
-//! Syntax rules for names, labels, keys and ports: the shared ones, and a few that only strategies
-//! need. No regular expression is compiled.
+//! Syntax rules for names, labels, keys and ports. Each returns a message for every problem that it
+//! finds. Most come from `caravel_api`, and this module adds a few that only this crate needs. The
+//! messages quote upstream's regular expressions, but the rules are written without them.
 //!
 //! Follows `k8s.io/apimachinery/pkg/util/validation`.
 
@@ -18,19 +19,19 @@ pub fn dns_subdomain_with_underscore(text: &str) -> Problems {
     if text.len() > 253 {
         problems.push(too_long(253));
     }
-    let good = |part: &str| {
-        let edge = |byte: Option<&u8>| {
+    let is_valid = |part: &str| {
+        let is_valid_end = |byte: Option<&u8>| {
             byte.is_some_and(|byte| {
                 byte.is_ascii_lowercase() || byte.is_ascii_digit() || *byte == b'_'
             })
         };
-        edge(part.as_bytes().first())
-            && edge(part.as_bytes().last())
+        is_valid_end(part.as_bytes().first())
+            && is_valid_end(part.as_bytes().last())
             && part.bytes().all(|byte| {
                 byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_".contains(&byte)
             })
     };
-    if !text.split('.').all(good) {
+    if !text.split('.').all(is_valid) {
         problems.push(SUBDOMAIN_UNDERSCORE.to_owned());
     }
     problems
@@ -38,11 +39,11 @@ pub fn dns_subdomain_with_underscore(text: &str) -> Problems {
 
 /// Validates the name of an HTTP header.
 pub fn header_name(text: &str) -> Problems {
-    let good = !text.is_empty()
+    let is_valid = !text.is_empty()
         && text
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    if good {
+    if is_valid {
         Problems::new()
     } else {
         vec![HEADER.to_owned()]

@@ -2,7 +2,8 @@
 
 use k8s_openapi::api::core::v1::NodeSelector;
 
-/// A beta label, the stable one, and the release that deprecated it.
+/// Each row has a beta label, the stable label that replaces it, and the Kubernetes release that
+/// deprecated it.
 #[rustfmt::skip] // a table
 const REPLACED: &[(&str, &str, &str)] = &[
     ("beta.kubernetes.io/arch", "kubernetes.io/arch", "1.14"),
@@ -31,7 +32,7 @@ pub fn expression_warnings<'a>(path: &str, keys: impl Iterator<Item = &'a String
 
 /// Renames the beta labels in `old` that `new` replaces by stable ones, so that the two compare
 /// equal.
-pub fn follow_renames(old: &mut NodeSelector, new: &NodeSelector) {
+pub fn rename_beta_labels(old: &mut NodeSelector, new: &NodeSelector) {
     for (old, new) in old
         .node_selector_terms
         .iter_mut()
@@ -57,7 +58,7 @@ mod tests {
     use crate::strategy::Strategy as _;
 
     #[test]
-    fn a_volumes_affinity_may_only_move_to_the_stable_label() {
+    fn a_volumes_node_affinity_may_only_change_from_a_beta_label_to_the_stable_one() {
         let (beta, stable) = ("beta.kubernetes.io/os", "kubernetes.io/os");
         let volume = |(key, value): (&str, &str)| -> PersistentVolume {
             let term =

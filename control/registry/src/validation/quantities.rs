@@ -83,7 +83,7 @@ pub fn validate_amount(errors: &mut ErrorList, resource: &str, amount: &Amount, 
     }
 }
 
-/// Resources that exist only in whole units.
+/// Whether the resource exists only in whole units.
 fn is_integer(resource: &str) -> bool {
     matches!(
         resource,
@@ -172,38 +172,38 @@ pub fn validate_requirements(
     at: &At,
 ) {
     let (limits_at, requests_at) = (at.child("limits"), at.child("requests"));
-    let name = |errors: &mut ErrorList, resource: &str, at: &At| {
+    let validate_name = |errors: &mut ErrorList, resource: &str, at: &At| {
         validate_container_resource(errors, resource, at);
         if pod_level && !matches!(resource, "cpu" | "memory") && !is_huge_page(resource) {
             errors.not_supported(at, resource, &["cpu", "hugepages-", "memory"]);
         }
     };
-    let (mut plain, mut huge) = (false, false);
+    let (mut has_cpu_or_memory, mut has_huge_pages) = (false, false);
     for (resource, amount) in limits.into_iter().flatten() {
         let at = limits_at.key(resource);
-        name(errors, resource, &at);
+        validate_name(errors, resource, &at);
         validate_amount(errors, resource, amount, &at);
-        plain |= matches!(resource.as_str(), "cpu" | "memory");
-        huge |= is_huge_page(resource);
+        has_cpu_or_memory |= matches!(resource.as_str(), "cpu" | "memory");
+        has_huge_pages |= is_huge_page(resource);
         validate_huge_page(errors, resource, amount, &at);
     }
     for (resource, amount) in requests.into_iter().flatten() {
         let at = requests_at.key(resource);
-        name(errors, resource, &at);
+        validate_name(errors, resource, &at);
         validate_amount(errors, resource, amount, &at);
-        plain |= matches!(resource.as_str(), "cpu" | "memory");
-        huge |= is_huge_page(resource);
+        has_cpu_or_memory |= matches!(resource.as_str(), "cpu" | "memory");
+        has_huge_pages |= is_huge_page(resource);
         validate_huge_page(errors, resource, amount, &at);
         match limits.and_then(|limits| limits.get(resource)) {
             Some(limit) => {
-                let (wanted, most) = (parsed(amount).nanos(), parsed(limit).nanos());
-                if wanted != most && !may_overcommit(resource) {
+                let (request_nanos, limit_nanos) = (parsed(amount).nanos(), parsed(limit).nanos());
+                if request_nanos != limit_nanos && !may_overcommit(resource) {
                     errors.invalid(
                         &requests_at,
                         amount.0.as_str(),
                         format!("must be equal to {resource} limit of {}", limit.0),
                     );
-                } else if wanted > most {
+                } else if request_nanos > limit_nanos {
                     errors.invalid(
                         &requests_at,
                         amount.0.as_str(),
@@ -223,7 +223,7 @@ pub fn validate_requirements(
             None => {}
         }
     }
-    if huge && !plain {
+    if has_huge_pages && !has_cpu_or_memory {
         errors.forbidden(at, "HugePages require cpu or memory");
     }
 }
@@ -248,6 +248,8 @@ fn validate_huge_page(errors: &mut ErrorList, resource: &str, amount: &Amount, a
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use serde_json::{Value, json};
 
@@ -319,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn one_way_to_write() {
+    fn quantities_become_canonical_and_are_rounded_up() {
         let mut list = amounts(json!({"a": "0.5", "b": "1024Mi", "c": 2, "d": "1n"}));
         normalise(&mut list);
         round_up(&mut list);

@@ -1,4 +1,5 @@
-//! A valid object of every stored kind, for the tests of the registry and of the API server.
+//! A valid object of every stored kind, for the tests of the registry and of the API server. Each
+//! sample consists of its `apiVersion`, its kind and its JSON.
 
 use serde_json::{Value, json};
 
@@ -243,7 +244,7 @@ fn samples() -> Vec<(&'static str, &'static str, Value)> {
     ]
 }
 
-/// Kinds whose samples need keys or certificates.
+/// Returns the samples that contain keys or certificates.
 fn certificate_samples(key: &rcgen::KeyPair) -> Vec<(&'static str, &'static str, Value)> {
     let mut params = rcgen::CertificateParams::default();
     let request = params.serialize_request(key).unwrap();
@@ -301,7 +302,7 @@ fn admission_samples() -> Vec<(&'static str, &'static str, Value)> {
     ]
 }
 
-/// `key` signs the certificates and requests among them.
+/// Returns every sample. `key` signs the certificates and certificate requests among them.
 pub fn all_samples(key: &rcgen::KeyPair) -> Vec<(&'static str, &'static str, Value)> {
     [
         samples(),

@@ -88,10 +88,10 @@ pub fn validate_all(errors: &mut ErrorList, pod_context: &PodContext, at: &At) {
         }
     }
     let ephemeral_at = at.child("ephemeralContainers");
-    let others = seen.clone();
+    let non_ephemeral_names = seen.clone();
     for (index, container) in spec.ephemeral_containers.iter().flatten().enumerate() {
         let at = ephemeral_at.index(index);
-        validate_ephemeral(errors, container, pod_context, &others, &at);
+        validate_ephemeral(errors, container, pod_context, &non_ephemeral_names, &at);
         if !seen.insert(container.name.as_str()) {
             errors.duplicate(&at.child("name"), container.name.as_str());
         }
@@ -127,7 +127,7 @@ fn validate_hooks_and_probes(
             &at.child("lifecycle"),
         );
     }
-    for (name, which, probe) in [
+    for (name, probe_type, probe) in [
         (
             "livenessProbe",
             probe::ProbeType::Liveness,
@@ -145,7 +145,13 @@ fn validate_hooks_and_probes(
         ),
     ] {
         if let Some(probe) = probe {
-            probe::validate(errors, probe, which, pod_context.grace(), &at.child(name));
+            probe::validate(
+                errors,
+                probe,
+                probe_type,
+                pod_context.grace(),
+                &at.child(name),
+            );
         }
     }
 }
@@ -322,8 +328,8 @@ fn mounts(errors: &mut ErrorList, container: &Container, pod_context: &PodContex
         if mount.name.is_empty() {
             errors.required(&name_at, "");
         }
-        let named = pod_context.volumes.get(mount.name.as_str());
-        if named.is_none() {
+        let mounted_volume = pod_context.volumes.get(mount.name.as_str());
+        if mounted_volume.is_none() {
             errors.not_found(&name_at, mount.name.as_str());
         }
         if mount.mount_path.is_empty() {
@@ -366,9 +372,11 @@ fn mounts(errors: &mut ErrorList, container: &Container, pod_context: &PodContex
     }
 }
 
+/// Validates `subPath` and `subPathExpr`. `at` is the path of the list of mounts, and `item` is the
+/// path of this mount. Like upstream, most errors omit the mount's index.
 fn sub_paths(errors: &mut ErrorList, mount: &VolumeMount, at: &At, item: &At) {
     if let Some(path) = text(&mount.sub_path) {
-        volume::local_descending(errors, path, &at.child("subPath"));
+        volume::relative_path_without_parent(errors, path, &at.child("subPath"));
     }
     if let Some(expression) = text(&mount.sub_path_expr) {
         if text(&mount.sub_path).is_some() {
@@ -378,7 +386,7 @@ fn sub_paths(errors: &mut ErrorList, mount: &VolumeMount, at: &At, item: &At) {
                 "subPathExpr and subPath are mutually exclusive",
             );
         }
-        volume::local_descending(errors, expression, &at.child("subPathExpr"));
+        volume::relative_path_without_parent(errors, expression, &at.child("subPathExpr"));
     }
 }
 
@@ -437,7 +445,7 @@ fn validate_ephemeral(
     errors: &mut ErrorList,
     container: &EphemeralContainer,
     pod_context: &PodContext,
-    others: &BTreeSet<&str>,
+    non_ephemeral_names: &BTreeSet<&str>,
     at: &At,
 ) {
     validate_common(
@@ -446,9 +454,9 @@ fn validate_ephemeral(
         pod_context,
         at,
     );
-    image_spaces(errors, container.image.as_deref(), at);
-    if let Some(target) =
-        text(&container.target_container_name).filter(|target| !others.contains(target))
+    forbid_image_whitespace(errors, container.image.as_deref(), at);
+    if let Some(target) = text(&container.target_container_name)
+        .filter(|target| !non_ephemeral_names.contains(target))
     {
         errors.not_found(&at.child("targetContainerName"), target);
     }
@@ -497,7 +505,7 @@ fn validate_ephemeral(
 
 /// Rejects whitespace around an image. Templates are exempt, because upstream has always accepted
 /// it there.
-pub fn image_spaces(errors: &mut ErrorList, image: Option<&str>, at: &At) {
+pub fn forbid_image_whitespace(errors: &mut ErrorList, image: Option<&str>, at: &At) {
     if let Some(image) = image.filter(|image| image.trim().len() != image.len()) {
         errors.invalid(
             &at.child("image"),

@@ -27,7 +27,7 @@ pub fn pod(pod: &mut Pod) {
     {
         requests_from_limits(container);
     }
-    super::pod_level::requests_of_limited(spec);
+    super::pod_level::default_requests_with_limit(spec);
     spec.enable_service_links.get_or_insert(true);
     if let Some(seconds @ ..0) = &mut spec.termination_grace_period_seconds {
         *seconds = 1;
@@ -165,15 +165,16 @@ fn env(var: &mut EnvVar) {
         field_ref(reference);
     }
     if let Some(reference) = &mut from.resource_field_ref {
-        reference.divisor.get_or_insert_with(zero);
+        reference.divisor.get_or_insert_with(default_divisor);
     }
     if let Some(reference) = &mut from.file_key_ref {
         reference.optional.get_or_insert(false);
     }
 }
 
-/// Returns the default divisor. The field is not a pointer in Go, so upstream always writes it.
-fn zero() -> k8s_openapi::apimachinery::pkg::api::resource::Quantity {
+/// Returns the default `divisor` of a `resourceFieldRef`. The field is not a pointer in Go, so
+/// upstream always writes it, as `"0"` if it is unset.
+fn default_divisor() -> k8s_openapi::apimachinery::pkg::api::resource::Quantity {
     k8s_openapi::apimachinery::pkg::api::resource::Quantity("0".to_owned())
 }
 
@@ -245,7 +246,7 @@ fn volume(volume: &mut Volume) {
 fn downward_file(file: &mut k8s_openapi::api::core::v1::DownwardAPIVolumeFile) {
     file.field_ref.iter_mut().for_each(field_ref);
     if let Some(reference) = &mut file.resource_field_ref {
-        reference.divisor.get_or_insert_with(zero);
+        reference.divisor.get_or_insert_with(default_divisor);
     }
 }
 
@@ -291,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn parts() {
+    fn nested_fields_get_their_defaults() {
         for (spec, pointer, want) in [
             (
                 json!({"containers": [{"name": "a", "image": "nginx"}]}),
@@ -363,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn templates_get_no_more_than_a_template_needs() {
+    fn templates_do_not_get_the_defaults_that_are_only_for_pods() {
         let mut object: PodTemplateSpec = serde_json::from_value(
             json!({"spec": {"containers": [{"name": "a", "resources": {"limits": {"cpu": "1"}}}]}}),
         )
@@ -375,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fixed_point() {
+    fn defaulting_twice_changes_nothing() {
         let once = defaulted(
             json!({"containers": [{"name": "a", "image": "x", "tty": false, "livenessProbe": {"exec": {"command": ["x"]}}}], "volumes": [{"name": "v", "secret": {"secretName": "s"}}]}),
         );

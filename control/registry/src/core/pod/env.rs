@@ -31,7 +31,7 @@ pub const VOLUME_FIELDS: &[&str] = &[
     "metadata.uid",
 ];
 /// Every field that the downward API knows, for any use.
-const KNOWN: &[&str] = &[
+const KNOWN_FIELDS: &[&str] = &[
     "metadata.annotations",
     "metadata.labels",
     "metadata.name",
@@ -55,7 +55,7 @@ const RESOURCES: &[&str] = &[
     "requests.ephemeral-storage",
     "requests.memory",
 ];
-const BYTES: &[&str] = &[
+const BYTE_DIVISORS: &[&str] = &[
     "1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei",
 ];
 
@@ -135,7 +135,7 @@ fn key_ref(errors: &mut ErrorList, name: &str, key: &str, at: &At) {
     }
 }
 
-/// `metadata.labels['key']` -> (`metadata.labels`, `key`).
+/// Splits a path such as `metadata.labels['key']` into `metadata.labels` and `key`.
 fn subscript(path: &str) -> Option<(&str, &str)> {
     path.strip_suffix("']")?.split_once("['")
 }
@@ -169,7 +169,7 @@ pub fn field_ref(
             ),
         };
     }
-    if !KNOWN.contains(&path) {
+    if !KNOWN_FIELDS.contains(&path) {
         errors.invalid(
             &path_at,
             path,
@@ -187,13 +187,13 @@ pub fn resource_ref(
     at: &At,
 ) {
     let resource = reference.resource.as_str();
-    let huge =
+    let is_huge_pages =
         resource.starts_with("limits.hugepages-") || resource.starts_with("requests.hugepages-");
     if in_volume && text(&reference.container_name).is_none() {
         errors.required(&at.child("containerName"), "");
     } else if resource.is_empty() {
         errors.required(&at.child("resource"), "");
-    } else if !RESOURCES.contains(&resource) && !huge {
+    } else if !RESOURCES.contains(&resource) && !is_huge_pages {
         errors.not_supported(&at.child("resource"), resource, RESOURCES);
     }
     let Some(divisor) = reference
@@ -204,20 +204,20 @@ pub fn resource_ref(
     else {
         return;
     };
-    let (allowed, allowed_text, what): (&[&str], &str, &str) = match resource {
+    let (allowed, allowed_text, resource_description): (&[&str], &str, &str) = match resource {
         "limits.cpu" | "requests.cpu" => (&["1m", "1"], "1m and 1", "cpu"),
         "limits.memory" | "requests.memory" => (
-            BYTES,
+            BYTE_DIVISORS,
             "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei",
             "memory",
         ),
         "limits.ephemeral-storage" | "requests.ephemeral-storage" => (
-            BYTES,
+            BYTE_DIVISORS,
             "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei",
             "local ephemeral storage",
         ),
-        _ if huge => (
-            BYTES,
+        _ if is_huge_pages => (
+            BYTE_DIVISORS,
             "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei",
             "hugepages",
         ),
@@ -227,7 +227,7 @@ pub fn resource_ref(
         errors.invalid(
             &at.child("divisor"),
             resource,
-            format!("only divisor's values {allowed_text} are supported with the {what} resource"),
+            format!("only divisor's values {allowed_text} are supported with the {resource_description} resource"),
         );
     }
 }
@@ -277,6 +277,8 @@ pub fn validate_from(errors: &mut ErrorList, sources: &[EnvFromSource], at: &At)
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use serde_json::json;
 

@@ -29,13 +29,13 @@ pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
     validate_pod(&mut errors, new);
     for before in spec_of(old).ephemeral_containers.iter().flatten() {
         let mut all = spec_of(new).ephemeral_containers.iter().flatten();
-        let what = match all.find(|now| now.name == before.name) {
-            Some(now) if now == before => continue,
+        let change = match all.find(|container| container.name == before.name) {
+            Some(container) if container == before => continue,
             Some(_) => "changed",
             None => "removed",
         };
         let why = format!(
-            "existing ephemeral containers {:?} may not be {what}",
+            "existing ephemeral containers {:?} may not be {change}",
             before.name
         );
         errors.forbidden(&at, why);

@@ -37,8 +37,11 @@ pub fn apply(pod: &mut Pod) {
     }
 }
 
-/// Lets an update repeat the spread constraints that the pod was created with. Releases up to 0.4 did not merge them, and accepted that.
-pub fn keep_merged(new: &mut Pod, old: &Pod) {
+/// Merges the keys into the spread constraints of an update, if the result equals the stored
+/// constraints. A client that sends its original manifest again would otherwise appear to change an
+/// immutable field. Releases up to 0.4 accepted such an update, because they did not merge these
+/// keys.
+pub fn merge_if_unchanged(new: &mut Pod, old: &Pod) {
     let (Some(new), Some(stored), Some(labels)) = (&mut new.spec, &old.spec, &old.metadata.labels)
     else {
         return;
@@ -84,7 +87,7 @@ fn merge(
     operator: &str,
     labels: &BTreeMap<String, String>,
 ) {
-    // Without a selector no pod matches, whatever the keys.
+    // A term without a selector matches no pod, whatever its keys are.
     let Some(selector) = selector else { return };
     // A manifest that was exported from a cluster has the merged requirements already.
     let is_merged = |rule: &&LabelSelectorRequirement| {
@@ -124,7 +127,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_new_pods_labels_go_into_its_selectors() {
+    fn a_new_pods_label_keys_are_merged_into_its_selectors() {
         let term = json!({
             "topologyKey": "zone", "labelSelector": {"matchLabels": {"app": "a"}},
             "matchLabelKeys": ["version", "absent"], "mismatchLabelKeys": ["tenant"],
@@ -140,7 +143,7 @@ mod tests {
         let mut manifest = pod.clone();
         apply(&mut pod);
         apply(&mut pod);
-        keep_merged(&mut manifest, &pod);
+        merge_if_unchanged(&mut manifest, &pod);
         let [repeated, stored] =
             [manifest, pod.clone()].map(|pod| pod.spec.unwrap().topology_spread_constraints);
         assert_eq!(repeated, stored);

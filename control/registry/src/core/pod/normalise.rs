@@ -306,8 +306,8 @@ fn status(status: &mut PodStatus) {
     ] {
         drop_zero(member);
     }
-    // Upstream always writes these structs, and dynamically typed clients index them without
-    // checking.
+    // Upstream always writes `state` and `lastState`, so dynamically typed clients read their
+    // fields without checking that they exist.
     for container in [
         &mut status.container_statuses,
         &mut status.init_container_statuses,

@@ -85,12 +85,14 @@ pub fn validate_node_selector(errors: &mut ErrorList, selector: &NodeSelector, a
     }
 }
 
-fn node_term(errors: &mut ErrorList, term: &NodeSelectorTerm, strict: bool, at: &At) {
+/// Validates a node selector term. If `check_values` is set, its values must be valid label values.
+/// That is checked for required terms, but not for preferred ones.
+fn node_term(errors: &mut ErrorList, term: &NodeSelectorTerm, check_values: bool, at: &At) {
     for (index, rule) in term.match_expressions.iter().flatten().enumerate() {
         node_rule(
             errors,
             rule,
-            strict,
+            check_values,
             &at.child("matchExpressions").index(index),
         );
     }
@@ -128,7 +130,7 @@ fn node_term(errors: &mut ErrorList, term: &NodeSelectorTerm, strict: bool, at: 
     }
 }
 
-fn node_rule(errors: &mut ErrorList, rule: &NodeSelectorRequirement, strict: bool, at: &At) {
+fn node_rule(errors: &mut ErrorList, rule: &NodeSelectorRequirement, check_values: bool, at: &At) {
     let values = rule.values.as_deref().unwrap_or_default();
     let values_at = at.child("values");
     match rule.operator.as_str() {
@@ -158,7 +160,7 @@ fn node_rule(errors: &mut ErrorList, rule: &NodeSelectorRequirement, strict: boo
         ),
     }
     labels::validate_key(errors, &rule.key, &at.child("key"));
-    if strict {
+    if check_values {
         for (index, value) in values.iter().enumerate() {
             errors.faults(&values_at.index(index), value, names::label_value(value));
         }
@@ -308,7 +310,7 @@ pub fn validate_spread(errors: &mut ErrorList, constraints: &[TopologySpreadCons
     const ACTIONS: &[&str] = &["DoNotSchedule", "ScheduleAnyway"];
     const POLICIES: &[&str] = &["Honor", "Ignore"];
     let keyed = constraints.iter().enumerate();
-    let last: BTreeMap<_, _> = keyed
+    let last_index_of_pair: BTreeMap<_, _> = keyed
         .map(|(index, spread)| ((&spread.topology_key, &spread.when_unsatisfiable), index))
         .collect();
     for (index, constraint) in constraints.iter().enumerate() {
@@ -327,7 +329,7 @@ pub fn validate_spread(errors: &mut ErrorList, constraints: &[TopologySpreadCons
         if !ACTIONS.contains(&action) {
             errors.not_supported(&at.child("whenUnsatisfiable"), action, ACTIONS);
         }
-        if last[&(&constraint.topology_key, &constraint.when_unsatisfiable)] > index {
+        if last_index_of_pair[&(&constraint.topology_key, &constraint.when_unsatisfiable)] > index {
             errors.duplicate(
                 &at.child("{topologyKey, whenUnsatisfiable}"),
                 format!("{{{}, {action}}}", constraint.topology_key),

@@ -6,9 +6,9 @@ use k8s_openapi::api::core::v1::PodSpec;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use std::collections::BTreeMap;
 
-/// Defaults the requests of the resources that have a pod-level limit. The containers' sum is
-/// capped, since a request above the limit would be refused.
-pub(super) fn requests_of_limited(spec: &mut PodSpec) {
+/// Defaults the requests of the resources that have a pod-level limit. If the containers' sum
+/// exceeds the limit, the limit is used, because a request above it would be refused.
+pub(super) fn default_requests_with_limit(spec: &mut PodSpec) {
     let Some(limits) = spec
         .resources
         .as_ref()
@@ -16,24 +16,25 @@ pub(super) fn requests_of_limited(spec: &mut PodSpec) {
     else {
         return;
     };
-    let (mut smaller, parsed) = (of_containers(spec), resources::read(Some(&limits)));
-    smaller.retain(|name, sum| parsed.get(name).is_some_and(|limit| *sum < *limit));
+    let (mut sums_below_limit, parsed_limits) =
+        (sum_of_containers(spec), resources::read(Some(&limits)));
+    sums_below_limit.retain(|name, sum| parsed_limits.get(name).is_some_and(|limit| *sum < *limit));
     let mut defaults = limits;
-    defaults.extend(resources::written(&smaller));
-    fill(spec, defaults);
+    defaults.extend(resources::written(&sums_below_limit));
+    set_missing_requests(spec, defaults);
 }
 
 /// Defaults the requests of the resources without a pod-level limit. This runs only on create,
 /// because an update must not add a field to the spec of a pod from an earlier release.
-pub(super) fn requests_of_unlimited(spec: &mut PodSpec) {
+pub(super) fn default_requests_without_limit(spec: &mut PodSpec) {
     if !resources::limited(spec.resources.as_ref()).is_empty() {
-        fill(spec, resources::written(&of_containers(spec)));
+        set_missing_requests(spec, resources::written(&sum_of_containers(spec)));
     }
 }
 
 /// Sums the containers' CPU and memory requests. Huge pages are omitted, since their request must
 /// equal the limit.
-fn of_containers(spec: &PodSpec) -> ResourceList {
+fn sum_of_containers(spec: &PodSpec) -> ResourceList {
     let mut sums = resources::requests(&PodSpec {
         containers: spec.containers.clone(),
         init_containers: spec.init_containers.clone(),
@@ -43,7 +44,7 @@ fn of_containers(spec: &PodSpec) -> ResourceList {
     sums
 }
 
-fn fill(spec: &mut PodSpec, mut defaults: BTreeMap<String, Quantity>) {
+fn set_missing_requests(spec: &mut PodSpec, mut defaults: BTreeMap<String, Quantity>) {
     let requests = &mut spec.resources.get_or_insert_default().requests;
     defaults.extend(requests.take().unwrap_or_default());
     *requests = Some(defaults);
@@ -57,7 +58,9 @@ mod tests {
     #[test]
     fn a_missing_request_is_the_containers_sum_or_else_the_limit() {
         let limits = json!({"limits": {"cpu": "1"}});
-        for (own, each, updated, created) in [
+        // Columns: the pod-level resources, the requests of each of two containers, the pod-level
+        // requests after an update, and those after a create if they differ.
+        for (pod_level, per_container, updated, created) in [
             (&limits, json!({}), json!({"cpu": "1"}), None),
             (&limits, json!({"cpu": "40m"}), json!({"cpu": "80m"}), None),
             (&limits, json!({"cpu": "3"}), json!({"cpu": "1"}), None),
@@ -75,14 +78,18 @@ mod tests {
             ),
             (&json!({}), json!({"cpu": "40m"}), json!(null), None),
         ] {
-            let container = json!({"name": "c", "resources": {"requests": each}});
-            let spec = json!({"resources": own, "containers": [container, container]});
+            let container = json!({"name": "c", "resources": {"requests": per_container}});
+            let spec = json!({"resources": pod_level, "containers": [container, container]});
             let mut spec: PodSpec = serde_json::from_value(spec).unwrap();
             let requests = |spec: &PodSpec| json!(spec.resources.as_ref().unwrap().requests);
-            requests_of_limited(&mut spec);
-            assert_eq!(requests(&spec), updated, "{own} {each}");
-            requests_of_unlimited(&mut spec);
-            assert_eq!(requests(&spec), created.unwrap_or(updated), "{own} {each}");
+            default_requests_with_limit(&mut spec);
+            assert_eq!(requests(&spec), updated, "{pod_level} {per_container}");
+            default_requests_without_limit(&mut spec);
+            assert_eq!(
+                requests(&spec),
+                created.unwrap_or(updated),
+                "{pod_level} {per_container}"
+            );
         }
     }
 }

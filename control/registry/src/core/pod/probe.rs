@@ -22,8 +22,8 @@ pub enum ProbeType {
 pub fn validate(
     errors: &mut ErrorList,
     probe: &Probe,
-    which: ProbeType,
-    grace: Option<i64>,
+    probe_type: ProbeType,
+    grace_seconds: Option<i64>,
     at: &At,
 ) {
     let handler = Handler {
@@ -33,7 +33,7 @@ pub fn validate(
         grpc: probe.grpc.as_ref().map(|action| action.port),
         sleep: None,
     };
-    handler.validate(errors, grace, at);
+    handler.validate(errors, grace_seconds, at);
     for (name, value) in [
         ("initialDelaySeconds", probe.initial_delay_seconds),
         ("timeoutSeconds", probe.timeout_seconds),
@@ -48,12 +48,12 @@ pub fn validate(
         if seconds <= 0 {
             errors.invalid(&grace_at, seconds, "must be greater than 0");
         }
-        if which == ProbeType::Readiness {
+        if probe_type == ProbeType::Readiness {
             errors.invalid(&grace_at, seconds, "must not be set for readinessProbes");
         }
     }
     let successes = probe.success_threshold.unwrap_or(0);
-    if which != ProbeType::Readiness && successes != 1 {
+    if probe_type != ProbeType::Readiness && successes != 1 {
         errors.invalid(&at.child("successThreshold"), successes, "must be 1");
     }
 }
@@ -61,7 +61,7 @@ pub fn validate(
 pub fn validate_lifecycle(
     errors: &mut ErrorList,
     lifecycle: &Lifecycle,
-    grace: Option<i64>,
+    grace_seconds: Option<i64>,
     at: &At,
 ) {
     for (name, handler) in [
@@ -76,7 +76,7 @@ pub fn validate_lifecycle(
                 grpc: None,
                 sleep: handler.sleep.as_ref(),
             };
-            handler.validate(errors, grace, &at.child(name));
+            handler.validate(errors, grace_seconds, &at.child(name));
         }
     }
 }
@@ -91,8 +91,8 @@ struct Handler<'a> {
 }
 
 impl Handler<'_> {
-    fn validate(&self, errors: &mut ErrorList, grace: Option<i64>, at: &At) {
-        let mut named = [
+    fn validate(&self, errors: &mut ErrorList, grace_seconds: Option<i64>, at: &At) {
+        let mut set_actions = [
             ("exec", self.exec.is_some()),
             ("httpGet", self.http_get.is_some()),
             ("tcpSocket", self.tcp_socket.is_some()),
@@ -101,7 +101,7 @@ impl Handler<'_> {
         ]
         .into_iter()
         .filter_map(|(name, is_set)| is_set.then_some(name));
-        match named.next() {
+        match set_actions.next() {
             None => errors.required(at, "must specify a handler type"),
             Some("exec") => {
                 if self
@@ -131,17 +131,17 @@ impl Handler<'_> {
             }
             Some(_) => {
                 let seconds = self.sleep.map_or(0, |action| action.seconds);
-                if let Some(grace) = grace
-                    && !(0..=grace).contains(&seconds)
+                if let Some(grace_seconds) = grace_seconds
+                    && !(0..=grace_seconds).contains(&seconds)
                 {
                     let detail = format!(
-                        "must be non-negative and less than terminationGracePeriodSeconds ({grace})"
+                        "must be non-negative and less than terminationGracePeriodSeconds ({grace_seconds})"
                     );
                     errors.invalid(&at.child("sleep"), seconds, detail);
                 }
             }
         }
-        for extra in named {
+        for extra in set_actions {
             errors.forbidden(&at.child(extra), "may not specify more than 1 handler type");
         }
     }
@@ -181,12 +181,14 @@ pub fn port(errors: &mut ErrorList, port: &IntOrString, at: &At) {
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use serde_json::json;
 
     #[test]
     fn probes() {
-        for (which, given, want) in [
+        for (probe_type, given, want) in [
             (
                 ProbeType::Liveness,
                 json!({"exec": {"command": ["x"]}, "successThreshold": 1}),
@@ -235,7 +237,13 @@ mod tests {
         ] {
             let probe: Probe = serde_json::from_value(given.clone()).unwrap();
             let mut errors = ErrorList::new();
-            validate(&mut errors, &probe, which, Some(30), &At::Root.child("p"));
+            validate(
+                &mut errors,
+                &probe,
+                probe_type,
+                Some(30),
+                &At::Root.child("p"),
+            );
             assert_eq!(errors.into_errors().message(), want, "{given}");
         }
     }

@@ -1,5 +1,6 @@
-//! Validates `fileKeyRef` volumes and `bindMountOptions`, on create only. Earlier releases stored
-//! pods and templates that fail these checks, and those must stay writable.
+//! Validates that a `fileKeyRef` names an `emptyDir` volume, and that `bindMountOptions` are known.
+//! Only a new pod is refused for these errors, because earlier releases stored pods and templates
+//! that have them, and those must stay writable.
 
 use caravel_pod::spec::BIND_MOUNT_OPTIONS;
 use k8s_openapi::api::core::v1::{Container, PodSpec};
@@ -10,12 +11,12 @@ pub(crate) fn validate(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
     let inits = spec.init_containers.as_deref().unwrap_or_default();
     for (list, containers) in [("initContainers", inits), ("containers", &spec.containers)] {
         for (index, container) in containers.iter().enumerate() {
-            of_container(errors, spec, container, &at.child(list).index(index));
+            validate_container(errors, spec, container, &at.child(list).index(index));
         }
     }
 }
 
-fn of_container(errors: &mut ErrorList, spec: &PodSpec, container: &Container, at: &At) {
+fn validate_container(errors: &mut ErrorList, spec: &PodSpec, container: &Container, at: &At) {
     for (index, variable) in container.env.iter().flatten().enumerate() {
         let Some(file) =
             (variable.value_from.as_ref()).and_then(|source| source.file_key_ref.as_ref())

@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
 use super::{spec_of, validate_pod};
 use crate::validation::error_list::{At, ErrorList};
 
-fn lists(spec: &PodSpec) -> [(&'static str, &[Container]); 2] {
+fn container_lists(spec: &PodSpec) -> [(&'static str, &[Container]); 2] {
     let init = spec.init_containers.as_deref().unwrap_or_default();
     [("containers", &spec.containers), ("initContainers", init)]
 }
@@ -57,27 +57,42 @@ pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
         let why = "Pod QOS Class may not change as a result of resizing";
         errors.invalid(&at, qos::class(before), why);
     }
-    let (now, was) = (after.resources.as_ref(), before.resources.as_ref());
-    removals(&mut errors, now, was, "pod-level resource", &at);
-    if non_resizable(now) != non_resizable(was) {
+    let (new_resources, old_resources) = (after.resources.as_ref(), before.resources.as_ref());
+    forbid_removals(
+        &mut errors,
+        new_resources,
+        old_resources,
+        "pod-level resource",
+        &at,
+    );
+    if non_resizable(new_resources) != non_resizable(old_resources) {
         errors.forbidden(
             &at,
             "only cpu and memory resources are mutable at pod-level",
         );
     }
-    for ((list, after), (_, before)) in lists(after).into_iter().zip(lists(before)) {
+    for ((list, after), (_, before)) in container_lists(after)
+        .into_iter()
+        .zip(container_lists(before))
+    {
         let (is_init, list) = (list == "initContainers", at.child(list));
         for (index, (new, old)) in after.iter().zip(before).enumerate() {
-            let (now, was, one) = (
+            let (new_resources, old_resources, container_at) = (
                 new.resources.as_ref(),
                 old.resources.as_ref(),
                 list.index(index),
             );
-            removals(&mut errors, now, was, "resource", &one);
+            forbid_removals(
+                &mut errors,
+                new_resources,
+                old_resources,
+                "resource",
+                &container_at,
+            );
             match is_init {
-                _ if non_resizable(now) == non_resizable(was) => {}
+                _ if non_resizable(new_resources) == non_resizable(old_resources) => {}
                 true => errors.forbidden(
-                    &one,
+                    &container_at,
                     "only cpu and memory resources for init or sidecar containers are mutable",
                 ),
                 false => errors.forbidden(&at, "only cpu and memory resources are mutable"),
@@ -86,7 +101,7 @@ pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
             let restarts = policies.any(|policy| policy.restart_policy == "RestartContainer");
             if is_init && !is_sidecar(new) && restarts && new != old {
                 let why = "non-sidecar init containers with a resize policy of RestartContainer cannot be resized";
-                errors.forbidden(&one, why);
+                errors.forbidden(&container_at, why);
             }
         }
     }
@@ -95,7 +110,7 @@ pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
 
 fn validate_container_order(errors: &mut ErrorList, new: &PodSpec, old: &PodSpec) {
     let spec = At::Root.child("spec");
-    for ((list, new), (_, old)) in lists(new).into_iter().zip(lists(old)) {
+    for ((list, new), (_, old)) in container_lists(new).into_iter().zip(container_lists(old)) {
         let at = spec.child(list);
         if new.len() != old.len() {
             errors.forbidden(&at, format!("{list} may not be added or removed on resize"));
@@ -110,7 +125,13 @@ fn validate_container_order(errors: &mut ErrorList, new: &PodSpec, old: &PodSpec
 
 type Resources<'a> = Option<&'a ResourceRequirements>;
 
-fn removals(errors: &mut ErrorList, new: Resources<'_>, old: Resources<'_>, what: &str, at: &At) {
+fn forbid_removals(
+    errors: &mut ErrorList,
+    new: Resources<'_>,
+    old: Resources<'_>,
+    what: &str,
+    at: &At,
+) {
     for (list, new, old) in [
         ("requests", requested(new), requested(old)),
         ("limits", limited(new), limited(old)),
@@ -152,6 +173,7 @@ mod tests {
     #[test]
     fn only_cpu_and_memory_change() {
         let old = pod("c", "old", &json!({"requests": {"cpu": "1"}}));
+        // Columns: the container's new name, its new resources, and a part of the expected error.
         #[rustfmt::skip] // a table
         let cases = [
             ("c", json!({"requests": {"cpu": "2", "memory": "1Gi"}, "limits": {"cpu": "3"}}), None),

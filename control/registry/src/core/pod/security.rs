@@ -158,13 +158,13 @@ pub fn validate_linux(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
 }
 
 fn is_sysctl(name: &str) -> bool {
-    let edge = |byte: Option<&u8>| {
+    let is_valid_end = |byte: Option<&u8>| {
         byte.is_some_and(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
     };
     name.len() <= 253
         && name.split(['.', '/']).all(|part| {
-            edge(part.as_bytes().first())
-                && edge(part.as_bytes().last())
+            is_valid_end(part.as_bytes().first())
+                && is_valid_end(part.as_bytes().last())
                 && part.bytes().all(|byte| {
                     byte.is_ascii_lowercase()
                         || byte.is_ascii_digit()
@@ -236,7 +236,7 @@ fn seccomp(errors: &mut ErrorList, profile: &SeccompProfile, at: &At) {
         profile.localhost_profile.as_deref(),
     ) {
         (true, None) => errors.required(&path_at, "must be set when seccomp type is Localhost"),
-        (true, Some(path)) => volume::local_descending(errors, path, &path_at),
+        (true, Some(path)) => volume::relative_path_without_parent(errors, path, &path_at),
         (false, Some(_)) => errors.invalid(
             &path_at,
             json!(profile),

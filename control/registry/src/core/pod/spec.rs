@@ -75,10 +75,10 @@ pub fn validate_annotations(
         );
     }
     if let Some(cost) = annotations.get(DELETION_COST) {
-        let plain = cost
+        let is_canonical_integer = cost
             .parse::<i32>()
             .is_ok_and(|number| number.to_string() == *cost);
-        if !plain {
+        if !is_canonical_integer {
             errors.invalid(
                 &at.key(DELETION_COST),
                 cost.as_str(),
@@ -88,7 +88,7 @@ pub fn validate_annotations(
     }
 }
 
-/// Validates the spec of a pod or a template.
+/// Validates the spec of a pod or a template. `place` says which of the two it is.
 pub fn validate(errors: &mut ErrorList, spec: &PodSpec, place: Holder, at: &At) {
     if spec.termination_grace_period_seconds.is_none() {
         errors.required(&at.child("terminationGracePeriodSeconds"), "");

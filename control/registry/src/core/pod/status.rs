@@ -13,11 +13,12 @@ use serde_json::json;
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::validation::names;
 
-/// The number of old conditions that are searched for each new one. It bounds the cost of a status
-/// with very many.
+/// The maximum number of old conditions that are searched for each new one. Without it, a status
+/// with very many conditions would take quadratic time.
 const MAX_SEARCHED: usize = 100;
 
-/// A writer that does not know `observedGeneration` must not clear it, in the status or in a condition.
+/// Keeps the old `observedGeneration` of the status, and of each condition, if the update has none.
+/// A client that predates the field must not clear it.
 pub(super) fn keep_observed_generations(status: &mut PodStatus, old: &Pod) {
     let keep = |new: &mut Option<i64>, old: Option<i64>| *new = new.filter(|new| *new > 0).or(old);
     let old = old.status.as_ref();
@@ -48,7 +49,8 @@ pub fn validate(errors: &mut ErrorList, new: &Pod, old: &Pod) {
             condition.type_.as_str(),
             "PodScheduled" | "Ready" | "Initialized"
         ) {
-            // Upstream names the condition by this path.
+            // Upstream reports this error under `metadata.conditions`, although the field is in the
+            // status.
             let path = At::Root
                 .child("metadata")
                 .child("conditions")
@@ -92,6 +94,7 @@ pub fn validate(errors: &mut ErrorList, new: &Pod, old: &Pod) {
         ),
     ] {
         let policy = super::spec_of(old).restart_policy.as_deref();
+        // If the pod always restarts, any of its init containers may run again.
         if policy == Some("Always") && name == "initContainerStatuses" {
             continue;
         }
@@ -205,9 +208,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_runs_again_if_its_own_policy_or_rules_say_so() {
+    fn a_terminated_container_may_restart_if_its_own_policy_or_rules_allow_it() {
         let rules = json!([{"action": "Restart", "exitCodes": {"operator": "In", "values": [42]}}]);
-        for (own, rules, code, allowed) in [
+        for (container_policy, rules, code, allowed) in [
             (None, None, 42, false),
             (Some("Never"), Some(&rules), 42, true),
             (Some("Never"), Some(&rules), 1, false),
@@ -216,8 +219,7 @@ mod tests {
             (Some("Always"), None, 0, true),
         ] {
             let pod = |state| -> Pod {
-                let container =
-                    json!({"name": "c", "restartPolicy": own, "restartPolicyRules": rules});
+                let container = json!({"name": "c", "restartPolicy": container_policy, "restartPolicyRules": rules});
                 let spec = json!({"restartPolicy": "Never", "containers": [container]});
                 let status = json!({"containerStatuses": [{"name": "c", "state": state}]});
                 serde_json::from_value(json!({"spec": spec, "status": status})).unwrap()
@@ -227,7 +229,7 @@ mod tests {
                 pod(json!({"terminated": {"exitCode": code}})),
             );
             validate(&mut errors, &pod(json!({"running": {}})), &old);
-            assert_eq!(errors.is_empty(), allowed, "{own:?} {code}");
+            assert_eq!(errors.is_empty(), allowed, "{container_policy:?} {code}");
         }
     }
 }

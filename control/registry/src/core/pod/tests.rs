@@ -1,4 +1,5 @@
-//! Table tests of pod validation and its messages.
+//! Table tests of pod validation and its messages. Where a table expects an error message, `[]`
+//! means that there is no error.
 
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
@@ -41,7 +42,7 @@ fn merge(into: &mut Value, patch: Value) {
     }
 }
 
-fn updated(patch: Value) -> String {
+fn update_errors(patch: Value) -> String {
     let old = pod(json!({}));
     let mut new = pod(patch);
     PODS.prepare_update(&mut *new, &*old);
@@ -229,7 +230,7 @@ fn changed_pods() {
             r#"metadata.name: Invalid value: "q": field is immutable"#,
         ),
     ] {
-        let message = updated(patch.clone());
+        let message = update_errors(patch.clone());
         assert!(message.contains(want), "{patch}: {message}");
         assert!(want != "[]" || message == "[]", "{patch}: {message}");
     }

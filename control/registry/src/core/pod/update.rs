@@ -50,11 +50,13 @@ pub fn validate(errors: &mut ErrorList, new: &Pod, old: &Pod) {
     if new == old {
         return;
     }
-    let mut munged = new.clone();
-    for (container, before) in munged.containers.iter_mut().zip(&old.containers) {
+    // Each change that is allowed is reverted in a copy of the new spec. Any difference that then
+    // remains between the copy and the old spec is forbidden.
+    let mut reverted = new.clone();
+    for (container, before) in reverted.containers.iter_mut().zip(&old.containers) {
         container.image.clone_from(&before.image);
     }
-    for (container, before) in munged
+    for (container, before) in reverted
         .init_containers
         .iter_mut()
         .flatten()
@@ -62,29 +64,29 @@ pub fn validate(errors: &mut ErrorList, new: &Pod, old: &Pod) {
     {
         container.image.clone_from(&before.image);
     }
-    munged.active_deadline_seconds = old.active_deadline_seconds;
-    munged.scheduling_gates.clone_from(&old.scheduling_gates);
-    munged.tolerations.clone_from(&old.tolerations);
+    reverted.active_deadline_seconds = old.active_deadline_seconds;
+    reverted.scheduling_gates.clone_from(&old.scheduling_gates);
+    reverted.tolerations.clone_from(&old.tolerations);
     if old
         .termination_grace_period_seconds
         .is_some_and(|seconds| seconds < 0)
-        && munged.termination_grace_period_seconds == Some(1)
+        && reverted.termination_grace_period_seconds == Some(1)
     {
-        munged.termination_grace_period_seconds = old.termination_grace_period_seconds;
+        reverted.termination_grace_period_seconds = old.termination_grace_period_seconds;
     }
     if old
         .scheduling_gates
         .as_ref()
         .is_some_and(|gates| !gates.is_empty())
     {
-        gated(errors, &mut munged, old, &at);
+        validate_and_revert_gated_changes(errors, &mut reverted, old, &at);
     }
-    if munged != *old {
+    if reverted != *old {
         errors.forbidden(
             &at,
             format!(
                 "pod updates may not change fields other than {CHANGEABLE}\n{}",
-                difference("spec", &json!(old), &json!(munged))
+                difference("spec", &json!(old), &json!(reverted))
             ),
         );
     }
@@ -138,6 +140,8 @@ fn containers(errors: &mut ErrorList, new: &[Container], old: &[Container], at: 
     true
 }
 
+/// Validates a change of `activeDeadlineSeconds`. Returns `false` if the caller should skip the
+/// remaining checks, as upstream does after these errors.
 fn deadline(errors: &mut ErrorList, new: Option<i64>, old: Option<i64>, at: &At) -> bool {
     match (new, old) {
         (Some(new), _) if !(0..=i64::from(i32::MAX)).contains(&new) => {
@@ -161,7 +165,7 @@ fn deadline(errors: &mut ErrorList, new: Option<i64>, old: Option<i64>, at: &At)
 }
 
 fn tolerations(errors: &mut ErrorList, new: &[Toleration], old: &[Toleration], at: &At) {
-    let untimed = |list: &[Toleration]| {
+    let without_seconds = |list: &[Toleration]| {
         let list = list.iter().cloned();
         list.map(|toleration| {
             (
@@ -173,7 +177,7 @@ fn tolerations(errors: &mut ErrorList, new: &[Toleration], old: &[Toleration], a
         })
         .collect::<BTreeSet<_>>()
     };
-    if !untimed(old).is_subset(&untimed(new)) {
+    if !without_seconds(old).is_subset(&without_seconds(new)) {
         return errors.forbidden(
             at,
             "existing toleration can not be modified except its tolerationSeconds",
@@ -201,20 +205,25 @@ fn gates(errors: &mut ErrorList, new: &PodSpec, old: &PodSpec, at: &At) {
 }
 
 /// A pod with scheduling gates may narrow its node selector and node affinity. This validates those
-/// changes, and reverts them in `munged`, the copy that is then compared with `old`.
-fn gated(errors: &mut ErrorList, munged: &mut PodSpec, old: &PodSpec, at: &At) {
-    if munged.node_selector != old.node_selector {
+/// changes, and reverts them in `reverted`, the copy that is then compared with `old`.
+fn validate_and_revert_gated_changes(
+    errors: &mut ErrorList,
+    reverted: &mut PodSpec,
+    old: &PodSpec,
+    at: &At,
+) {
+    if reverted.node_selector != old.node_selector {
         let kept = |(key, value): (&String, &String)| {
-            munged.node_selector.as_ref().and_then(|new| new.get(key)) == Some(value)
+            reverted.node_selector.as_ref().and_then(|new| new.get(key)) == Some(value)
         };
         if !old.node_selector.iter().flatten().all(kept) {
             errors.invalid(
                 &at.child("nodeSelector"),
-                json!(munged.node_selector),
+                json!(reverted.node_selector),
                 "only additions to spec.nodeSelector are allowed (no mutations or deletions)",
             );
         }
-        munged.node_selector.clone_from(&old.node_selector);
+        reverted.node_selector.clone_from(&old.node_selector);
     }
     let required = |spec: &PodSpec| {
         spec.affinity
@@ -226,7 +235,7 @@ fn gated(errors: &mut ErrorList, munged: &mut PodSpec, old: &PodSpec, at: &At) {
                     .clone()
             })
     };
-    let (before, after) = (required(old), required(munged));
+    let (before, after) = (required(old), required(reverted));
     if before != after
         && let Some(before) = before
         && !before.node_selector_terms.is_empty()
@@ -267,17 +276,17 @@ fn gated(errors: &mut ErrorList, munged: &mut PodSpec, old: &PodSpec, at: &At) {
         .affinity
         .as_ref()
         .and_then(|affinity| affinity.node_affinity.clone());
-    match &mut munged.affinity {
+    match &mut reverted.affinity {
         Some(affinity) => {
             affinity.node_affinity = old_nodes;
             let empty = affinity.node_affinity.is_none()
                 && affinity.pod_affinity.is_none()
                 && affinity.pod_anti_affinity.is_none();
             if empty && old.affinity.is_none() {
-                munged.affinity = None;
+                reverted.affinity = None;
             }
         }
-        None if old_nodes.is_some() => munged.affinity.clone_from(&old.affinity),
+        None if old_nodes.is_some() => reverted.affinity.clone_from(&old.affinity),
         None => {}
     }
 }

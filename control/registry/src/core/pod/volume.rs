@@ -28,7 +28,7 @@ const HOST_PATH_TYPES: &[&str] = &[
     "FileOrCreate",
     "Socket",
 ];
-const MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
+const INVALID_MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
 
 /// Returns the names of the sources that are set. A valid volume has exactly one.
 pub fn sources(volume: &Volume) -> impl Iterator<Item = &'static str> {
@@ -105,11 +105,11 @@ pub fn validate<'a>(
 }
 
 fn validate_source(errors: &mut ErrorList, volume: &Volume, at: &At) {
-    let mut named = sources(volume);
-    if named.next().is_none() {
+    let mut set_sources = sources(volume);
+    if set_sources.next().is_none() {
         errors.required(at, "must specify a volume type");
     }
-    for extra in named {
+    for extra in set_sources {
         errors.forbidden(&at.child(extra), "may not specify more than 1 volume type");
     }
     if let Some(limit) = volume
@@ -248,7 +248,7 @@ pub fn nfs(errors: &mut ErrorList, source: &NFSVolumeSource, at: &At) {
 
 fn mode(errors: &mut ErrorList, mode: Option<i32>, at: &At) {
     if let Some(mode) = mode.filter(|mode| !(0..=0o777).contains(mode)) {
-        errors.invalid(at, mode, MODE);
+        errors.invalid(at, mode, INVALID_MODE);
     }
 }
 
@@ -301,16 +301,19 @@ fn projected(errors: &mut ErrorList, source: &ProjectedVolumeSource, at: &At) {
     }
 }
 
+/// Validates one source of a projected volume. `paths` collects the file paths of all its sources,
+/// to find duplicates. `volume_at` is the field path of the projected volume, and `at` that of this
+/// source.
 fn projection<'a>(
     errors: &mut ErrorList,
     source: &'a VolumeProjection,
     paths: &mut BTreeSet<&'a str>,
-    whole: &At,
+    volume_at: &At,
     at: &At,
 ) {
-    let mut take = |errors: &mut ErrorList, path: &'a str, what: &str| {
+    let mut add_path = |errors: &mut ErrorList, path: &'a str, reported_value: &str| {
         if !path.is_empty() && !paths.insert(path) {
-            errors.invalid(whole, what, "conflicting duplicate paths");
+            errors.invalid(volume_at, reported_value, "conflicting duplicate paths");
         }
     };
     let mut count = 0;
@@ -336,14 +339,14 @@ fn projection<'a>(
         }
         for (index, item) in list.iter().flatten().enumerate() {
             key_to_path(errors, item, &at.child("items").index(index));
-            take(errors, &item.path, object);
+            add_path(errors, &item.path, object);
         }
     }
     if let Some(files) = &source.downward_api {
         count += 1;
         for file in files.items.iter().flatten() {
             downward_file(errors, file, &at.child("downwardAPI"));
-            take(errors, &file.path, &file.path);
+            add_path(errors, &file.path, &file.path);
         }
     }
     if let Some(token) = &source.service_account_token {
@@ -365,9 +368,9 @@ fn projection<'a>(
             );
         }
         if token.path.is_empty() {
-            errors.required(&whole.child("path"), "");
+            errors.required(&volume_at.child("path"), "");
         } else {
-            local_not_reserved(errors, &token.path, &whole.child("path"));
+            local_not_reserved(errors, &token.path, &volume_at.child("path"));
         }
     }
     if let Some(bundle) = &source.cluster_trust_bundle {
@@ -386,7 +389,7 @@ fn projection<'a>(
             errors.required(&at.child("path"), "");
         }
         local_not_reserved(errors, &bundle.path, &at.child("path"));
-        take(errors, &bundle.path, &bundle.path);
+        add_path(errors, &bundle.path, &bundle.path);
     }
     if count > 1 {
         errors.forbidden(at, "may not specify more than 1 volume type per source");
@@ -394,17 +397,17 @@ fn projection<'a>(
 }
 
 /// Requires a relative path without `..` components.
-pub fn local_descending(errors: &mut ErrorList, path: &str, at: &At) {
+pub fn relative_path_without_parent(errors: &mut ErrorList, path: &str, at: &At) {
     if path.starts_with('/') {
         errors.invalid(at, path, "must be a relative path");
     }
     no_backsteps(errors, path, at);
 }
 
-/// Like [`local_descending`], but also rejects names that start with `..`, which the node uses for
+/// Like [`relative_path_without_parent`], but also rejects names that start with `..`, which the node uses for
 /// atomic updates.
 fn local_not_reserved(errors: &mut ErrorList, path: &str, at: &At) {
-    local_descending(errors, path, at);
+    relative_path_without_parent(errors, path, at);
     if path.starts_with("..") && !path.starts_with("../") {
         errors.invalid(at, path, "must not start with '..'");
     }
@@ -418,6 +421,8 @@ pub fn no_backsteps(errors: &mut ErrorList, path: &str, at: &At) {
 
 #[cfg(test)]
 mod tests {
+    // Where a test expects an error message, `[]` means that there is no error.
+
     use super::*;
     use serde_json::json;
 

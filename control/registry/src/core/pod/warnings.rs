@@ -117,7 +117,9 @@ fn containers(spec: &PodSpec, at: &At, warnings: &mut Vec<String>) {
     }
 }
 
-/// Caravel and CRI-O ignore the prefix `CAP_`, and containerd ignores the whole name. A policy that lists forbidden names may miss it.
+/// Warns about a capability whose name starts with `CAP_`. Caravel and CRI-O strip that prefix and
+/// apply the capability, whereas containerd ignores the entry. An admission policy that lists
+/// forbidden capabilities may also miss the prefixed name.
 fn prefixed_capability(container: &Container, at: &At) -> Option<String> {
     let capabilities = container.security_context.as_ref()?.capabilities.as_ref()?;
     let mut names = capabilities.add.iter().chain(&capabilities.drop).flatten();

@@ -21,12 +21,13 @@ pub fn is_headless(spec: &ServiceSpec) -> bool {
             .is_some_and(|ips| ips.len() == 1 && ips[0] == "None")
 }
 
+/// Returns `spec.clusterIPs`.
 fn list(spec: &ServiceSpec) -> &[String] {
     spec.cluster_ips.as_deref().unwrap_or_default()
 }
 
 /// Sets `clusterIP` from `clusterIPs`, or the reverse, if only one is given.
-pub fn pair(spec: &mut ServiceSpec) {
+pub fn sync_cluster_ip_fields(spec: &mut ServiceSpec) {
     match (text(&spec.cluster_ip), list(spec)) {
         (Some(ip), []) => spec.cluster_ips = Some(vec![ip.to_owned()]),
         (None, [first, ..]) => spec.cluster_ip = Some(first.clone()),
@@ -36,7 +37,7 @@ pub fn pair(spec: &mut ServiceSpec) {
 
 /// Prepares an update. Omitted addresses and families keep their old values, and a change of
 /// `clusterIP` alone also changes `clusterIPs`.
-pub fn carry(new: &mut ServiceSpec, old: &ServiceSpec) {
+pub fn prepare_update(new: &mut ServiceSpec, old: &ServiceSpec) {
     if new.type_.as_deref() == Some("ExternalName") {
         if list(new) == list(old) {
             (new.cluster_ip, new.cluster_ips) = (None, None);
@@ -50,7 +51,7 @@ pub fn carry(new: &mut ServiceSpec, old: &ServiceSpec) {
         return;
     }
     if old.type_.as_deref() == Some("ExternalName") {
-        return pair(new);
+        return sync_cluster_ip_fields(new);
     }
     let changed = new.cluster_ip != old.cluster_ip;
     if text(&new.cluster_ip).is_none() && list(new).is_empty() {
@@ -63,7 +64,7 @@ pub fn carry(new: &mut ServiceSpec, old: &ServiceSpec) {
     } else if changed && list(new) == list(old) {
         new.cluster_ips = text(&new.cluster_ip).map(|ip| vec![ip.to_owned()]);
     }
-    pair(new);
+    sync_cluster_ip_fields(new);
     if new.ip_families.is_none() {
         new.ip_families.clone_from(&old.ip_families);
     }
@@ -171,36 +172,38 @@ pub fn validate_change(errors: &mut ErrorList, new: &ServiceSpec, old: &ServiceS
     if external(new) || external(old) {
         return;
     }
-    let single = new.ip_family_policy.as_deref() == Some("SingleStack");
-    let mut members = Vec::new();
+    let is_single_stack = new.ip_family_policy.as_deref() == Some("SingleStack");
+    let mut lists_to_compare = Vec::new();
     if !(is_headless(new) && is_headless(old)) {
-        members.push(("clusterIPs", "clusterIP", list(new), list(old)));
+        lists_to_compare.push(("clusterIPs", "clusterIP", list(new), list(old)));
     }
     if !is_headless(new) && !is_headless(old) {
         let families = |spec: &'_ ServiceSpec| spec.ip_families.clone().unwrap_or_default();
         let (after, before) = (families(new), families(old));
-        compare(
+        validate_list_change(
             errors,
             "ipFamilies",
             "ipFamily",
             &after,
             &before,
-            single,
+            is_single_stack,
             at,
         );
     }
-    for (name, singular, after, before) in members {
-        compare(errors, name, singular, after, before, single, at);
+    for (name, singular, after, before) in lists_to_compare {
+        validate_list_change(errors, name, singular, after, before, is_single_stack, at);
     }
 }
 
-fn compare(
+/// Validates an update of the list `name`, which is `clusterIPs` or `ipFamilies`. `singular` is the
+/// word for one of its items in messages.
+fn validate_list_change(
     errors: &mut ErrorList,
     name: &str,
     singular: &str,
     new: &[String],
     old: &[String],
-    single: bool,
+    is_single_stack: bool,
     at: &At,
 ) {
     let list_at = at.child(name);
@@ -216,7 +219,7 @@ fn compare(
             errors.invalid(&list_at.index(index), json!(new), "may not change once set");
         }
     }
-    if new.len() == 1 && old.len() > 1 && !single {
+    if new.len() == 1 && old.len() > 1 && !is_single_stack {
         errors.invalid(
             &at.child("ipFamilyPolicy"),
             serde_json::Value::Null,

@@ -1,4 +1,5 @@
-//! Table tests of the defaults, validation and updates of Services.
+//! Table tests of the defaults, validation and updates of Services. Where a table expects an error
+//! message, `[]` means that there is no error.
 
 use k8s_openapi::api::core::v1::Service;
 use serde_json::{Value, json};
@@ -129,16 +130,16 @@ fn new_services() {
 
 #[test]
 fn changed_services() {
-    let held = json!({"clusterIP": "10.0.0.1", "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack", "ports": [{"port": 80}]});
+    let allocated = json!({"clusterIP": "10.0.0.1", "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack", "ports": [{"port": 80}]});
     for (old, spec, want) in [
-        (held.clone(), json!({"ports": [{"port": 81}]}), "[]"),
+        (allocated.clone(), json!({"ports": [{"port": 81}]}), "[]"),
         (
-            held.clone(),
+            allocated.clone(),
             json!({"clusterIP": "10.0.0.2", "ports": [{"port": 80}]}),
             "spec.clusterIPs[0]: Invalid value: [\"10.0.0.2\"]: may not change once set",
         ),
         (
-            held.clone(),
+            allocated.clone(),
             json!({"type": "ExternalName", "externalName": "a.b", "clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1"], "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack"}),
             "[]",
         ),

@@ -1,4 +1,6 @@
-//! Puts an inexact time or an empty value into every place that the schema has for one.
+//! Tests the prediction of whether encoding and decoding would change an object. Every field of the
+//! schema in turn gets a value that a round trip may change, such as a time with a fraction of a
+//! second or an empty list. The prediction is then compared with a real round trip.
 
 use caravel_schema::tree::{Scalar, Schema};
 use serde_json::{Value, json};
@@ -6,6 +8,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::decoding::lenient;
 
+/// Returns values of the type `ty` that each set one nested field to such a value.
 fn samples(ty: TypeRef<'_>) -> Vec<Value> {
     let is = |name: &str| {
         let definition = format!("io.k8s.apimachinery.pkg.apis.meta.v1.{name}");
@@ -33,7 +36,9 @@ fn samples(ty: TypeRef<'_>) -> Vec<Value> {
     }
 }
 
-/// Fills the required lists that would be empty in most samples.
+/// Adds a container to the pod or template at `path`, unless it has one. The required list
+/// `containers` would otherwise be empty in most samples, and the round trip would never be
+/// skipped.
 fn add_container(value: &mut Value, path: &str) {
     let spec = path
         .split('/')
@@ -68,13 +73,18 @@ fn skipping_the_round_trip_changes_nothing() {
                 wrong.push(format!("{} is not exact: {value}", kind.kind));
             }
             skipped += usize::from(is_exact(&*object) && !has_empty_collection(&json, ty));
+            // `adopt` skips the round trip where it predicts no change, and must agree with
+            // decoding.
             let expected = resource.from_value(object.to_value());
             let agrees = match (resource.adopt(object.clone_object(), &json), expected) {
                 (Ok(adopted), Ok(expected)) => resource.same(&*adopted, &*expected),
                 (adopted, expected) => adopted.err() == expected.err(),
             };
             if !agrees {
-                wrong.push(format!("{} is adopted differently: {value}", kind.kind));
+                wrong.push(format!(
+                    "{} differs between adopt and decoding: {value}",
+                    kind.kind
+                ));
             }
         }
     }

@@ -24,15 +24,15 @@ pub(super) fn validate(
             for (key, value) in members {
                 if let Some(property) = schema.properties.get(key.as_str()) {
                     validate(property, value, &path.child(key), errors);
-                } else if let Some(below) = schema.child(key) {
-                    validate(below, value, &path.key(key), errors);
+                } else if let Some(child_schema) = schema.child(key) {
+                    validate(child_schema, value, &path.key(key), errors);
                 }
             }
         }
         Value::Array(items) => {
-            if let Some(below) = &schema.items {
+            if let Some(child_schema) = &schema.items {
                 for (index, item) in items.iter().enumerate() {
-                    validate(below, item, &path.index(index), errors);
+                    validate(child_schema, item, &path.index(index), errors);
                 }
             }
         }
@@ -79,6 +79,7 @@ fn object(value: &Value, path: &Path, errors: &mut Vec<FieldError>) {
     )) {
         Err(why) => errors.push(FieldError::invalid(&path, given.clone(), why.to_string())),
         Ok(mut given) => {
+            // An embedded object needs no name, but the validation of metadata requires one.
             given.name.get_or_insert_with(|| "fakename".to_owned());
             let namespaced = given.namespace.is_some();
             for mut error in meta::validate(&given, NameRule::PathSegment, namespaced).0 {

@@ -20,7 +20,7 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    fn refuse(&self, cause: impl std::fmt::Display) -> DecodeError {
+    fn type_error(&self, cause: impl std::fmt::Display) -> DecodeError {
         DecodeError::Type {
             kind: self.kind.clone(),
             version: self.version.clone(),
@@ -31,9 +31,9 @@ impl Identity {
     /// Decodes a request body or the result of a patch, without pruning it.
     pub(super) fn read(&self, value: Value) -> Result<Custom, DecodeError> {
         let Value::Object(mut members) = value else {
-            return Err(self.refuse(format!(
+            return Err(self.type_error(format!(
                 "json: cannot unmarshal {} into Go value of type map[string]interface {{}}",
-                kind_of(&value)
+                json_type_name(&value)
             )));
         };
         for (name, upstream_name) in [("kind", "Kind"), ("apiVersion", "apiVersion")] {
@@ -46,7 +46,7 @@ impl Identity {
                         cause: format!("Object '{upstream_name}' is missing in '{shown}'"),
                     });
                 }
-                Some(_) => return Err(self.refuse(format!("{name} must be a string"))),
+                Some(_) => return Err(self.type_error(format!("{name} must be a string"))),
             }
         }
         let found = members["apiVersion"].as_str().unwrap_or_default();
@@ -60,7 +60,7 @@ impl Identity {
             None | Some(Value::Null) => ObjectMeta::default(),
             Some(meta) => {
                 caravel_codec::from_value::<ObjectMeta>(&crate::decoding::lenient::metadata(meta))
-                    .map_err(|cause| self.refuse(format!("metadata: {cause}")))?
+                    .map_err(|cause| self.type_error(format!("metadata: {cause}")))?
             }
         };
         members.values_mut().for_each(normalise_numbers);
@@ -86,12 +86,12 @@ impl Identity {
     /// Decodes a stored object in the version that it was written in. Invalid metadata fields are
     /// dropped.
     pub(super) fn read_verbatim(&self, json: &[u8]) -> Result<Custom, DecodeError> {
-        let wrong = |cause: String| DecodeError::Stored {
+        let decode_error = |cause: String| DecodeError::Stored {
             kind: self.kind.clone(),
             cause,
         };
         let mut members: Map<String, Value> =
-            serde_json::from_slice(json).map_err(|cause| wrong(cause.to_string()))?;
+            serde_json::from_slice(json).map_err(|cause| decode_error(cause.to_string()))?;
         let meta = members
             .remove("metadata")
             .map_or(json!({}), crate::decoding::lenient::metadata);
@@ -121,6 +121,7 @@ impl Custom {
         }
     }
 
+    /// Applies the schema's defaults, and records whether they exceeded their size limit.
     pub(super) fn fill(&mut self, schema: &Structural) {
         let mut value = Value::Object(std::mem::take(&mut self.members));
         let mut remaining_bytes = MAX_DEFAULTED;
@@ -134,9 +135,9 @@ impl Custom {
     }
 }
 
-/// Go writes the number `1.0` as `1`.
+/// Converts floats without a fraction to integers, because Go writes the number `1.0` as `1`.
 fn normalise_numbers(value: &mut Value) {
-    /// Every integer up to this has an exact float.
+    /// The bound up to which an `f64` represents every integer exactly.
     const EXACT: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
     match value {
         Value::Array(items) => items.iter_mut().for_each(normalise_numbers),
@@ -158,14 +159,15 @@ fn salvage_metadata(meta: Value) -> ObjectMeta {
     let Value::Object(members) = meta else {
         return ObjectMeta::default();
     };
-    let good = members.into_iter().filter(|(name, value)| {
+    let valid_members = members.into_iter().filter(|(name, value)| {
         let alone = Value::Object(Map::from_iter([(name.clone(), value.clone())]));
         caravel_codec::from_value::<ObjectMeta>(&alone).is_ok()
     });
-    caravel_codec::from_value::<ObjectMeta>(&Value::Object(good.collect())).unwrap_or_default()
+    caravel_codec::from_value::<ObjectMeta>(&Value::Object(valid_members.collect()))
+        .unwrap_or_default()
 }
 
-fn kind_of(value: &Value) -> &'static str {
+fn json_type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "bool",

@@ -36,11 +36,15 @@ pub struct Rules {
     has_status: bool,
     /// The CRD's legacy `spec.preserveUnknownFields`, which disables pruning.
     preserves_unknown: bool,
+    /// The structural schema, which prunes, defaults and validates objects.
     schema: Structural,
+    /// The same schema as a tree of field types, for managedFields and patches.
     shapes: Schema,
     /// The `apiVersion` and schema of the storage version, if that is not this version.
     stored: Option<(String, Structural)>,
+    /// The name and the parsed path of each selectable field.
     fields: Vec<(String, JsonPath)>,
+    /// The field paths of the `scale` subresource, if there is one.
     replicas: Option<Replicas>,
     webhook: Option<WebhookConversion>,
 }
@@ -87,7 +91,7 @@ impl Rules {
         }
     }
 
-    /// The types of the kind's fields, for ownership and patches.
+    /// Returns the types of the kind's fields, which managedFields and patches need.
     pub fn types(&self) -> TypeRef<'_> {
         self.shapes.root()
     }
@@ -101,7 +105,8 @@ impl Rules {
         self.webhook.as_ref()
     }
 
-    /// A stored object in the version that it is stored in: not pruned, defaulted or converted.
+    /// Decodes a stored object in the version that it is stored in, without pruning, defaulting or
+    /// converting it.
     pub fn decode_verbatim(&self, json: &[u8]) -> Result<Box<dyn Object>, DecodeError> {
         Ok(Box::new(self.identity.read_verbatim(json)?))
     }
@@ -151,9 +156,14 @@ impl Rules {
         Ok(object)
     }
 
-    /// Validates an object against its schema and CEL rules. If `status` is set, the schema is
+    /// Validates an object against its schema and CEL rules. If `status_only` is set, the schema is
     /// checked only for the status.
-    fn judge(&self, new: &Custom, old: Option<&Custom>, status: bool) -> FieldErrors {
+    fn validate_content(
+        &self,
+        new: &Custom,
+        old: Option<&Custom>,
+        status_only: bool,
+    ) -> FieldErrors {
         if new.defaults_too_large {
             return FieldErrors(vec![FieldError::forbidden(
                 &Path::root(),
@@ -171,7 +181,8 @@ impl Rules {
             ));
             return error_list.into_errors();
         }
-        let mut errors = if status {
+        // `judge` validates a value against an OpenAPI schema.
+        let mut errors = if status_only {
             let part = self.schema.properties.get("status");
             part.zip(value.get("status"))
                 .map_or_else(Vec::new, |(schema, value)| {
@@ -182,15 +193,17 @@ impl Rules {
             self.schema.judge(&value, before.as_ref(), &Path::root())
         };
         if let Some(replicas) = &self.replicas {
-            if !status {
+            if !status_only {
                 replicas.validate_spec(&mut error_list, &value);
             }
             replicas.validate_status(&mut error_list, &value);
         }
         errors.extend(error_list.into_errors().0);
-        if !status {
+        if !status_only {
             embedded::validate(&self.schema, &value, &Path::root(), &mut errors);
         }
+        // Duplicates in lists of the type `set` or `map` are reported only if the old object had
+        // none, so that a stored object with duplicates stays writable.
         let find_duplicates = |value: &Value| self.schema.duplicates(value, &Path::root());
         if before
             .as_ref()
@@ -202,7 +215,7 @@ impl Rules {
             let detail = "some validation rules were not checked because the object was invalid; correct the existing errors to complete validation";
             errors.push(FieldError::invalid(&Path::root(), Value::Null, detail));
         } else if self.schema.has_rules {
-            let (value, before) = (for_rules(value), before.map(for_rules));
+            let (value, before) = (reduce_metadata(value), before.map(reduce_metadata));
             errors.extend(blocking(|| {
                 self.schema.broken_rules(
                     &value,
@@ -227,7 +240,7 @@ fn blocks_rules(error: &FieldError) -> bool {
 }
 
 /// Reduces the metadata to `name` and `generateName`, which is all that CEL rules may read.
-fn for_rules(mut object: Value) -> Value {
+fn reduce_metadata(mut object: Value) -> Value {
     if let Some(Value::Object(meta)) = object.get_mut("metadata") {
         meta.retain(|key, _| matches!(key.as_str(), "name" | "generateName"));
     }
@@ -280,13 +293,13 @@ fn schema_of(custom: &CustomResourceInfo, version: usize) -> Structural {
     })
 }
 
-fn of(object: &dyn Object) -> &Custom {
+fn downcast(object: &dyn Object) -> &Custom {
     object
         .typed()
         .expect("a resource is called with objects of its own kind")
 }
 
-fn of_mut(object: &mut dyn Object) -> &mut Custom {
+fn downcast_mut(object: &mut dyn Object) -> &mut Custom {
     object
         .typed_mut()
         .expect("a resource is called with objects of its own kind")
@@ -318,7 +331,7 @@ impl Resource for Rules {
         let Some((api_version, schema)) = &self.stored else {
             return object.to_vec();
         };
-        let mut object = of(object).clone();
+        let mut object = downcast(object).clone();
         object
             .members
             .insert("apiVersion".to_owned(), api_version.as_str().into());
@@ -329,11 +342,11 @@ impl Resource for Rules {
     }
 
     fn apply_defaults(&self, object: &mut dyn Object) {
-        of_mut(object).fill(&self.schema);
+        downcast_mut(object).fill(&self.schema);
     }
 
     fn prepare_create(&self, object: &mut dyn Object) {
-        let object = of_mut(object);
+        let object = downcast_mut(object);
         object.meta.deletion_timestamp = None;
         object.meta.deletion_grace_period_seconds = None;
         object.meta.self_link = None;
@@ -344,8 +357,8 @@ impl Resource for Rules {
     }
 
     fn prepare_update(&self, new: &mut dyn Object, old: &dyn Object) {
-        let (new, old) = (of_mut(new), of(old));
-        meta::carry(&mut new.meta, &old.meta);
+        let (new, old) = (downcast_mut(new), downcast(old));
+        meta::keep_server_fields(&mut new.meta, &old.meta);
         if self.has_status {
             match old.members.get("status") {
                 Some(status) => new.members.insert("status".to_owned(), status.clone()),
@@ -358,7 +371,7 @@ impl Resource for Rules {
     }
 
     fn prepare_status(&self, new: &mut dyn Object, old: &dyn Object) {
-        let (new, old) = (of_mut(new), of(old));
+        let (new, old) = (downcast_mut(new), downcast(old));
         let status = new.members.remove("status");
         *new = Custom {
             defaults_too_large: new.defaults_too_large,
@@ -371,23 +384,23 @@ impl Resource for Rules {
     }
 
     fn validate(&self, object: &dyn Object) -> FieldErrors {
-        let object = of(object);
+        let object = downcast(object);
         let mut errors = meta::validate(&object.meta, NameRule::DnsSubdomain, self.namespaced);
-        errors.extend(self.judge(object, None, false).0);
+        errors.extend(self.validate_content(object, None, false).0);
         errors
     }
 
     fn validate_update(&self, new: &dyn Object, old: &dyn Object) -> FieldErrors {
-        let (new, old) = (of(new), of(old));
+        let (new, old) = (downcast(new), downcast(old));
         let mut errors = meta::validate_update(&new.meta, &old.meta);
-        errors.extend(self.judge(new, Some(old), false).0);
+        errors.extend(self.validate_content(new, Some(old), false).0);
         errors
     }
 
     fn validate_status(&self, new: &dyn Object, old: &dyn Object) -> FieldErrors {
-        let (new, old) = (of(new), of(old));
+        let (new, old) = (downcast(new), downcast(old));
         let mut errors = meta::validate_update(&new.meta, &old.meta);
-        errors.extend(self.judge(new, Some(old), true).0);
+        errors.extend(self.validate_content(new, Some(old), true).0);
         errors
     }
 
@@ -402,14 +415,14 @@ impl Resource for Rules {
         added.retain(|name| !known.contains(name));
         added.sort();
         let warning = |name: String| {
-            let with = if name.contains('.') {
+            let path_hint = if name.contains('.') {
                 " including a path (/)"
             } else {
                 ""
             };
             let standard = ["orphan", "foregroundDeletion", "kubernetes"];
             (!name.contains('/') && !standard.contains(&name.as_str())).then(|| {
-                format!("metadata.finalizers: {name:?}: prefer a domain-qualified finalizer name{with} to avoid accidental conflicts with other finalizer writers")
+                format!("metadata.finalizers: {name:?}: prefer a domain-qualified finalizer name{path_hint} to avoid accidental conflicts with other finalizer writers")
             })
         };
         added.into_iter().filter_map(warning).collect()
@@ -442,9 +455,9 @@ impl Resource for Rules {
             }
             _ => {}
         }
-        let (_, found) = self.fields.iter().find(|(name, _)| name == path)?;
+        let (_, json_path) = self.fields.iter().find(|(name, _)| name == path)?;
         let value = object.to_value();
-        Some(match found.first(&value) {
+        Some(match json_path.first(&value) {
             None | Some(Value::Null) => String::new(),
             Some(Value::String(text)) => text.clone(),
             Some(other) => other.to_string(),
@@ -472,7 +485,7 @@ impl Resource for Rules {
     }
 
     fn same(&self, a: &dyn Object, b: &dyn Object) -> bool {
-        let (a, b) = (of(a), of(b));
+        let (a, b) = (downcast(a), downcast(b));
         meta::same(&a.meta, &b.meta) && a.members == b.members
     }
 }

@@ -60,13 +60,13 @@ impl FieldPath {
     }
 
     fn number(&self, object: &Value) -> Result<Option<i64>, AccessorError> {
-        let errors = self.get(object)?;
+        let field_value = self.get(object)?;
         let wrong = |value: &Value| AccessorError {
             path: self.text.clone(),
             found: value.to_string(),
             expected: "int64",
         };
-        errors
+        field_value
             .map(|value| value.as_i64().ok_or_else(|| wrong(value)))
             .transpose()
     }

@@ -43,8 +43,8 @@ fn object(version: &str, spec: Value) -> Value {
 #[test]
 fn objects_are_pruned_defaulted_and_validated() {
     let resource_type = resource_type(&resource_types(), "v1");
-    let rules = resource(&resource_type);
-    for (spec, expected, faults) in [
+    let strategy = resource(&resource_type);
+    for (spec, expected, expected_errors) in [
         (
             json!({"size": 2, "foo": 1}),
             json!({"size": 2, "color": "red"}),
@@ -61,14 +61,14 @@ fn objects_are_pruned_defaulted_and_validated() {
             "spec.size: Invalid value: 0: spec.size in body should be greater than or equal to 1",
         ),
     ] {
-        let mut read = rules.from_value(object("v1", spec)).unwrap();
-        rules.apply_defaults(&mut *read);
+        let mut read = strategy.from_value(object("v1", spec)).unwrap();
+        strategy.apply_defaults(&mut *read);
         assert_eq!(read.to_value()["spec"], expected);
-        let found = rules.validate(&*read).0;
+        let found = strategy.validate(&*read).0;
         let found: Vec<String> = found.iter().map(ToString::to_string).collect();
-        assert_eq!(found.join("\n"), faults);
+        assert_eq!(found.join("\n"), expected_errors);
     }
-    assert!(rules.from_value(object("v3", json!({}))).is_err());
+    assert!(strategy.from_value(object("v3", json!({}))).is_err());
 }
 
 #[test]
@@ -82,9 +82,12 @@ fn every_version_serves_the_stored_object() {
     let value: Value = serde_json::from_slice(&stored).unwrap();
     assert_eq!(value["apiVersion"], "e.com/v1");
     for resource_type in [&first, &second] {
-        let shown = resource(resource_type).decode_stored(&stored).unwrap();
-        assert_eq!(shown.to_value()["apiVersion"], resource_type.api_version());
-        let color = resource(resource_type).field(&*shown, "spec.color");
+        let decoded = resource(resource_type).decode_stored(&stored).unwrap();
+        assert_eq!(
+            decoded.to_value()["apiVersion"],
+            resource_type.api_version()
+        );
+        let color = resource(resource_type).field(&*decoded, "spec.color");
         assert_eq!(color.as_deref(), Some("red"));
     }
 }
@@ -92,19 +95,19 @@ fn every_version_serves_the_stored_object() {
 #[test]
 fn status_and_spec_are_written_separately() {
     let resource_type = resource_type(&resource_types(), "v1");
-    let rules: &dyn Resource = resource(&resource_type);
+    let strategy: &dyn Resource = resource(&resource_type);
     let read = |spec: Value, replicas: i64| {
         let mut value = object("v1", spec);
         value["status"] = json!({"replicas": replicas});
         value["metadata"]["generation"] = 1.into();
-        rules.from_value(value).unwrap()
+        strategy.from_value(value).unwrap()
     };
     let old = read(json!({"size": 1}), 1);
     let mut main = read(json!({"size": 2}), 2);
-    rules.prepare_update(&mut *main, &*old);
+    strategy.prepare_update(&mut *main, &*old);
     let mut status = read(json!({"size": 2}), 2);
-    rules.prepare_status(&mut *status, &*old);
-    let parts = |object: &dyn crate::Object| {
+    strategy.prepare_status(&mut *status, &*old);
+    let size_replicas_generation = |object: &dyn crate::Object| {
         let value = object.to_value();
         [
             &value["spec"]["size"],
@@ -113,8 +116,8 @@ fn status_and_spec_are_written_separately() {
         ]
         .map(|part| part.as_i64().unwrap())
     };
-    assert_eq!(parts(&*main), [2, 1, 2]);
-    assert_eq!(parts(&*status), [1, 2, 1]);
+    assert_eq!(size_replicas_generation(&*main), [2, 1, 2]);
+    assert_eq!(size_replicas_generation(&*status), [1, 2, 1]);
 }
 
 #[test]

@@ -11,20 +11,20 @@ pub(super) fn validate(
     old: Option<&CustomResourceDefinition>,
 ) {
     let state = |definition| Approval::read(annotation(definition));
-    let now = state(new);
+    let new_state = state(new);
     // An update that leaves the approval state unchanged is accepted, so that existing CRDs stay
     // writable.
-    if !is_protected(&new.spec.group) || old.is_some_and(|old| state(old) == now) {
+    if !is_protected(&new.spec.group) || old.is_some_and(|old| state(old) == new_state) {
         return;
     }
     let at = At::Root.child("metadata");
     let at = at.child("annotations");
     let at = at.key(ANNOTATION);
     let given = annotation(new);
-    match now {
+    match new_state {
         Approval::Approved | Approval::Bypassed => {}
-        Approval::Missing => errors.required(&at, now.reason(given)),
-        Approval::Invalid => errors.invalid(&at, given, now.reason(given)),
+        Approval::Missing => errors.required(&at, new_state.reason(given)),
+        Approval::Invalid => errors.invalid(&at, given, new_state.reason(given)),
     }
 }
 

@@ -9,28 +9,30 @@ use caravel_schema::structural::{MAX_DEFAULTED, META_FIELDS};
 use crate::validation::error_list::{At, ErrorList};
 
 /// The size limit and the CEL cost budget that all defaults of a schema share. Each becomes `None`
-/// after its first error, which skips further checks of that type.
+/// once its check has reported an error, and that check is then skipped for the remaining defaults.
 struct Allowance {
     remaining_bytes: Option<usize>,
     budget: Option<Budget>,
 }
 
-/// Validates all defaults. CEL rules are evaluated on them only if the rules `compiled`.
-pub(super) fn validate(errors: &mut ErrorList, schema: &Structural, compiled: bool, at: &At) {
+/// Validates all defaults. The schema's CEL rules are evaluated on them only if `rules_compiled` is
+/// set.
+pub(super) fn validate(errors: &mut ErrorList, schema: &Structural, rules_compiled: bool, at: &At) {
     let allowance = &mut Allowance {
         remaining_bytes: Some(MAX_DEFAULTED),
-        budget: compiled.then(Budget::default),
+        budget: rules_compiled.then(Budget::default),
     };
     walk(errors, allowance, schema, true, false, at);
 }
 
-/// `object` is true if `schema` describes a whole object. `in_meta` is true within such an object's
+/// Validates the defaults in `schema` and below it. `is_resource` is true if `schema` describes a
+/// whole Kubernetes object, at the root or embedded. `in_meta` is true within such an object's
 /// `apiVersion`, `kind` or `metadata`.
 fn walk(
     error_list: &mut ErrorList,
     allowance: &mut Allowance,
     schema: &Structural,
-    object: bool,
+    is_resource: bool,
     in_meta: bool,
     at: &At,
 ) {
@@ -41,6 +43,7 @@ fn walk(
             error_list.invalid(&at, default.clone(), "must not have unknown fields");
         }
         let path = at.path();
+        // `judge` validates a value against the OpenAPI schema, and `fill` applies nested defaults.
         let mut errors = schema.judge(default, None, &path);
         if let Some(remaining_bytes) = &mut allowance.remaining_bytes
             && let Err(why) = schema.fill(&mut pruned, remaining_bytes)
@@ -72,7 +75,7 @@ fn walk(
     }
     let list = at.child("properties");
     for (name, property) in &schema.properties {
-        let in_meta = in_meta || (object && META_FIELDS.contains(&&**name));
+        let in_meta = in_meta || (is_resource && META_FIELDS.contains(&&**name));
         walk(
             error_list,
             allowance,

@@ -9,8 +9,8 @@ use crate::validation::names;
 /// Validates the names that are set. The caller checks for required ones.
 pub(super) fn validate(errors: &mut ErrorList, given: &CustomResourceDefinitionNames, at: &At) {
     let joined = |problems: Problems| problems.join(",");
-    let mut label = |at: &At, name: &str, mixed: bool| {
-        let problems = if mixed {
+    let mut validate_label = |at: &At, name: &str, allows_mixed_case: bool| {
+        let problems = if allows_mixed_case {
             names::dns_1035_label(&name.to_lowercase())
         } else {
             names::dns_1035_label(name)
@@ -19,26 +19,26 @@ pub(super) fn validate(errors: &mut ErrorList, given: &CustomResourceDefinitionN
             return;
         }
         let mut detail = joined(problems);
-        if mixed {
+        if allows_mixed_case {
             detail = format!("may have mixed case, but should otherwise match: {detail}");
         }
         errors.invalid(at, name, detail);
     };
     let list_kind = text(&given.list_kind).unwrap_or_default();
-    label(&at.child("plural"), &given.plural, false);
+    validate_label(&at.child("plural"), &given.plural, false);
     let singular = text(&given.singular).unwrap_or_default();
-    label(&at.child("singular"), singular, false);
-    label(&at.child("kind"), &given.kind, true);
-    label(&at.child("listKind"), list_kind, true);
+    validate_label(&at.child("singular"), singular, false);
+    validate_label(&at.child("kind"), &given.kind, true);
+    validate_label(&at.child("listKind"), list_kind, true);
     for (name, list) in [
         ("shortNames", &given.short_names),
         ("categories", &given.categories),
     ] {
-        for (index, one) in list.iter().flatten().enumerate() {
+        for (index, value) in list.iter().flatten().enumerate() {
             let at = at.child(name);
-            let problems = names::dns_1035_label(one);
+            let problems = names::dns_1035_label(value);
             if !problems.is_empty() {
-                errors.invalid(&at.index(index), one.as_str(), joined(problems));
+                errors.invalid(&at.index(index), value.as_str(), joined(problems));
             }
         }
     }

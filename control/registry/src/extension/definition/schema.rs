@@ -24,14 +24,16 @@ const REASONS: &[&str] = &[
     "FieldValueInvalid",
     "FieldValueRequired",
 ];
-/// The only keywords that the root may have with the status subresource. Others would prevent
-/// validating the status on its own.
+/// The only keywords that the root of the schema may have if the CRD has the status subresource.
+/// Any other keyword would prevent validating the status on its own.
 const AT_THE_ROOT: &str = "[Description Type Format Title Maximum ExclusiveMaximum Minimum ExclusiveMinimum MaxLength MinLength Pattern MaxItems MinItems UniqueItems MultipleOf Required Items Properties ExternalDocs Example XPreserveUnknownFields XValidations]";
 
+/// Validates one version's schema. `has_status` says whether the version has the status
+/// subresource. `patterns` tracks the compiled size of all regular expressions in the CRD.
 pub(super) fn validate(
     errors: &mut ErrorList,
     schema: &Schema,
-    status: bool,
+    has_status: bool,
     patterns: &mut Patterns,
     at: &At,
 ) {
@@ -45,7 +47,7 @@ pub(super) fn validate(
     if let Err(why) = patterns.fit() {
         return errors.forbidden(&at, why.to_string());
     }
-    if status {
+    if has_status {
         root(errors, schema, &at);
     }
     if schema.nullable == Some(true) {
@@ -63,12 +65,12 @@ pub(super) fn validate(
         let compiled = errors.len() == before;
         defaults::validate(errors, tree, compiled, &at);
     }
-    let place = SchemaContext {
+    let context = SchemaContext {
         defaults: Ok(()),
         in_meta: false,
         root: true,
     };
-    walk(errors, schema, &place, &at);
+    walk(errors, schema, &context, &at);
     // The checks above usually report why a schema cannot be read. This is the fallback.
     if let Err(why) = tree
         && errors.len() == before
@@ -119,21 +121,21 @@ fn root(errors: &mut ErrorList, schema: &Schema, at: &At) {
 
 /// The position of a schema within its CRD's root schema.
 struct SchemaContext {
-    /// An error holds the reason why defaults are forbidden here.
+    /// `Ok` if the schema may have a default. Otherwise the error holds the reason why it may not.
     defaults: Result<(), String>,
     /// Whether the schema is within an object's `apiVersion`, `kind` or `metadata`.
     in_meta: bool,
     root: bool,
 }
 
-fn walk(errors: &mut ErrorList, schema: &Schema, above: &SchemaContext, at: &At) {
-    unsupported(errors, schema, above, at);
-    let below = |defaults: Result<(), String>, in_meta| SchemaContext {
+fn walk(errors: &mut ErrorList, schema: &Schema, parent: &SchemaContext, at: &At) {
+    unsupported(errors, schema, parent, at);
+    let child_context = |defaults: Result<(), String>, in_meta| SchemaContext {
         defaults,
         in_meta,
         root: false,
     };
-    let same = || below(above.defaults.clone(), above.in_meta);
+    let inherited = || child_context(parent.defaults.clone(), parent.in_meta);
     if let Some(additional) = &schema.additional_properties {
         let at = at.child("additionalProperties");
         let properties = schema.properties.iter().flatten().next().is_some();
@@ -144,28 +146,28 @@ fn walk(errors: &mut ErrorList, schema: &Schema, above: &SchemaContext, at: &At)
             );
         }
         if let JSONSchemaPropsOrBool::Schema(values) = additional {
-            let mut place = same();
-            if place.in_meta {
-                place.defaults =
+            let mut context = inherited();
+            if context.in_meta {
+                context.defaults =
                     Err("inside additionalProperties applying to object metadata".to_owned());
             }
-            walk(errors, values, &place, &at);
+            walk(errors, values, &context, &at);
         }
     }
     for (name, property) in schema.properties.iter().flatten() {
-        let mut place = same();
+        let mut context = inherited();
         let embedded = schema.x_kubernetes_embedded_resource == Some(true);
         let is_meta = matches!(name.as_str(), "metadata" | "kind" | "apiVersion");
-        let root = is_meta && above.root;
-        place.in_meta |= root || (is_meta && embedded);
+        let root = is_meta && parent.root;
+        context.in_meta |= root || (is_meta && embedded);
         if root {
-            place.defaults = Err(format!("in top-level {name}"));
+            context.defaults = Err(format!("in top-level {name}"));
         }
         let list = at.child("properties");
-        walk(errors, property, &place, &list.key(name));
+        walk(errors, property, &context, &list.key(name));
     }
     if let Some(not) = &schema.not {
-        walk(errors, not, &same(), &at.child("not"));
+        walk(errors, not, &inherited(), &at.child("not"));
     }
     for (name, schemas) in [
         ("allOf", &schema.all_of),
@@ -173,28 +175,28 @@ fn walk(errors: &mut ErrorList, schema: &Schema, above: &SchemaContext, at: &At)
         ("anyOf", &schema.any_of),
     ] {
         for (index, one) in schemas.iter().flatten().enumerate() {
-            walk(errors, one, &same(), &at.child(name).index(index));
+            walk(errors, one, &inherited(), &at.child(name).index(index));
         }
     }
     match &schema.items {
         Some(JSONSchemaPropsOrArray::Schema(item)) => {
-            walk(errors, item, &same(), &at.child("items"));
+            walk(errors, item, &inherited(), &at.child("items"));
         }
         Some(JSONSchemaPropsOrArray::Schemas(items)) => {
             for (index, item) in items.iter().enumerate() {
-                walk(errors, item, &same(), &at.child("items").index(index));
+                walk(errors, item, &inherited(), &at.child("items").index(index));
             }
         }
         None => {}
     }
-    topology(errors, schema, at);
+    list_and_map_types(errors, schema, at);
     for (index, rule) in schema.x_kubernetes_validations.iter().flatten().enumerate() {
         let list = at.child("x-kubernetes-validations");
         self::rule(errors, rule, &list.index(index));
     }
 }
 
-fn unsupported(errors: &mut ErrorList, schema: &Schema, place: &SchemaContext, at: &At) {
+fn unsupported(errors: &mut ErrorList, schema: &Schema, context: &SchemaContext, at: &At) {
     if let Some(kind) = text(&schema.type_) {
         if kind == "null" {
             let detail = "type cannot be set to null, use nullable as an alternative";
@@ -203,7 +205,7 @@ fn unsupported(errors: &mut ErrorList, schema: &Schema, place: &SchemaContext, a
             errors.not_supported(&at.child("type"), kind, TYPES);
         }
     }
-    if let (Some(_), Err(why)) = (&schema.default, &place.defaults) {
+    if let (Some(_), Err(why)) = (&schema.default, &context.defaults) {
         errors.forbidden(&at.child("default"), format!("must not be set {why}"));
     }
     let any = |map: &Option<std::collections::BTreeMap<String, Schema>>| {
@@ -225,7 +227,7 @@ fn unsupported(errors: &mut ErrorList, schema: &Schema, place: &SchemaContext, a
         let detail = "items must be a schema object and not an array";
         errors.forbidden(&at.child("items"), detail);
     }
-    if place.in_meta && schema.x_kubernetes_embedded_resource == Some(true) {
+    if context.in_meta && schema.x_kubernetes_embedded_resource == Some(true) {
         let detail = "must not be used inside of resource meta";
         errors.forbidden(&at.child("x-kubernetes-embedded-resource"), detail);
     }
@@ -248,7 +250,7 @@ pub(super) fn items(schema: &Schema) -> Option<&Schema> {
 }
 
 /// Validates `x-kubernetes-list-type`, its map keys, and `x-kubernetes-map-type`.
-fn topology(errors: &mut ErrorList, schema: &Schema, at: &At) {
+fn list_and_map_types(errors: &mut ErrorList, schema: &Schema, at: &At) {
     let kind = text(&schema.type_);
     let type_at = at.child("type");
     let must_be = |wanted: &str, because: &str, errors: &mut ErrorList| {
@@ -362,16 +364,16 @@ fn map_keys(errors: &mut ErrorList, keys: &[String], item: &Schema, items_at: &A
 
 /// Validates a CEL rule's message, reason and field path. `validations` compiles the expression.
 fn rule(errors: &mut ErrorList, rule: &ValidationRule, at: &At) {
-    let broken = |text: &str| text.contains(['\n', '\r']);
+    let has_line_break = |text: &str| text.contains(['\n', '\r']);
     let message = rule.message.as_deref().unwrap_or_default();
     let message_at = at.child("message");
     if rule.rule.trim().is_empty() {
         errors.required(&at.child("rule"), "rule is not specified");
     } else if !message.is_empty() && message.trim().is_empty() {
         errors.invalid(&message_at, message, "must be non-empty if specified");
-    } else if broken(message.trim()) {
+    } else if has_line_break(message.trim()) {
         errors.invalid(&message_at, message, "must not contain line breaks");
-    } else if broken(rule.rule.trim()) && message.is_empty() {
+    } else if has_line_break(rule.rule.trim()) && message.is_empty() {
         let detail = "message must be specified if rule contains line breaks";
         errors.required(&message_at, detail);
     }
@@ -391,7 +393,7 @@ fn rule(errors: &mut ErrorList, rule: &ValidationRule, at: &At) {
         if path.trim().is_empty() {
             errors.invalid(&at, path, "must be non-empty if specified");
         }
-        if broken(path) {
+        if has_line_break(path) {
             errors.invalid(&at, path, "must not contain line breaks");
         }
     }
@@ -400,15 +402,15 @@ fn rule(errors: &mut ErrorList, rule: &ValidationRule, at: &At) {
 /// Visits a schema and everything below it.
 pub(super) fn each(schema: &Schema, visit: &mut impl FnMut(&Schema)) {
     visit(schema);
-    let several = [&schema.all_of, &schema.any_of, &schema.one_of];
-    let several = several.into_iter().flatten().flatten();
+    let combined = [&schema.all_of, &schema.any_of, &schema.one_of];
+    let combined = combined.into_iter().flatten().flatten();
     let maps = [
         &schema.properties,
         &schema.pattern_properties,
         &schema.definitions,
     ];
     let mapped = maps.into_iter().flatten().flat_map(|map| map.values());
-    for below in several.chain(mapped) {
+    for below in combined.chain(mapped) {
         each(below, visit);
     }
     match &schema.items {

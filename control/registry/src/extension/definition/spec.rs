@@ -80,8 +80,9 @@ fn group(errors: &mut ErrorList, group: &str, at: &At) {
     }
 }
 
-/// Whether all versions have the same value for `part`. Its errors then have a top-level path.
-fn shared<T: PartialEq>(versions: &[Version], part: impl Fn(&Version) -> &T) -> bool {
+/// Whether all versions have the same value for `part`. If so, errors in that value are reported
+/// under `spec`, and not under `spec.versions[i]`.
+fn is_same_in_all<T: PartialEq>(versions: &[Version], part: impl Fn(&Version) -> &T) -> bool {
     versions
         .split_first()
         .is_some_and(|(first, others)| others.iter().all(|other| part(other) == part(first)))
@@ -90,62 +91,83 @@ fn shared<T: PartialEq>(versions: &[Version], part: impl Fn(&Version) -> &T) -> 
 fn versions(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>, at: &At) {
     let (all, list) = (&spec.versions, at.child("versions"));
     let mut patterns = Patterns::default();
-    let shares_schema = shared(all, |version| &version.schema);
-    let shares_subresources = shared(all, |version| &version.subresources);
-    let shares_columns = shared(all, |version| &version.additional_printer_columns);
-    let shares_selectable = shared(all, |version| &version.selectable_fields);
+    let shares_schema = is_same_in_all(all, |version| &version.schema);
+    let shares_subresources = is_same_in_all(all, |version| &version.subresources);
+    let shares_columns = is_same_in_all(all, |version| &version.additional_printer_columns);
+    let shares_selectable = is_same_in_all(all, |version| &version.selectable_fields);
     for (index, version) in all.iter().enumerate() {
-        let here = list.index(index);
-        let first = index == 0;
+        let version_at = list.index(index);
+        let is_first = index == 0;
         let problems = rules::dns_1035_label(&version.name);
         if !problems.is_empty() {
             errors.invalid(
-                &here.child("name"),
+                &version_at.child("name"),
                 version.name.as_str(),
                 problems.join(","),
             );
         }
-        deprecation(errors, version, &here.child("deprecationWarning"));
-        let given = version.schema.as_ref();
-        let given = given.and_then(|given| given.open_api_v3_schema.as_ref());
+        deprecation(errors, version, &version_at.child("deprecationWarning"));
+        let given_schema = version.schema.as_ref();
+        let given_schema =
+            given_schema.and_then(|given_schema| given_schema.open_api_v3_schema.as_ref());
         let before = old.and_then(|old| old.versions.iter().find(|one| one.name == version.name));
-        let (own, top) = (here.child("schema"), at.child("validation"));
-        let schema_at = if shares_schema { &top } else { &own };
-        let Some(given) = given else {
-            errors.required(&own.child("openAPIV3Schema"), "");
+        let (version_path, top_level_path) = (version_at.child("schema"), at.child("validation"));
+        let schema_at = if shares_schema {
+            &top_level_path
+        } else {
+            &version_path
+        };
+        let Some(given_schema) = given_schema else {
+            errors.required(&version_path.child("openAPIV3Schema"), "");
             continue;
         };
         // An unchanged schema is not validated again, so that newer checks do not block updates.
-        let same = before.is_some_and(|before| before.schema == version.schema);
-        if !same && (first || !shares_schema) {
+        let is_unchanged = before.is_some_and(|before| before.schema == version.schema);
+        if !is_unchanged && (is_first || !shares_schema) {
             let status = version.subresources.as_ref();
             let status = status.is_some_and(|parts| parts.status.is_some());
-            schema::validate(errors, given, status, &mut patterns, schema_at);
+            schema::validate(errors, given_schema, status, &mut patterns, schema_at);
         }
-        let (own, top) = (here.child("subresources"), at.child("subresources"));
-        if first || !shares_subresources {
-            let parts_at = if shares_subresources { &top } else { &own };
+        let (version_path, top_level_path) =
+            (version_at.child("subresources"), at.child("subresources"));
+        if is_first || !shares_subresources {
+            let parts_at = if shares_subresources {
+                &top_level_path
+            } else {
+                &version_path
+            };
             subresources(errors, version.subresources.as_ref(), parts_at);
         }
         let name = "additionalPrinterColumns";
-        let (own, top) = (here.child(name), at.child(name));
-        if first || !shares_columns {
-            let columns_at = if shares_columns { &top } else { &own };
+        let (version_path, top_level_path) = (version_at.child(name), at.child(name));
+        if is_first || !shares_columns {
+            let columns_at = if shares_columns {
+                &top_level_path
+            } else {
+                &version_path
+            };
             let columns = version.additional_printer_columns.iter().flatten();
             for (index, one) in columns.enumerate() {
                 column(errors, one, &columns_at.index(index));
             }
         }
-        let (own, top) = (here.child("selectableFields"), at.child("selectableFields"));
-        if (first || !shares_selectable)
+        let (version_path, top_level_path) = (
+            version_at.child("selectableFields"),
+            at.child("selectableFields"),
+        );
+        if (is_first || !shares_selectable)
             && let Some(fields) = &version.selectable_fields
-            && let Ok(tree) = Structural::read(given)
+            && let Ok(tree) = Structural::read(given_schema)
         {
-            let fields_at = if shares_selectable { &top } else { &own };
+            let fields_at = if shares_selectable {
+                &top_level_path
+            } else {
+                &version_path
+            };
             selectable(errors, fields, &tree, fields_at);
         }
     }
-    let shown = || json!(all.iter().map(|version| &version.name).collect::<Vec<_>>());
+    let version_names = || json!(all.iter().map(|version| &version.name).collect::<Vec<_>>());
     let is_duplicate = |version: &Version| {
         all.iter()
             .filter(|other| other.name == version.name)
@@ -153,11 +175,11 @@ fn versions(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>, at: &At) {
             > 1
     };
     if all.iter().any(is_duplicate) {
-        errors.invalid(&list, shown(), "must contain unique version names");
+        errors.invalid(&list, version_names(), "must contain unique version names");
     }
     if all.iter().filter(|version| version.storage).count() != 1 {
         let detail = "must have exactly one version marked as storage version";
-        errors.invalid(&list, shown(), detail);
+        errors.invalid(&list, version_names(), detail);
     }
 }
 
@@ -174,9 +196,12 @@ fn deprecation(errors: &mut ErrorList, version: &Version, at: &At) {
     if warning.is_empty() {
         errors.invalid(at, warning, "must not be an empty string");
     }
-    if let Some((place, _)) = warning.char_indices().find(|(_, one)| one.is_control()) {
+    if let Some((index, _)) = warning
+        .char_indices()
+        .find(|(_, character)| character.is_control())
+    {
         let detail = format!(
-            "must only contain printable UTF-8 characters; non-printable character found at index {place}"
+            "must only contain printable UTF-8 characters; non-printable character found at index {index}"
         );
         errors.invalid(at, warning, detail);
     }
@@ -195,7 +220,7 @@ fn subresources(errors: &mut ErrorList, parts: Option<&CustomResourceSubresource
     let Some(scale) = parts.and_then(|parts| parts.scale.as_ref()) else {
         return;
     };
-    for (name, path, below) in [
+    for (name, path, prefix) in [
         (
             "scale.specReplicasPath",
             &scale.spec_replicas_path,
@@ -210,16 +235,16 @@ fn subresources(errors: &mut ErrorList, parts: Option<&CustomResourceSubresource
         let at = at.child(name);
         if path.is_empty() {
             errors.required(&at, "");
-        } else if simple_path(errors, path, &at) && !path.starts_with(below) {
-            let below = below.trim_end_matches('.');
-            let detail = format!("should be a json path under {below}");
+        } else if simple_path(errors, path, &at) && !path.starts_with(prefix) {
+            let prefix = prefix.trim_end_matches('.');
+            let detail = format!("should be a json path under {prefix}");
             errors.invalid(&at, path.as_str(), detail);
         }
     }
     if let Some(path) = text(&scale.label_selector_path) {
         let at = at.child("scale.labelSelectorPath");
-        let below = |part| path.starts_with(part);
-        if simple_path(errors, path, &at) && !below(".spec.") && !below(".status.") {
+        let is_under = |part| path.starts_with(part);
+        if simple_path(errors, path, &at) && !is_under(".spec.") && !is_under(".status.") {
             errors.invalid(
                 &at,
                 path,
@@ -287,11 +312,11 @@ fn selectable(errors: &mut ErrorList, fields: &[SelectableField], schema: &Struc
     }
 }
 
-fn conversion(errors: &mut ErrorList, wanted: &CustomResourceConversion, at: &At) {
+fn conversion(errors: &mut ErrorList, settings: &CustomResourceConversion, at: &At) {
     let strategy_at = at.child("strategy");
-    match wanted.strategy.as_str() {
+    match settings.strategy.as_str() {
         "Webhook" => {
-            let webhook = wanted.webhook.clone().unwrap_or_default();
+            let webhook = settings.webhook.clone().unwrap_or_default();
             let config_at = at.child("webhookClientConfig");
             match &webhook.client_config {
                 None => errors.required(&config_at, "required when strategy is set to Webhook"),
@@ -306,7 +331,7 @@ fn conversion(errors: &mut ErrorList, wanted: &CustomResourceConversion, at: &At
         }
         other => errors.one_of(&strategy_at, Some(other), &["None", "Webhook"]),
     }
-    if wanted.webhook.is_some() && wanted.strategy == "None" {
+    if settings.webhook.is_some() && settings.strategy == "None" {
         let detail = "should not be set when strategy is not set to Webhook";
         errors.forbidden(&at.child("webhookClientConfig"), detail);
     }

@@ -1,5 +1,6 @@
-//! Checks that a schema is structural: every field has a type, which is declared outside of
-//! `allOf`, `anyOf`, `oneOf` and `not`.
+//! Checks that a CRD's schema is structural: every field has a type, which is declared outside of
+//! `allOf`, `anyOf`, `oneOf` and `not`. A schema within one of those four keywords is called
+//! *nested* here.
 //!
 //! Follows `apiextensions-apiserver/pkg/apiserver/schema` (`validation.go`, `complete.go`).
 
@@ -14,6 +15,7 @@ use crate::validation::error_list::{At, ErrorList, text};
 
 type Schema = JSONSchemaProps;
 
+/// What a schema describes: the whole object, the items of a list, or a field of an object.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Level {
     Root,
@@ -23,10 +25,10 @@ enum Level {
 
 /// Reports why a schema is not structural. The errors are sorted by their text.
 pub(super) fn validate(error_list: &mut ErrorList, schema: &Schema, at: &At) {
-    let mut own = ErrorList::new();
-    invariants(&mut own, schema, Level::Root, at);
-    complete(&mut own, schema, Some(schema), at, at);
-    let FieldErrors(mut errors) = own.into_errors();
+    let mut unsorted = ErrorList::new();
+    invariants(&mut unsorted, schema, Level::Root, at);
+    check_declared(&mut unsorted, schema, Some(schema), at, at);
+    let FieldErrors(mut errors) = unsorted.into_errors();
     errors.sort_by_key(ToString::to_string);
     errors.into_iter().for_each(|error| error_list.push(error));
 }
@@ -70,8 +72,8 @@ fn invariants(errors: &mut ErrorList, schema: &Schema, level: Level, at: &At) {
     }
     let first = schema.all_of.iter().flatten().next();
     let skip = Skip {
-        any_of: either_type(schema),
-        first_all_of: first.is_some_and(either_type),
+        any_of: is_int_or_string_form(schema),
+        first_all_of: first.is_some_and(is_int_or_string_form),
     };
     values(errors, schema, skip, level, at);
     match kind {
@@ -121,7 +123,8 @@ fn invariants(errors: &mut ErrorList, schema: &Schema, level: Level, at: &At) {
     }
 }
 
-/// The schema of metadata may restrict the name, and nothing else.
+/// Whether the schema of `metadata` restricts only `name` and `generateName`, which is all that it
+/// may do.
 fn only_names(metadata: &Schema) -> bool {
     let named = metadata
         .properties
@@ -139,7 +142,7 @@ fn only_names(metadata: &Schema) -> bool {
 
 /// Whether the schema has `anyOf: [{type: integer}, {type: string}]`, the only nested form that may
 /// declare types.
-fn either_type(schema: &Schema) -> bool {
+fn is_int_or_string_form(schema: &Schema) -> bool {
     let only = |schema: &Schema, kind: &str| {
         let plain = Schema {
             type_: Some(kind.to_owned()),
@@ -153,13 +156,16 @@ fn either_type(schema: &Schema) -> bool {
     }
 }
 
-/// The positions that hold the int-or-string form, and so are exempt from the nested checks.
+/// Which nested schemas are the int-or-string form `anyOf: [{type: integer}, {type: string}]`, and
+/// so may declare types. The form may be the schema's own `anyOf`, or that of its first `allOf`
+/// entry.
 #[derive(Clone, Copy, Default)]
 struct Skip {
     any_of: bool,
     first_all_of: bool,
 }
 
+/// Validates the keywords that constrain a value: the nested schemas, and `pattern`.
 fn values(errors: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at: &At) {
     if !skip.any_of {
         for (index, one) in schema.any_of.iter().flatten().enumerate() {
@@ -314,57 +320,64 @@ fn forbid_declarations(errors: &mut ErrorList, schema: &Schema, at: &At) {
     }
 }
 
-/// Checks that every field that `allOf`, `anyOf`, `oneOf` or `not` mentions is also declared
-/// outside of them.
-fn complete(
+/// Checks that every field that `allOf`, `anyOf`, `oneOf` or `not` of `constraints` mentions is
+/// also declared outside of them, in `schema`. `at` is the path of `schema`, and `mentioned_at` is
+/// the path of `constraints`.
+fn check_declared(
     errors: &mut ErrorList,
-    conditions: &Schema,
+    constraints: &Schema,
     schema: Option<&Schema>,
     at: &At,
-    defined: &At,
+    mentioned_at: &At,
 ) {
     let Some(schema) = schema else {
-        return missing(errors, at, defined);
+        return report_undeclared(errors, at, mentioned_at);
     };
-    if let Some(not) = &conditions.not {
-        complete_nested(errors, not, Some(schema), at, &defined.child("not"));
+    if let Some(not) = &constraints.not {
+        check_declared_in_nested(errors, not, Some(schema), at, &mentioned_at.child("not"));
     }
     for (name, list) in [
-        ("allOf", &conditions.all_of),
-        ("anyOf", &conditions.any_of),
-        ("oneOf", &conditions.one_of),
+        ("allOf", &constraints.all_of),
+        ("anyOf", &constraints.any_of),
+        ("oneOf", &constraints.one_of),
     ] {
         for (index, one) in list.iter().flatten().enumerate() {
-            let defined = defined.child(name);
-            complete_nested(errors, one, Some(schema), at, &defined.index(index));
+            let mentioned_at = mentioned_at.child(name);
+            check_declared_in_nested(errors, one, Some(schema), at, &mentioned_at.index(index));
         }
     }
 }
 
-fn complete_nested(
+fn check_declared_in_nested(
     errors: &mut ErrorList,
-    conditions: &Schema,
+    constraints: &Schema,
     schema: Option<&Schema>,
     at: &At,
-    defined: &At,
+    mentioned_at: &At,
 ) {
     let Some(schema) = schema else {
-        return missing(errors, at, defined);
+        return report_undeclared(errors, at, mentioned_at);
     };
-    complete(errors, conditions, Some(schema), at, defined);
-    if let Some(item) = items(conditions) {
-        let (at, defined) = (at.child("items"), defined.child("items"));
-        complete_nested(errors, item, items(schema), &at, &defined);
+    check_declared(errors, constraints, Some(schema), at, mentioned_at);
+    if let Some(item) = items(constraints) {
+        let (at, mentioned_at) = (at.child("items"), mentioned_at.child("items"));
+        check_declared_in_nested(errors, item, items(schema), &at, &mentioned_at);
     }
-    let (list, defined) = (at.child("properties"), defined.child("properties"));
-    for (name, property) in conditions.properties.iter().flatten() {
+    let (list, mentioned_at) = (at.child("properties"), mentioned_at.child("properties"));
+    for (name, property) in constraints.properties.iter().flatten() {
         let known = schema.properties.as_ref();
         let known = known.and_then(|properties| properties.get(name));
-        complete_nested(errors, property, known, &list.key(name), &defined.key(name));
+        check_declared_in_nested(
+            errors,
+            property,
+            known,
+            &list.key(name),
+            &mentioned_at.key(name),
+        );
     }
 }
 
-fn missing(errors: &mut ErrorList, at: &At, defined: &At) {
-    let detail = format!("because it is defined in {}", defined.path());
+fn report_undeclared(errors: &mut ErrorList, at: &At, mentioned_at: &At) {
+    let detail = format!("because it is defined in {}", mentioned_at.path());
     errors.required(at, detail);
 }

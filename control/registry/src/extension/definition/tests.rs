@@ -7,18 +7,18 @@ use serde_json::{Value, json};
 use crate::resource;
 
 fn definition(schema: Value, spec: Value) -> Value {
-    let mut whole = json!({
+    let mut crd = json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": "xs.e.com"},
         "spec": {"group": "e.com", "scope": "Namespaced", "names": {"plural": "xs", "kind": "X"},
             "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}]},
     });
     for (name, value) in spec.as_object().unwrap() {
-        whole["spec"][name] = value.clone();
+        crd["spec"][name] = value.clone();
     }
-    whole
+    crd
 }
 
-fn faults(definition: Value) -> String {
+fn validation_errors(definition: Value) -> String {
     let rules = resource(CustomResourceDefinition::resource_type());
     let mut object = rules.from_value(definition).unwrap();
     rules.prepare_create(&mut *object);
@@ -67,7 +67,7 @@ fn schemas_must_be_structural() {
         ),
     ] {
         assert_eq!(
-            faults(definition(schema.clone(), json!({}))),
+            validation_errors(definition(schema.clone(), json!({}))),
             expected,
             "{schema}"
         );
@@ -75,7 +75,7 @@ fn schemas_must_be_structural() {
 }
 
 #[test]
-fn specifications_must_fit() {
+fn the_spec_is_validated() {
     let object = || json!({"type": "object"});
     let version = |name: &str, storage: bool| json!({"name": name, "served": true, "storage": storage, "schema": {"openAPIV3Schema": object()}});
     for (spec, expected) in [
@@ -102,22 +102,23 @@ status.storedVersions: Invalid value: ["v1"]: must have the storage version v2"#
         ),
     ] {
         assert_eq!(
-            faults(definition(object(), spec.clone())),
+            validation_errors(definition(object(), spec.clone())),
             expected,
             "{spec}"
         );
     }
 }
 
-fn faults_of_spec(spec: Value) -> String {
-    faults(definition(
+/// Returns the errors of a CRD whose objects have this schema for their `spec`.
+fn errors_of_spec_schema(spec: Value) -> String {
+    validation_errors(definition(
         json!({"type": "object", "properties": {"spec": spec}}),
         json!({}),
     ))
 }
 
 #[test]
-fn rules_must_compile_and_be_affordable() {
+fn rules_must_compile_and_stay_within_the_cost_budget() {
     for (rule, expected) in [
         (json!({"rule": "self.few.all(x, x.contains('a'))"}), ""),
         (
@@ -144,7 +145,7 @@ fn rules_must_compile_and_be_affordable() {
             "must be a valid path",
         ),
     ] {
-        let got = faults_of_spec(
+        let got = errors_of_spec_schema(
             json!({"type": "object", "default": {"few": []}, "x-kubernetes-validations": [rule], "properties": {
             "n": {"type": "integer", "default": 1}, "many": {"type": "array", "items": {"type": "string"}},
             "few": {"type": "array", "maxItems": 25, "items": {"type": "string", "maxLength": 10}}}}),
@@ -156,7 +157,9 @@ fn rules_must_compile_and_be_affordable() {
     }
     let item =
         json!({"type": "integer", "x-kubernetes-validations": [{"rule": "self == oldSelf"}]});
-    assert!(faults_of_spec(json!({"type": "array", "items": item})).contains("uncorrelatable"));
+    assert!(
+        errors_of_spec_schema(json!({"type": "array", "items": item})).contains("uncorrelatable")
+    );
 }
 
 #[test]
@@ -164,11 +167,12 @@ fn defaults_and_patterns_are_bounded() {
     let nested = (0..4).fold(json!({"type": "string"}), |inner, _| {
         json!({"type": "array", "default": vec![json!({}); 1000], "items": {"type": "object", "properties": {"a": inner}}})
     });
-    assert!(faults_of_spec(nested).contains("defaults must not expand"));
+    assert!(errors_of_spec_schema(nested).contains("defaults must not expand"));
     let patterns: Vec<_> = (0..100)
         .map(|n| json!({"pattern": format!("{n}(a{{1000}}){{50}}")}))
         .collect();
     assert!(
-        faults_of_spec(json!({"type": "string", "allOf": patterns})).contains("64 MiB together")
+        errors_of_spec_schema(json!({"type": "string", "allOf": patterns}))
+            .contains("64 MiB together")
     );
 }

@@ -1,4 +1,5 @@
-//! Rules in CEL must compile against their schema, and their estimated cost must be within limits.
+//! Validates the CEL rules of a CRD (`x-kubernetes-validations`). Each must compile against its
+//! schema, and their estimated cost must be within limits.
 //!
 //! Follows `pkg/apis/apiextensions/validation/validation.go` and `pkg/apiserver/schema/cel/compilation.go`.
 
@@ -32,35 +33,37 @@ pub(super) fn validate(
         },
         at,
     );
-    let what = "x-kubernetes-validations estimated rule & messageExpression cost total for entire OpenAPIv3 schema";
-    compiler.limit(what, compiler.total, MAX_SCHEMA_COST, at);
+    let description = "x-kubernetes-validations estimated rule & messageExpression cost total for entire OpenAPIv3 schema";
+    compiler.check_limit(description, compiler.total, MAX_SCHEMA_COST, at);
 }
 
+/// The position of a schema node within the CRD's schema.
 #[derive(Clone, Copy)]
 struct Position<'a> {
     root: bool,
     /// The maximum number of times that the node can occur in one object, if the schema bounds it.
     times: Option<u64>,
-    /// The outermost enclosing list whose items cannot be correlated with old ones. Rules below it
-    /// may not use `oldSelf`.
+    /// The path of the outermost enclosing list whose items cannot be matched with those of the old
+    /// object, because it is not of the type `map`. Rules below it may not use `oldSelf`.
     uncorrelated: Option<&'a At<'a>>,
 }
 
 struct Compiler<'a> {
     errors: &'a mut ErrorList,
     patterns: &'a mut Patterns,
+    /// The estimated cost of all expressions so far.
     total: u64,
 }
 
 impl Compiler<'_> {
     fn node<'a>(&mut self, schema: &Structural, mut position: Position<'a>, at: &'a At<'a>) {
         if !schema.rules.is_empty() {
-            let own = schema.cel_type(position.root);
+            let self_type = schema.cel_type(position.root);
             let times = position.times.unwrap_or_else(|| schema.max_occurrences());
             let list = at.child("x-kubernetes-validations");
             for (index, rule) in schema.rules.iter().enumerate() {
                 let at = list.index(index);
-                self.rule(rule, &own, times, position.uncorrelated, &at);
+                self.rule(rule, &self_type, times, position.uncorrelated, &at);
                 if let Some(path) = text(&rule.source.field_path)
                     && schema.field(path, true, &Path::root()).is_err()
                 {
@@ -88,22 +91,29 @@ impl Compiler<'_> {
         }
     }
 
-    fn rule(&mut self, rule: &Rule, own: &Type, times: u64, uncorrelated: Option<&At>, at: &At) {
+    fn rule(
+        &mut self,
+        rule: &Rule,
+        self_type: &Type,
+        times: u64,
+        uncorrelated: Option<&At>,
+        at: &At,
+    ) {
         let (source, parsed) = (&rule.source, rule.parsed());
         // `schema::rule` reports an empty rule.
         if source.rule.trim().is_empty() {
             return;
         }
         let old = if rule.optional_old_self() {
-            Type::Optional(own.clone().into())
+            Type::Optional(self_type.clone().into())
         } else {
-            own.clone()
+            self_type.clone()
         };
-        let variables = [("self", own.clone()), ("oldSelf", old)];
+        let variables = [("self", self_type.clone()), ("oldSelf", old)];
         let here = at.child("rule");
         match self.cost(&parsed.rule, &variables, "bool") {
-            // Even a rule that is a literal takes time to run.
-            Ok(Some(cost)) => self.count(
+            // The cost is at least 1, because even a rule that is only a literal takes time to run.
+            Ok(Some(cost)) => self.add_cost(
                 "estimated rule cost",
                 cost.max(1).saturating_mul(times),
                 &here,
@@ -139,7 +149,7 @@ impl Compiler<'_> {
                 source.message_expression.as_deref(),
             );
             match self.cost(message, &variables, "string") {
-                Ok(Some(cost)) => self.count("estimated messageExpression cost", cost, &here),
+                Ok(Some(cost)) => self.add_cost("estimated messageExpression cost", cost, &here),
                 Ok(None) => {
                     self.errors
                         .invalid(&here, shown, "messageExpression must evaluate to a string")
@@ -166,20 +176,20 @@ impl Compiler<'_> {
         Ok(checked.result.may_be(wanted).then_some(checked.cost))
     }
 
-    fn count(&mut self, what: &str, cost: u64, at: &At) {
+    fn add_cost(&mut self, description: &str, cost: u64, at: &At) {
         self.total = self.total.saturating_add(cost);
-        self.limit(what, cost, MAX_RULE_COST, at);
+        self.check_limit(description, cost, MAX_RULE_COST, at);
     }
 
-    fn limit(&mut self, what: &str, cost: u64, most: u64, at: &At) {
-        let factor = match cost as f64 / most as f64 {
+    fn check_limit(&mut self, description: &str, cost: u64, max_cost: u64, at: &At) {
+        let factor = match cost as f64 / max_cost as f64 {
             ..=1.0 => return,
             factor if factor > 100.0 => "more than 100".to_owned(),
             factor if factor < 1.5 => format!("{factor:.6}"),
             factor => format!("{factor:.1}"),
         };
         let detail = format!(
-            "{what} exceeds budget by factor of {factor}x (try simplifying the rule, or adding maxItems, maxProperties, and maxLength where arrays, maps, and strings are declared)"
+            "{description} exceeds budget by factor of {factor}x (try simplifying the rule, or adding maxItems, maxProperties, and maxLength where arrays, maps, and strings are declared)"
         );
         self.errors.forbidden(at, detail);
     }

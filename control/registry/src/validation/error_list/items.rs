@@ -34,7 +34,7 @@ impl ErrorList {
         }
     }
 
-    /// The name must be set and follow `rule`.
+    /// Reports an error unless the name is set and follows `rule`.
     pub fn required_name(&mut self, at: &At, name: &str, rule: fn(&str) -> Problems) {
         match name {
             "" => self.required(at, ""),
