@@ -41,6 +41,8 @@ fn set(secret: &mut Secret, key: &str, value: impl AsRef<[u8]>) {
     data.insert(key.to_owned(), ByteString(value.as_ref().to_vec()));
 }
 
+/// Loads the account, or registers one if none is stored. If the configured email has changed, it
+/// is updated at the CA.
 pub async fn open(context: &Context, ca: &Ca, session: &Session) -> Result<Account, Failure> {
     let config = &ca.config;
     let email = config.email.as_deref().unwrap_or_default();
@@ -71,17 +73,19 @@ pub async fn open(context: &Context, ca: &Ca, session: &Session) -> Result<Accou
     Ok(account)
 }
 
+/// Registers an account and stores it, unless a concurrent order has done so. If the CA has
+/// requested a delay, the last failure is returned until that delay is over.
 async fn register(
     context: &Context,
     ca: &Ca,
     session: &Session,
     contact: &[&str],
 ) -> Result<Arc<Secret>, Failure> {
-    let (config, mut refusal) = (&ca.config, ca.registration.lock().await);
+    let (config, mut delayed) = (&ca.config, ca.registration.lock().await);
     if let Some(secret) = stored(context, config) {
         return Ok(secret);
     }
-    if let Some((until, failure)) = refusal.as_ref().filter(|entry| entry.0 > Instant::now()) {
+    if let Some((until, failure)) = delayed.as_ref().filter(|entry| entry.0 > Instant::now()) {
         return Err(Failure {
             retry_after: Some(*until - Instant::now()),
             ..failure.clone()
@@ -99,10 +103,11 @@ async fn register(
     let (account, credentials) = created.await.map_err(|error| {
         let mut failure = Failure::from(error);
         failure.message = format!("cannot register an account: {}", failure.message);
-        // Tenants cannot fix this, so avoid the day-long back-off of a refusal, which would outlast the operator's fix.
+        // A refusal would make the namespace back off for up to a day. Only the operator can fix a
+        // failed registration, and certificates should follow soon after the fix.
         failure.is_refusal = false;
         let until = |pause| Instant::now() + MAX_RETRY_AFTER.min(pause);
-        *refusal = failure
+        *delayed = failure
             .retry_after
             .map(|delay| (until(delay), failure.clone()));
         failure

@@ -22,13 +22,15 @@ pub struct Config {
     pub max_certificates: usize,
 }
 
+/// The credentials for external account binding (EAB), which some CAs require for registration.
 #[derive(Clone, Debug)]
 pub struct ExternalAccount {
     pub key_id: String,
-    /// Holds the HMAC key in base64url.
+    /// The file that holds the HMAC key, in base64url.
     pub key_file: PathBuf,
 }
 
+/// The name of an invalid setting, and what is wrong with it.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}: {1}")]
 pub struct ConfigError(&'static str, String);
@@ -55,8 +57,9 @@ impl Config {
         self.client().map(drop)
     }
 
-    /// The most hosts in one certificate, by Let's Encrypt's limits. Another CA's profile of the same name may allow
-    /// more.
+    /// The most hosts in one certificate, by Let's Encrypt's limits. The lower limit of two
+    /// profiles applies only to Let's Encrypt, because another CA's profile of the same name may
+    /// allow more.
     pub(crate) fn max_hosts(&self) -> usize {
         let host = self.directory.host_str().unwrap_or_default();
         match self.profile.as_deref() {
@@ -133,8 +136,8 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_setting_is_named() {
-        let prose = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml"));
+    fn an_error_names_the_invalid_setting() {
+        let unrelated_file = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml"));
         let external = |key_file| {
             Some(ExternalAccount {
                 key_id: "id".into(),
@@ -147,8 +150,8 @@ mod tests {
             (Config { directory: "https://a:b@ca.test".parse().unwrap(), ..config() }, "acme-directory: must start"),
             (Config { email: Some("mailto:a@b.test".into()), ..config() }, "acme-email: "),
             (Config { ca_file: Some("/absent".into()), ..config() }, "acme-ca-file: read /absent"),
-            (Config { ca_file: Some(prose.clone()), ..config() }, "acme-ca-file: the CA bundle holds no"),
-            (Config { external_account: external(prose), ..config() }, "acme-eab-key-file: must hold"),
+            (Config { ca_file: Some(unrelated_file.clone()), ..config() }, "acme-ca-file: the CA bundle holds no"),
+            (Config { external_account: external(unrelated_file), ..config() }, "acme-eab-key-file: must hold"),
         ];
         for (config, expected) in cases {
             let error = config.check().unwrap_err().to_string();

@@ -1,4 +1,5 @@
-//! The state that all reconciles share during one leadership.
+//! The state that all reconciles of the ACME controller share, for as long as this server is the
+//! leader.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -23,6 +24,7 @@ pub const IDENTITY: &str = "acme-controller";
 pub struct Context {
     pub store: Store,
     pub executor: Arc<dyn Executor>,
+    /// This leader's term. Writes carry it, so they are refused once there is another leader.
     pub epoch: Epoch,
     pub events: mpsc::Sender<EventRecord>,
     pub clock: Box<dyn Fn() -> Timestamp + Send + Sync>,
@@ -30,14 +32,16 @@ pub struct Context {
     pub ca: Option<Ca>,
 }
 
+/// The ACME CA: its settings, the connection to it, and the state that its orders share.
 pub struct Ca {
     pub config: Config,
     pub transport: Arc<dyn Transport>,
-    /// The delay between publishing challenges and requesting validation. It lets the proxy of a first Ingress start,
-    /// and the rules for a new port take effect.
+    /// The delay between publishing challenges and asking the CA to validate them. If this is the
+    /// cluster's first Ingress, the proxy needs the time to start. The forwarding rules for a new
+    /// port need it to take effect.
     pub settle: Duration,
-    /// Held while the account is registered. After the CA has requested a delay, it holds the delay's end and the
-    /// failure.
+    /// This lock is held during the account's registration. If a registration failed and the CA
+    /// requested a delay, it contains the end of that delay and the failure.
     pub registration: tokio::sync::Mutex<Option<(Instant, Failure)>>,
     /// The hosts of running orders.
     pub ordering: Mutex<HashSet<String>>,

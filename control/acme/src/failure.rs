@@ -8,7 +8,8 @@ use http::{Response, StatusCode};
 use instant_acme::{Error, Problem};
 
 const ERROR_PREFIX: &str = "urn:ietf:params:acme:error:";
-/// The most bytes of a message, which is stored in the ledger and shown in events.
+/// The maximum length of a message in bytes. Messages are stored in a ConfigMap and shown in
+/// events.
 const MAX_MESSAGE: usize = 600;
 /// The pause after a rate limit without a `Retry-After` header.
 const RATE_LIMIT_PAUSE: Duration = Duration::from_secs(3600);
@@ -29,6 +30,7 @@ pub struct Failure {
 }
 
 impl Failure {
+    /// A failure that may not recur. The next attempt places a new order.
     pub fn transient(message: impl AsRef<str>) -> Self {
         let message = message.as_ref().replace(char::is_control, " ");
         Self {
@@ -78,7 +80,8 @@ impl Failure {
             }
             _ => Self::transient(format!("the CA responded with {status}")),
         };
-        // Let's Encrypt also calls a moment of overload `rateLimited`, with status 503.
+        // Let's Encrypt also reports a brief overload as `rateLimited`, with status 503. That is
+        // not a rate limit, and does not get the long default pause.
         let is_limit = status == StatusCode::TOO_MANY_REQUESTS
             || failure.retry_after.is_some() && !status.is_server_error();
         let default = is_limit.then_some(RATE_LIMIT_PAUSE);

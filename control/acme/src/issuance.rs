@@ -1,4 +1,9 @@
 //! One attempt to get a certificate: places or resumes the order, publishes its challenges, and stores the result.
+//!
+//! Each attempt is written to the namespace's [`Records`] in `kube-system`. They contain the
+//! *ledger*, a history of orders from which rate limits and back-offs are computed, and the *open
+//! orders*, which are unfinished and can be resumed by a later attempt. The *tenant's Secret* is
+//! the TLS Secret that an Ingress or Gateway names.
 
 use std::time::Duration;
 
@@ -23,14 +28,17 @@ use crate::wanted::Wanted;
 
 /// The time limit of one attempt, after which other orders get their turn.
 const DEADLINE: Duration = Duration::from_secs(240);
+/// The time limit for deactivating an order's authorizations.
 const CLEANUP: Duration = Duration::from_secs(30);
 /// How often the write of the tenant's Secret is tried if it conflicts with other writers.
 const STORE_ATTEMPTS: u32 = 5;
-/// The most challenges that one namespace publishes for all its open orders. Every proxy reads them.
+/// The most challenges that one namespace publishes for all its open orders. They are limited
+/// because the Ingress proxy on every node loads them.
 const MAX_CHALLENGES: usize = 256;
 
-/// One attempt, which reserves its hosts until it is dropped. Two orders for one host must not run at once: the CA
-/// would give both the same token, and accept one's proof for both.
+/// One attempt, which reserves its hosts until it is dropped. Two orders for one host must not run
+/// at once. All namespaces use one ACME account, so the CA would give both orders the same
+/// challenge, and a response by one namespace would validate the other's order too.
 pub struct Issuance<'a> {
     context: &'a Context,
     ca: &'a Ca,
@@ -50,7 +58,8 @@ impl Drop for Issuance<'_> {
 }
 
 impl<'a> Issuance<'a> {
-    /// Reserves the hosts. `None` while another order has one of them, or still has a challenge published for it.
+    /// Reserves the hosts. Returns `None` while another order includes one of them, or still has a
+    /// challenge published for one.
     pub fn reserve(
         context: &'a Context,
         ca: &'a Ca,
@@ -78,8 +87,10 @@ impl<'a> Issuance<'a> {
         })
     }
 
+    /// Makes the attempt, and records its result.
+    ///
     /// # Errors
-    /// The records cannot be written. The ledger records all other failures.
+    /// The records cannot be written. Any other failure is recorded in the ledger instead.
     pub async fn run(mut self, records: &mut Records, renewal: &Renewal) -> Result<(), ApiError> {
         let (context, wanted) = (self.context, self.wanted);
         match records.orders.get(&wanted.secret) {
@@ -87,9 +98,9 @@ impl<'a> Issuance<'a> {
             None => records.ledger.begin(wanted, renewal.expires, self.started),
         }
         records.write(context).await?;
-        let round = caravel_supervisor::busy_for(DEADLINE * 2);
+        let busy = caravel_supervisor::busy_for(DEADLINE * 2);
         let fetched = timeout(DEADLINE, Box::pin(self.fetch(records, renewal))).await;
-        drop(round);
+        drop(busy);
         let result = match fetched {
             Ok(Ok(pem)) => self.store(&pem).await,
             Ok(Err(failure)) => Err(failure),
@@ -111,6 +122,8 @@ impl<'a> Issuance<'a> {
             records.orders.remove(&wanted.secret);
         }
         records.write(context).await?;
+        // Once the order no longer needs its authorizations, deactivate them, so that the CA does
+        // not reuse them for another namespace. Skip this if the CA has requested a delay.
         let open = records.orders.get(&wanted.secret);
         if open.is_none_or(|open| open.chain.is_some())
             && !result.is_err_and(|failure| failure.retry_after.is_some())
@@ -164,7 +177,8 @@ impl<'a> Issuance<'a> {
         Ok((chain, key))
     }
 
-    /// Returns the order and its key, once both are stored.
+    /// Resumes the open order, or places and stores a new one. Returns the order and the
+    /// certificate's private key.
     async fn place_or_resume(
         &self,
         account: &Account,
@@ -195,8 +209,8 @@ impl<'a> Issuance<'a> {
         Ok((order, key))
     }
 
-    /// Publishes the challenges for the proxies to serve. Those of other open orders stay, since the CA may still fetch
-    /// them.
+    /// Publishes the challenges in a ConfigMap, from which the Ingress proxies serve them. The
+    /// challenges of other open orders are kept, since the CA may still fetch them.
     async fn publish(&self, tokens: &[Token], orders: &OpenOrders) -> Result<(), Failure> {
         if tokens.is_empty() {
             return Ok(());
@@ -235,6 +249,7 @@ impl<'a> Issuance<'a> {
         }
     }
 
+    /// Writes `pem`, a chain and its key, to the tenant's Secret.
     async fn store(&self, pem: &(String, String)) -> Result<(), Failure> {
         let (context, wanted) = (self.context, self.wanted);
         let leaf = Leaf::parse(pem.0.as_bytes()).ok_or_else(|| unusable("it is not PEM"))?;

@@ -1,9 +1,14 @@
-//! The ledger of a namespace: its recent orders, back-offs and proved hosts, from which its rate limits are computed.
-//! Pure.
+//! The *ledger* of a namespace: its recent ACME orders, back-offs and proved hosts, from which its
+//! rate limits are computed. This module does no I/O.
 //!
-//! All namespaces share one ACME account, so the ledger keeps each within a share of the CA's limits. A *back-off*
-//! follows a failure, and the tenant can reset it by changing the hosts or the retry annotation. A *limit* counts
-//! orders in a time window, and cannot be reset. For example, with at most 2 orders in three hours:
+//! The *tenant* is whoever can write to the namespace. A namespace has *proved* a host once the CA
+//! has validated that host for one of the namespace's own orders. A *duplicate* is a certificate
+//! for exactly the same hosts as an earlier one.
+//!
+//! All namespaces share one ACME account, so the ledger keeps each within a share of the CA's
+//! limits. A *back-off* follows a failure, and the tenant can reset it by changing the hosts or the
+//! annotation `caravel.io/acme-retry`. A *limit* counts orders in a time window, and cannot be
+//! reset. For example, with at most 2 orders in three hours:
 //!
 //! ```text
 //! 10:00  the first order fails     back-off until 10:01
@@ -30,19 +35,23 @@ use crate::wanted::{MAX_HOSTS_OF_NAMESPACE, Wanted};
 pub const MINUTE: i64 = 60;
 pub const HOUR: i64 = 3600;
 pub const DAY: i64 = 24 * HOUR;
-/// The windows of Let's Encrypt's limits.
+/// The window of Let's Encrypt's limit on orders. Like all `i64` durations here, it is in seconds.
 const ORDER_WINDOW: i64 = 3 * HOUR;
+/// The window of Let's Encrypt's limits on certificates.
 const WEEK: i64 = 7 * DAY;
-/// Failed validations of one host in an hour. Let's Encrypt allows five, so one is left for another namespace.
+/// The most failed validations of one host in an hour. Let's Encrypt allows five, so one is left
+/// for another namespace.
 const MAX_FAILED_VALIDATIONS: usize = 4;
-/// Certificates for one set of hosts in a week, as Let's Encrypt allows. From the fourth on, each waits for
-/// `DUPLICATE_PAUSE`, the time in which the CA's limit refills by one.
+/// The most certificates for one set of hosts in a week, as Let's Encrypt allows.
 const MAX_DUPLICATES: usize = 5;
+/// How many of these certificates can be ordered without a pause.
 const QUICK_DUPLICATES: usize = 3;
+/// The pause before each further one. In this time, the CA's limit refills by one certificate.
 const DUPLICATE_PAUSE: i64 = 34 * HOUR;
 /// How long a namespace keeps its proof of a host that it no longer requests. A longer time would let it take back a
 /// host that has moved to another namespace.
 const MAX_GAP: i64 = HOUR;
+/// The message that is recorded before an attempt. It remains if the attempt never finishes.
 const INTERRUPTED: &str = "the order was interrupted";
 pub const MAX_RETRY_AFTER: Duration = Duration::from_secs(WEEK.unsigned_abs());
 
@@ -56,10 +65,11 @@ pub struct Ledger {
     /// host.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     released: BTreeMap<String, Timestamp>,
-    /// This map and `backoffs` are keyed by the name of the tenant's Secret.
+    /// The last certificate of each of the tenant's Secrets, by the Secret's name.
     pub issued: BTreeMap<String, Issued>,
+    /// The back-off of each Secret, by its name.
     pub backoffs: BTreeMap<String, Backoff>,
-    /// The oldest first.
+    /// The recent orders, oldest first.
     orders: Vec<Order>,
 }
 
@@ -71,8 +81,9 @@ pub struct Issued {
     pub hosts: String,
     /// The certificate's identifier for renewal information (RFC 9773).
     pub id: Option<String>,
-    /// The time of renewal that the CA suggests. `check_at` is when its suggestion is requested again.
+    /// The time of renewal that the CA suggests.
     pub renew_at: Option<Timestamp>,
+    /// When to request the CA's suggestion again.
     pub check_at: Timestamp,
     /// Consecutive transient failures of the request for renewal information.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -93,7 +104,8 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// False while the first order is running.
+    /// Whether `message` describes a failure or a delay. This is false while the first attempt is
+    /// running.
     pub fn has_failed(&self) -> bool {
         self.message != INTERRUPTED
     }
@@ -105,23 +117,25 @@ struct Order {
     at: Timestamp,
     /// A digest of the hosts.
     hosts: String,
-    /// Digests of the domains under which it got a new certificate, and of the hosts that failed validation.
+    /// Digests of the domains under which this order counts as a new certificate.
     domains: BTreeSet<String>,
+    /// Digests of the hosts that failed validation.
     failed: BTreeSet<String>,
-    /// From the CA's `Retry-After`.
+    /// The end of the delay that the CA requested with `Retry-After`.
     retry_at: Option<Timestamp>,
     /// The order got one of the last [`MAX_DUPLICATES`] certificates for its hosts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     issued: bool,
 }
 
-/// The last two labels. Below a suffix such as `co.uk`, that is stricter than the CA's registered domain.
+/// The last two labels of `host`, which approximate the registered domain that the CA limits. All
+/// hosts below a suffix such as `co.uk` count as one domain, which is stricter than the CA.
 fn domain(host: &str) -> &str {
     let dot = host.rmatch_indices('.').nth(1);
     dot.map_or(host, |(index, _)| &host[index + 1..])
 }
 
-fn request(wanted: &Wanted) -> String {
+fn request_digest(wanted: &Wanted) -> String {
     digest([&wanted.hosts_digest(), &wanted.retry])
 }
 
@@ -134,8 +148,9 @@ impl Ledger {
             && self.orders.is_empty()
     }
 
-    /// Releases the proved hosts that are not requested, and takes back those that are requested again in time.
-    pub fn hold(
+    /// Releases the proved hosts that are no longer requested. A released host that is requested
+    /// again within [`MAX_GAP`] counts as proved again, unless another namespace has taken it.
+    pub fn update_proved_hosts(
         &mut self,
         requested: &BTreeSet<&str>,
         is_taken: impl Fn(&str) -> bool,
@@ -189,7 +204,7 @@ impl Ledger {
             is_stored && unwanted <= MAX_SECRETS_OF_NAMESPACE
         });
         self.backoffs.retain(|secret, backoff| {
-            let is_same = |wanted: &&Wanted| request(wanted) == backoff.request;
+            let is_same = |wanted: &&Wanted| request_digest(wanted) == backoff.request;
             secrets.get(secret).is_some_and(is_same) && backoff.until <= after(tomorrow, WEEK)
         });
         self.orders.retain(|order| {
@@ -202,13 +217,15 @@ impl Ledger {
         });
     }
 
-    /// CAs do not count a certificate for the same hosts as new.
+    /// Whether the Secret's last certificate had the same hosts. CAs do not count such a renewal as
+    /// a new certificate.
     fn is_renewal(&self, wanted: &Wanted) -> bool {
         let issued = self.issued.get(&wanted.secret);
         issued.is_some_and(|issued| issued.hosts == wanted.hosts_digest())
     }
 
-    /// The delay that the CA requested for these hosts. It is the only limit that also applies to resuming an order.
+    /// The end of the delay that the CA requested for these hosts, with a description. It is the
+    /// only limit that also applies to resuming an order.
     pub fn retry_after(&self, wanted: &Wanted, now: Timestamp) -> Option<(Timestamp, String)> {
         let hosts = wanted.hosts_digest();
         let same = self.orders.iter().filter(|order| order.hosts == hosts);
@@ -216,7 +233,7 @@ impl Ledger {
         (until > now).then(|| (until, "the CA requested a delay".to_owned()))
     }
 
-    /// If a limit forbids a new order now: the time until which it does, and a description of the limit.
+    /// If a limit forbids a new order now, returns when the limit expires, and a description of it.
     pub fn limit(
         &self,
         wanted: &Wanted,
@@ -233,15 +250,16 @@ impl Ledger {
         }
         limits.extend(self.duplicate_limit(wanted));
         for host in wanted.hosts.keys() {
-            let (own, parent) = (digest([host]), digest([domain(host)]));
+            let (host_digest, domain_digest) = (digest([host]), digest([domain(host)]));
             let failed = self.below_limit_at(MAX_FAILED_VALIDATIONS, HOUR, |order| {
-                order.failed.contains(&own)
+                order.failed.contains(&host_digest)
             });
             let why =
                 || format!("{host} has failed {MAX_FAILED_VALIDATIONS} validations in an hour");
             limits.extend(failed.map(|at| (at, why())));
             let count = config.max_certificates;
-            let full = self.below_limit_at(count, WEEK, |order| order.domains.contains(&parent));
+            let full =
+                self.below_limit_at(count, WEEK, |order| order.domains.contains(&domain_digest));
             if let Some(at) = full.filter(|_| !self.is_renewal(wanted)) {
                 let why = format!(
                     "this namespace got {count} new certificates under {} in a week (acme-namespace-certificates)",
@@ -253,8 +271,8 @@ impl Ledger {
         limits.into_iter().max().filter(|(at, _)| *at > now)
     }
 
-    /// The limit on certificates for the same hosts. It expires at the latest when the Secret's certificate is due, so
-    /// it never delays a renewal.
+    /// The limit on duplicates. It expires at the latest when the Secret's certificate is due for
+    /// renewal, so it never delays a renewal.
     fn duplicate_limit(&self, wanted: &Wanted) -> Option<(Timestamp, String)> {
         let hosts = wanted.hosts_digest();
         let is_same = |order: &Order| order.issued && order.hosts == hosts;
@@ -309,7 +327,7 @@ impl Ledger {
 
     fn backoff(&mut self, wanted: &Wanted) -> &mut Backoff {
         let backoff = self.backoffs.entry(wanted.secret.clone()).or_default();
-        backoff.request = request(wanted);
+        backoff.request = request_digest(wanted);
         backoff
     }
 
@@ -407,11 +425,11 @@ impl Ledger {
             order.retry_at = retry_at;
         }
         if let Some(backoff) = self.backoffs.get_mut(&wanted.secret) {
-            let own = after(
+            let backoff_end = after(
                 now,
                 delay(backoff.failures, failure.is_refusal, expires, now),
             );
-            backoff.until = retry_at.map_or(own, |at| at.max(own));
+            backoff.until = retry_at.map_or(backoff_end, |at| at.max(backoff_end));
             backoff.message.clone_from(&failure.message);
         }
     }

@@ -1,4 +1,9 @@
-//! A namespace's unfinished orders with their keys, in a Secret of `kube-system`, so that any leader can resume them (ADR 79).
+//! Stores a namespace's unfinished (*open*) ACME orders and their private keys in a Secret in
+//! `kube-system`, so that any leader can resume them (ADR 79).
+//!
+//! An open order *reserves* its hosts: no other order for them is placed. All namespaces use one
+//! ACME account, so the CA would give both orders the same authorizations, and a challenge that one
+//! namespace passes would count for the other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,10 +23,11 @@ use crate::context::{Context, digest};
 use crate::ledger::DAY;
 use crate::wanted::Wanted;
 
-/// The label of these Secrets. Its value is the tenant's namespace.
+/// The label of the Secrets that hold open orders. Its value is the namespace of the orders.
 const LABEL: &str = "acme.caravel.io/orders";
 /// The most open orders of one namespace. Even with the largest chains, they fit in a Secret.
 const MAX_ORDERS: usize = 16;
+/// The seconds after which an open order is dropped.
 const MAX_AGE: i64 = DAY;
 
 static BY_RESERVED_HOST: Index<Secret> = Index::of_entry(|entry| {
@@ -40,9 +46,10 @@ pub struct OpenOrder {
     pub placed: Timestamp,
     /// A digest of the directory, the profile and the hosts.
     request: String,
-    /// Digests of the hosts, until the certificate is fetched. The CA would share their authorizations with another order.
+    /// Digests of the reserved hosts. This is cleared once the certificate has been fetched.
     reserved: BTreeSet<String>,
-    /// The certificate, if the tenant's Secret could not be written.
+    /// The fetched certificate, which is kept here if the namespace's TLS Secret could not be
+    /// written.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub chain: Option<String>,
 }
@@ -59,14 +66,14 @@ impl OpenOrder {
             url: url.to_owned(),
             key,
             placed,
-            request: request(wanted, config),
+            request: request_digest(wanted, config),
             reserved: wanted.hosts.keys().map(|host| digest([host])).collect(),
             chain: None,
         }
     }
 }
 
-fn request(wanted: &Wanted, config: &Config) -> String {
+fn request_digest(wanted: &Wanted, config: &Config) -> String {
     let profile = config.profile.as_deref().unwrap_or_default();
     digest([config.directory.as_str(), profile, &wanted.hosts_digest()])
 }
@@ -85,7 +92,7 @@ fn parse(entry: &Arc<Entry>) -> BTreeMap<String, OpenOrder> {
     }
     let secret = entry.decode::<Secret>().unwrap_or_default();
     let json = secret.data.as_ref().and_then(|data| data.get(KEY));
-    // The parser's error could quote a key.
+    // The parser's error is not logged, because it could quote a private key.
     let orders = json.and_then(|json| serde_json::from_slice(&json.0).ok());
     orders.unwrap_or_else(|| {
         tracing::warn!(key = %entry.key, "the stored ACME orders are damaged, and are placed again");
@@ -104,7 +111,7 @@ pub fn is_reserved_by_other(cluster: &Cluster, host: &str, namespace: &str) -> b
     all.any(|entry| entry.meta.name != name(namespace))
 }
 
-/// A namespace's open orders, by the name of the tenant's Secret.
+/// A namespace's open orders, by the name of the TLS Secret that each is for.
 #[derive(Default)]
 pub struct OpenOrders(BTreeMap<String, OpenOrder>);
 
@@ -153,7 +160,7 @@ impl OpenOrders {
     pub fn prune(&mut self, wanted: &[Wanted], config: &Config, now: Timestamp) {
         self.0.retain(|secret, order| {
             let wanted = wanted.iter().find(|wanted| wanted.secret == *secret);
-            wanted.is_some_and(|wanted| request(wanted, config) == order.request)
+            wanted.is_some_and(|wanted| request_digest(wanted, config) == order.request)
                 && after(now, -MAX_AGE) < order.placed
                 && order.placed <= after(now, DAY)
         });
@@ -195,7 +202,7 @@ mod tests {
             let order = OpenOrder::new("", String::new(), &Wanted::default(), &config(), placed);
             orders.insert(&second.to_string(), order);
         }
-        let kept = BTreeSet::from_iter(orders.0.values().map(|wanted| wanted.placed.as_second()));
+        let kept = BTreeSet::from_iter(orders.0.values().map(|order| order.placed.as_second()));
         assert_eq!(kept, BTreeSet::from_iter(4..20));
     }
 }

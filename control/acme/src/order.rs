@@ -1,7 +1,10 @@
-//! One ACME order (RFC 8555, section 7.4). Each step starts from the status at the CA, so it can be repeated.
+//! One ACME order (RFC 8555, section 7.4). Each step starts from the status at the CA, so it can be
+//! repeated.
 //!
-//! A CA caches the account's authorization for a host, and would issue to the next tenant without a challenge. So an
-//! order accepts only authorizations whose challenges nobody has answered yet, and deactivates its own afterwards.
+//! All namespaces use one ACME account. A CA caches the account's authorization for a host, and
+//! would issue a certificate to the next namespace without a challenge. So an order accepts only
+//! authorizations whose challenges nobody has answered yet, and deactivates its own afterwards. To
+//! *answer* a challenge is to tell the CA that it is ready for validation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +23,8 @@ use crate::transport::Session;
 const POLLING: Duration = Duration::from_secs(90);
 const FIRST_POLL: Duration = Duration::from_millis(500);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// A longer `Retry-After` must not delay a certificate that is ready.
+/// The longest `Retry-After` that polling honours, so that a certificate that is ready is fetched
+/// soon.
 const MAX_POLL_RETRY_AFTER: Duration = Duration::from_secs(60);
 
 pub struct Request<'a> {
@@ -90,7 +94,8 @@ impl Order {
         ))
     }
 
-    /// Loads an order. It must come from [`Order::place`], and its hosts must have been reserved ever since.
+    /// Loads an order. It must come from [`Order::place`], and no other order for its hosts may
+    /// have been placed since, because that would share its authorizations.
     pub async fn resume(account: &Account, session: &Session, url: &str) -> Result<Self, Failure> {
         Ok(Self {
             order: account.order(url.to_owned()).await?,
@@ -188,7 +193,8 @@ impl Order {
                 refused.insert(url, failure);
             }
         }
-        // After a lost response, some CAs refuse the repeated request.
+        // If a response was lost, the request was repeated, and some CAs refuse that. So a refusal
+        // is an error only if the challenge is still unanswered.
         let mut authorizations = self.order.authorizations();
         while let Some(authorization) = authorizations.next().await {
             let mut authorization = authorization?;
@@ -201,7 +207,8 @@ impl Order {
         Ok(())
     }
 
-    /// Returns the last status, which is one of `waiting` if the time is up. An invalid order is an error.
+    /// Polls the order while its status is one of `waiting`, for up to [`POLLING`]. Returns the
+    /// last status. An invalid order is an error.
     async fn poll_while(&mut self, waiting: &[OrderStatus]) -> Result<OrderStatus, Failure> {
         let deadline = Instant::now() + POLLING;
         let mut interval = FIRST_POLL;
@@ -249,7 +256,8 @@ impl Order {
         Ok(failure)
     }
 
-    /// Returns the chain for `key`. Both are PEM.
+    /// Submits a CSR for `key`, and returns the certificate chain. The key and the chain are in
+    /// PEM.
     pub async fn finalize(&mut self, hosts: &[String], key: &str) -> Result<String, Failure> {
         if self.status() == OrderStatus::Ready {
             let request = signing_request(hosts, key);
@@ -261,7 +269,8 @@ impl Order {
                 .await
                 .map_err(Failure::from)
             {
-                // After a lost response, the repeated request gets `orderNotReady`.
+                // If a response was lost, the repeated request gets `orderNotReady` although the CA
+                // has accepted the CSR. The order's status shows whether that happened.
                 if !failure.is_resumable {
                     self.order.refresh().await?;
                 }
@@ -282,7 +291,8 @@ impl Order {
         chain.ok_or_else(|| Failure::resumable("the CA is still signing the certificate"))
     }
 
-    /// Deactivates the order's authorizations. Errors are ignored, because the next order for a host handles leftovers.
+    /// Deactivates the order's authorizations. Errors are ignored, because the next order for a
+    /// host deactivates any that remain.
     pub async fn deactivate(&mut self) {
         let mut authorizations = self.order.authorizations();
         while let Some(Ok(mut authorization)) = authorizations.next().await {
@@ -310,8 +320,9 @@ async fn new_order(
     if let Some(replaces) = request.replaces.and_then(identifier) {
         let result = account.new_order(&new().replaces(replaces)).await;
         match result.map_err(Failure::from) {
-            // The CA lacks ARI, or the certificate is another account's or was replaced before. A server error counts too, since
-            // one that `replaces` causes would otherwise prevent every renewal.
+            // Try again without `replaces`. The CA may not support it, or the certificate may be
+            // another account's or replaced already. This also follows a server error, because one
+            // that `replaces` causes would otherwise prevent every renewal.
             Err(failure) if failure.retry_after.is_none() => {}
             result => return result,
         }

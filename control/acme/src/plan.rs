@@ -1,4 +1,7 @@
-//! Decides the next step for one certificate. Pure.
+//! Decides whether to order, renew or wait for one ACME certificate. This module does no I/O.
+//!
+//! The *ledger* is the controller's record of a namespace's certificates, back-offs and rate
+//! limits. An *open order* is one that was placed and is not finished.
 
 use caravel_api::time::after;
 use caravel_controllers::EventRecord;
@@ -10,8 +13,8 @@ use crate::ledger::{DAY, HOUR, Issued, Ledger};
 use crate::secret::{Content, Leaf};
 use crate::wanted::Wanted;
 
-/// Let's Encrypt advises renewing a certificate with a shorter lifetime than this at half of it, and others at two
-/// thirds.
+/// The lifetime in seconds below which a certificate is short-lived. Let's Encrypt advises renewing
+/// those after half of their lifetime, and others after two thirds.
 const SHORT_LIFETIME: i64 = 10 * DAY;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -20,7 +23,8 @@ pub enum Step {
     Order(Renewal),
     /// Asks the CA when to renew the certificate with this identifier (RFC 9773).
     CheckRenewal(String),
-    /// An order is needed, but must wait until the given time, or until something changes.
+    /// An order is needed, but must wait until the given time, or until something changes. The
+    /// events say why.
     Wait(Option<Timestamp>, Vec<EventRecord>),
     /// The Secret needs no order until the given time, so earlier failures no longer matter.
     Idle(Option<Timestamp>, Vec<EventRecord>),
@@ -51,7 +55,8 @@ pub fn next(
             return Step::Idle(None, wanted.events(true, "SecretNotManaged", &message));
         }
         Content::Certificate(leaf) => {
-            // The tenant can write any identifier into its Secret, but not into the ledger.
+            // The identifier for renewal is taken from the ledger, because the namespace's users
+            // can put any certificate into their Secret.
             let issued = ledger
                 .issued
                 .get(&wanted.secret)
@@ -111,7 +116,7 @@ fn renew_at(leaf: &Leaf, issued: Option<&Issued>) -> Timestamp {
         return usual;
     };
     let latest = after(leaf.not_after, -lifetime / 10);
-    // Neither a wrong clock nor a CA that always says "now" may renew in a loop.
+    // A wrong clock, or a CA that always suggests renewing now, must not cause a loop of renewals.
     let earliest = after(issued.at, (lifetime / 4).min(HOUR));
     issued.renew_at.unwrap_or(usual).min(latest).max(earliest)
 }
@@ -121,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_of_renewal() {
+    fn renewal_follows_the_lifetime_or_the_cas_suggestion_within_bounds() {
         let at = |second| Timestamp::from_second(second).unwrap();
         for (lifetime, issued_at, suggested, expected) in [
             (90 * DAY, 0, None, 60 * DAY),

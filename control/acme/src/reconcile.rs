@@ -1,4 +1,9 @@
-//! Reconciles one namespace: reports problems as events, and works on at most one order.
+//! Reconciles the ACME certificates of one namespace: reports problems as events, and works on at
+//! most one order.
+//!
+//! The namespace's [`Records`] are stored in `kube-system`. They contain its unfinished (*open*)
+//! orders, and its *ledger*: the history of its orders and back-offs, and the hosts that the CA has
+//! validated for it.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -23,23 +28,26 @@ use crate::renewal_info;
 use crate::secret::{self, Content};
 use crate::wanted::{self, Owner, Ownership, Wanted};
 
-/// Seconds between repeated events, and at most between reconciles: events expire after an hour, and the clock may be
-/// corrected.
+/// The seconds after which an event is sent again, because events expire after an hour. It is also
+/// the longest time between reconciles, in case the clock is corrected.
 const REPEAT: i64 = 30 * MINUTE;
-/// Seconds between reconciles of a namespace that waits for a host or a port, since their release triggers none.
+/// The seconds between reconciles of a namespace that waits for a host or a port. It has to poll,
+/// because no reconcile is triggered when another namespace releases one.
 const RECHECK: i64 = 15;
 /// The most events that one reconcile sends.
 const MAX_EVENTS: usize = 128;
-/// A namespace whose objects take longer than this to read then rests for `PAUSE` times as long.
+/// If reading a namespace's objects takes longer than this, its reconcile then sleeps for
+/// [`PAUSE_FACTOR`] times as long as the reading took, which limits its CPU use.
 const SLOW: Duration = Duration::from_millis(50);
-const PAUSE: u32 = 10;
+const PAUSE_FACTOR: u32 = 10;
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 
 const RESERVED: &str = "waiting for an unfinished order that has one of its hosts";
 const NO_ACCOUNT: &str = "the cluster has no ACME account, so no certificate is ordered. \
     Set acme-directory (such as letsencrypt) and acme-email in each server's config.yaml, and restart it";
 
-/// When each event about a lasting condition was last sent, by the event's digest.
+/// The time at which each event was last sent, by the event's digest. It keeps a lasting problem
+/// from being reported on every reconcile.
 #[derive(Default)]
 pub struct Reported(HashMap<String, Timestamp>);
 
@@ -70,15 +78,16 @@ fn observe(cluster: &Cluster, namespace: &str, config: &Config, now: Timestamp) 
     let mut records = Records::read(cluster, namespace);
     let Records { ledger, orders, .. } = &mut records;
     let is_ordered = |host: &str| records::is_ordered_by_other(cluster, host, namespace);
-    let is_held = |host: &str| records::holders(cluster, host).any(|holder| holder != namespace);
-    let is_taken = |host: &str| is_held(host) || is_ordered(host);
-    ledger.hold(&wanted::requested(&requesters), is_taken, now);
+    let is_proved_by_other =
+        |host: &str| records::proved_by(cluster, host).any(|owner| owner != namespace);
+    let is_taken = |host: &str| is_proved_by_other(host) || is_ordered(host);
+    ledger.update_proved_hosts(&wanted::requested(&requesters), is_taken, now);
     let ownership = |host: &str| Ownership {
         ingress: owner(ingress_owner(cluster, host).iter(), namespace),
         gateway: owner(gateway_owners(cluster, host).iter(), namespace),
         certificate: if ledger.hosts.contains(host) {
             Owner::Own
-        } else if is_held(host) {
+        } else if is_proved_by_other(host) {
             Owner::Other
         } else {
             Owner::Nobody
@@ -170,13 +179,13 @@ pub async fn reconcile(
     } = caravel_host::blocking(|| observe(&cluster, namespace, &ca.config, now));
     drop(cluster);
     if started.elapsed() > SLOW {
-        sleep(MAX_PAUSE.min(started.elapsed() * PAUSE)).await;
+        sleep(MAX_PAUSE.min(started.elapsed() * PAUSE_FACTOR)).await;
     }
     let mut again = after(now, REPEAT);
     for (_, step) in &mut steps {
-        if let Step::Wait(until, lasting) | Step::Idle(until, lasting) = step {
+        if let Step::Wait(until, step_events) | Step::Idle(until, step_events) = step {
             again = again.min(until.unwrap_or(again));
-            events.append(lasting);
+            events.append(step_events);
         }
     }
     if events
@@ -187,7 +196,8 @@ pub async fn reconcile(
     }
     let is_idle = steps.is_empty() && events.is_empty() && records.ledger.is_empty();
     reported.send(context, events, now);
-    // Renewals go first, by expiry: they must not wait for new certificates, or for requests for renewal information.
+    // Renewals come first, ordered by expiry. They must not wait behind new certificates, or behind
+    // requests for the CA's suggested time of renewal.
     steps.sort_by_key(|(_, step)| match step {
         Step::Order(renewal) => (0, renewal.expires.unwrap_or(Timestamp::MAX)),
         _ => (1, now),

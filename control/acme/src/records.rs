@@ -1,5 +1,10 @@
-//! Each namespace has two ConfigMaps in `kube-system`: its ledger, and the challenges of its open orders. [`Records`]
-//! reads and writes them together with the open orders.
+//! The state that the ACME controller stores in `kube-system` for each namespace. [`Records`] reads
+//! and writes its three objects together:
+//!
+//! - A ConfigMap with the *ledger*: the namespace's recent orders and back-offs, and the hosts that
+//!   it has *proved*, which means that the CA has validated them for one of its orders.
+//! - A Secret with the *open orders*, which were placed and are not finished.
+//! - A ConfigMap with the HTTP-01 challenges of the open orders.
 
 use std::sync::Arc;
 
@@ -15,7 +20,8 @@ use crate::context::Context;
 use crate::ledger::Ledger;
 use crate::open_orders::{self, OpenOrders};
 
-/// The label of a ledger's ConfigMap. Its value is the tenant's namespace, as for [`CHALLENGES`].
+/// The label of a ledger's ConfigMap. Its value is the namespace that the ledger is for, as with
+/// the label [`CHALLENGES`].
 const LEDGER: &str = "acme.caravel.io/ledger";
 
 static BY_PROVED_HOST: Index<ConfigMap> =
@@ -51,7 +57,10 @@ pub fn namespaces(snapshot: &Snapshot) -> impl Iterator<Item = &String> {
 }
 
 /// The namespaces that have proved a host.
-pub fn holders<'a>(cluster: &'a Cluster, host: &str) -> impl Iterator<Item = &'a String> + use<'a> {
+pub fn proved_by<'a>(
+    cluster: &'a Cluster,
+    host: &str,
+) -> impl Iterator<Item = &'a String> + use<'a> {
     let ledgers = cluster.lookup(&BY_PROVED_HOST, Some(NAMESPACE), host);
     ledgers.filter_map(|entry| entry.meta.labels.get(LEDGER))
 }
@@ -90,6 +99,7 @@ pub fn failing_orders(entry: &Arc<Entry>) -> Vec<FailingOrder> {
 
 /// Everything that is stored for one namespace.
 pub struct Records {
+    /// The ledger's ConfigMap.
     record: Record,
     pub ledger: Ledger,
     pub orders: OpenOrders,
@@ -105,8 +115,9 @@ impl Records {
         }
     }
 
-    /// Writes what has changed. The ledger goes first, so that an order is only removed once its result is recorded.
-    /// The challenges are deleted when no open order needs any of them.
+    /// Writes what has changed. The ledger is written first, so that an open order is only removed
+    /// once its result is recorded. The challenges are deleted when no open order needs any of
+    /// them.
     pub async fn write(&mut self, context: &Context) -> Result<(), ApiError> {
         if self.ledger.is_empty() {
             self.record.delete(context).await?;

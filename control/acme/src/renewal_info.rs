@@ -13,10 +13,12 @@ use crate::transport::Session;
 use crate::{account, order};
 
 const DEADLINE: Duration = Duration::from_secs(30);
-/// Section 4.3.3: the pause after a lasting error. Transient ones back off up to it.
+/// The seconds to wait after a permanent error (RFC 9773, section 4.3.3). After transient errors,
+/// the back-off grows up to this value.
 const ERROR_PAUSE: i64 = 6 * HOUR;
 
-/// Updates the times in `issued`. After a failure, the last suggestion stays.
+/// Requests the renewal window of the certificate `id`. Sets the time of renewal and the time of
+/// the next check in `issued`. After a failure, the time of renewal is left unchanged.
 pub async fn check(context: &Context, ca: &Ca, id: &str, issued: &mut Issued) {
     let session = Session::new(ca.transport.clone());
     let request = async {

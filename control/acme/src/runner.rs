@@ -1,4 +1,5 @@
-//! Reconciles each namespace that requests certificates, while this server leads. Its tasks end with the leadership.
+//! Runs the ACME controller while this server is the leader: reconciles each namespace that
+//! requests certificates. Its tasks stop when the leadership is lost.
 
 use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
@@ -24,10 +25,11 @@ use crate::reconcile::{Reported, reconcile};
 use crate::records;
 use crate::transport::Network;
 
-/// The queue allows as many again for namespaces with no running reconcile, so up to twice this many run at once.
+/// The number of concurrent reconciles. When all are busy, the queue starts up to as many more, for
+/// namespaces that have none running.
 const WORKERS: usize = 16;
 /// Changes within this time are batched into one reconcile.
-const GATHER: Duration = Duration::from_secs(1);
+const BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs during one leadership, and returns only if one of its loops has failed. Without a `config`, it only warns on
 /// annotated objects that ACME is not configured.
@@ -63,7 +65,8 @@ type Outcome = Result<Option<Timestamp>, ()>;
 /// The controller's loop: watches for changes, and hands namespaces to workers. It never returns.
 pub(crate) async fn control(context: Arc<Context>) {
     let (mut queue, mut workers) = (Queue::default(), JoinSet::new());
-    // The namespaces that request certificates or have records. Only their Secrets trigger a reconcile.
+    // The namespaces that request certificates or have stored ACME state, each with the events that
+    // it was sent. A change to a Secret triggers a reconcile only in these namespaces.
     let mut active = HashMap::<String, Reported>::new();
     let key = |namespace: &str| ObjectName::new(namespace, "");
     loop {
@@ -71,7 +74,7 @@ pub(crate) async fn control(context: Arc<Context>) {
         let Some([mut ingresses, mut gateways, mut secrets]) =
             watch(&context.store, &snapshot).await
         else {
-            sleep(GATHER).await;
+            sleep(BATCH_DELAY).await;
             continue;
         };
         caravel_host::blocking(|| {
@@ -120,7 +123,7 @@ pub(crate) async fn control(context: Arc<Context>) {
                 Ok(WatchItem::Event(event)) => {
                     let namespace = &event.entry.meta.namespace;
                     if !is_secret || active.contains_key(namespace) {
-                        queue.later(&key(namespace), Instant::now() + GATHER);
+                        queue.later(&key(namespace), Instant::now() + BATCH_DELAY);
                     }
                 }
                 Ok(_) => {}
@@ -132,7 +135,7 @@ pub(crate) async fn control(context: Arc<Context>) {
 
 /// Starts the watches of annotated Ingresses, annotated Gateways, and Secrets.
 async fn watch(store: &Store, snapshot: &Snapshot) -> Option<[Watch; 3]> {
-    let _round = caravel_supervisor::busy();
+    let _busy = caravel_supervisor::busy();
     let is_annotated = |event: &Event| {
         may_request(&event.entry) || event.previous.as_deref().is_some_and(may_request)
     };

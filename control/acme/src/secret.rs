@@ -1,4 +1,5 @@
-//! Reads and writes a tenant's TLS Secret. It is overwritten only while it still holds what this controller stored.
+//! Reads and writes the TLS Secret that an Ingress or Gateway names for its ACME certificate. The
+//! Secret is overwritten only while it still holds what this controller stored.
 
 use std::collections::BTreeSet;
 
@@ -18,6 +19,7 @@ use crate::context::digest;
 
 /// The annotation with a digest of `tls.crt` and `tls.key`, which reveals changes by others.
 const CHECKSUM: &str = "caravel.io/acme-checksum";
+/// The annotation with the directory URL of the CA that issued the certificate.
 const DIRECTORY: &str = "caravel.io/acme-directory";
 
 #[derive(Clone, Debug, PartialEq)]
@@ -58,7 +60,7 @@ impl Leaf {
         })
     }
 
-    /// In seconds.
+    /// The certificate's lifetime in seconds.
     pub fn lifetime(&self) -> i64 {
         (self.not_after.as_second() - self.not_before.as_second()).max(0)
     }

@@ -1,4 +1,5 @@
-//! Whole orders, with an in-memory cluster and a fake CA. `tests/e2e/ingress/acme.sh` has the real ones.
+//! Tests complete ACME orders, with an in-memory cluster and a fake CA. `tests/e2e/ingress/acme.sh`
+//! tests them against a real ACME server.
 
 mod fake_ca;
 mod requests;
@@ -62,6 +63,7 @@ impl World {
         world
     }
 
+    /// Sets the clock to `seconds` after [`START`].
     fn set_time(&self, seconds: i64) {
         self.ca.now.store(START + seconds, Ordering::Relaxed);
     }
@@ -83,6 +85,8 @@ impl World {
         (context, received)
     }
 
+    /// Stores an Ingress that requests a certificate. `retry` is the value of its retry annotation,
+    /// which a user changes to skip a back-off.
     async fn ingress(&self, namespace: &str, host: &str, retry: &str) {
         let annotations = json!({"caravel.io/acme": "true", "caravel.io/acme-retry": retry});
         self.annotated_ingress(namespace, host, annotations).await;
@@ -98,22 +102,23 @@ impl World {
         self.executor.put(&ingress).await.unwrap();
     }
 
-    /// Reconciles until the namespace rests, each time under a new leader. Returns the events.
+    /// Reconciles until the namespace has nothing more to do at this time, each time with the
+    /// context of a new leader. Returns the events, one on each line.
     async fn settle_with(&self, namespace: &str, config: Option<Config>) -> String {
-        let mut said = String::new();
+        let mut event_text = String::new();
         for _ in 0..5 {
             let (context, mut events) = self.context(config.clone());
             let again = reconcile(&context, namespace, &mut Reported::default())
                 .await
                 .unwrap();
-            said.extend(std::iter::from_fn(|| {
+            event_text.extend(std::iter::from_fn(|| {
                 Some(format!("{}\n", events.try_recv().ok()?))
             }));
             if again != Some(context.now()) {
-                return said;
+                return event_text;
             }
         }
-        panic!("it never rests: {said}");
+        panic!("the reconciles never settle: {event_text}");
     }
 
     async fn settle(&self, namespace: &str) -> String {
@@ -133,17 +138,20 @@ impl World {
 }
 
 #[track_caller]
-fn has(said: &str, expected: &str) {
-    assert!(said.contains(expected), "expected {expected:?} in {said:?}");
+fn assert_contains(event_text: &str, expected: &str) {
+    assert!(
+        event_text.contains(expected),
+        "expected {expected:?} in {event_text:?}"
+    );
 }
 
 #[tokio::test]
 async fn a_certificate_is_renewed_when_the_ca_suggests_and_replaced_for_another_ca() {
     let world = World::new().await;
     world.ingress("shop", "a.test", "").await;
-    has(&world.settle_with("shop", None).await, "AcmeNotConfigured");
+    assert_contains(&world.settle_with("shop", None).await, "AcmeNotConfigured");
     assert_eq!(world.orders().len(), 0);
-    has(
+    assert_contains(
         &world.settle("shop").await,
         "CertificateIssued: Secret tls: issued for a.test",
     );
@@ -153,7 +161,11 @@ async fn a_certificate_is_renewed_when_the_ca_suggests_and_replaced_for_another_
         panic!("not recognized");
     };
     world.set_time(65 * DAY);
-    assert_eq!(world.settle("shop").await, "", "later than without ARI");
+    assert_eq!(
+        world.settle("shop").await,
+        "",
+        "the CA suggests day 70, which overrides the default of day 60"
+    );
     world.ca.state.lock().renew_at = START;
     world.set_time(65 * DAY + 5 * HOUR);
     assert_eq!(
@@ -162,7 +174,7 @@ async fn a_certificate_is_renewed_when_the_ca_suggests_and_replaced_for_another_
         "the CA is not asked before its Retry-After"
     );
     world.set_time(65 * DAY + 6 * HOUR);
-    has(&world.settle("shop").await, "CertificateIssued");
+    assert_contains(&world.settle("shop").await, "CertificateIssued");
     assert_ne!(world.secret("shop").unwrap().data, first.data);
     let orders = world.orders();
     assert_eq!(orders.len(), 2);
@@ -171,7 +183,7 @@ async fn a_certificate_is_renewed_when_the_ca_suggests_and_replaced_for_another_
         (&json!(leaf.id.unwrap()), &json!("classic"))
     );
     let directory = "https://ca.test/directory/other".parse().unwrap();
-    has(
+    assert_contains(
         &world
             .settle_with(
                 "shop",
@@ -186,32 +198,33 @@ async fn a_certificate_is_renewed_when_the_ca_suggests_and_replaced_for_another_
 }
 
 #[tokio::test]
-async fn retry_after_outlasts_leaders_and_the_retry_annotation() {
+async fn retry_after_still_applies_under_a_new_leader_or_retry_annotation() {
     let world = World::new().await;
+    // The fake CA rate-limits this host, with a `Retry-After` of two hours.
     world.ingress("shop", "limited.test", "").await;
     let reason = "rateLimited: too many certificates. Next attempt at 2027-01-15T10:00:00Z";
-    has(&world.settle("shop").await, reason);
+    assert_contains(&world.settle("shop").await, reason);
     world.set_time(2 * HOUR - 1);
-    has(&world.settle("shop").await, reason);
+    assert_contains(&world.settle("shop").await, reason);
     world.ingress("shop", "limited.test", "again").await;
-    has(
+    assert_contains(
         &world.settle("shop").await,
         "CertificateDelayed: Secret tls: the CA requested a delay",
     );
     assert_eq!(world.orders().len(), 1);
     world.ingress("other", "b.test", "").await;
-    has(&world.settle("other").await, "CertificateIssued");
+    assert_contains(&world.settle("other").await, "CertificateIssued");
     world.set_time(2 * HOUR);
     world.settle("shop").await;
     assert_eq!(world.orders().len(), 3);
 }
 
 #[tokio::test]
-async fn a_proof_that_the_ca_remembers_is_not_accepted() {
+async fn an_authorization_that_the_ca_has_cached_is_not_accepted() {
     let world = World::new().await;
     world.ca.state.lock().skips_validation = true;
     world.ingress("shop", "a.test", "").await;
-    has(
+    assert_contains(
         &world.settle("shop").await,
         "does not offer a new HTTP-01 challenge",
     );
@@ -222,7 +235,7 @@ async fn a_proof_that_the_ca_remembers_is_not_accepted() {
     let proved = [("a.test".to_owned(), "valid")];
     world.ca.state.lock().authorizations = proved.into();
     world.ingress("shop", "a.test", "").await;
-    has(&world.settle("shop").await, "CertificateIssued");
+    assert_contains(&world.settle("shop").await, "CertificateIssued");
     assert_eq!(world.orders().len(), 2);
     assert_eq!(
         world.ca.state.lock().authorizations["a.test"],
@@ -233,6 +246,7 @@ async fn a_proof_that_the_ca_remembers_is_not_accepted() {
 #[tokio::test]
 async fn an_order_that_hangs_delays_no_other_namespace_and_counts_after_a_change_of_leader() {
     let world = World::new().await;
+    // The fake CA never responds to an order for a host that starts with `hangs.`.
     for number in 0..20 {
         world
             .ingress(&format!("a{number}"), &format!("hangs.{number}.test"), "")
@@ -240,7 +254,7 @@ async fn an_order_that_hangs_delays_no_other_namespace_and_counts_after_a_change
     }
     world.ingress("z", "z.test", "").await;
     let (context, mut events) = world.context(Some(config()));
-    let others = async {
+    let wait_for_orders = async {
         while !events
             .recv()
             .await
@@ -254,9 +268,10 @@ async fn an_order_that_hangs_delays_no_other_namespace_and_counts_after_a_change
     };
     tokio::select! {
         () = crate::runner::control(context.into()) => unreachable!(),
-        result = tokio::time::timeout(Duration::from_secs(120), others) => result.unwrap(),
+        result = tokio::time::timeout(Duration::from_secs(120), wait_for_orders) => result.unwrap(),
     }
-    has(
+    // The interrupted order counts as failed, so the next leader backs off.
+    assert_contains(
         &world.settle("a0").await,
         "Next attempt at 2027-01-15T08:01:00Z",
     );
@@ -277,13 +292,13 @@ async fn a_namespace_that_is_being_deleted_orders_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_to_a_silent_ca_ends() {
+async fn a_request_to_a_silent_ca_times_out() {
     let session = Session::new(Arc::new(FakeCa::default()));
     let result = session
         .account()
         .create_from_key(key(), "https://ca.test/hangs".into())
         .await;
-    has(
+    assert_contains(
         &Failure::from(result.err().unwrap()).message,
         "the CA did not respond in 30s",
     );
@@ -295,17 +310,17 @@ fn key() -> (instant_acme::Key, rustls_pki_types::PrivateKeyDer<'static>) {
 }
 
 #[tokio::test]
-async fn stored_secrets_are_used_and_other_peoples_are_left_alone() {
+async fn stored_secrets_are_used_and_unmanaged_ones_are_left_alone() {
     let stored = include_str!("../../../tests/upgrade/acme/secrets.json");
-    let [account, own]: [Value; 2] = serde_json::from_str(stored).unwrap();
+    let [account, managed]: [Value; 2] = serde_json::from_str(stored).unwrap();
     let changed = |pointer, value: Value| {
-        let mut secret = own.clone();
+        let mut secret = managed.clone();
         *secret.pointer_mut(pointer).unwrap() = value;
         secret
     };
     let by_cert_manager = json!({"cert-manager.io/certificate-name": "tls"});
     for (secret, expected) in [
-        (own.clone(), ""),
+        (managed.clone(), ""),
         (
             changed("/metadata/annotations", json!({})),
             "somebody else created it",
@@ -323,14 +338,14 @@ async fn stored_secrets_are_used_and_other_peoples_are_left_alone() {
         world.executor.put(&account).await.unwrap();
         world.executor.put(&secret).await.unwrap();
         world.ingress("shop", "a.test", "").await;
-        let said = world.settle("shop").await;
-        has(&said, expected);
+        let event_text = world.settle("shop").await;
+        assert_contains(&event_text, expected);
         assert_eq!(
-            (said.is_empty(), world.orders().len()),
+            (event_text.is_empty(), world.orders().len()),
             (expected.is_empty(), 0)
         );
         world.ingress("other", "b.test", "").await;
-        has(&world.settle("other").await, "CertificateIssued");
+        assert_contains(&world.settle("other").await, "CertificateIssued");
         let log = world.executor.log.lock().join("\n");
         assert!(!log.contains("acme-account"), "{log}");
     }

@@ -1,7 +1,8 @@
-//! Requests to the CA, through the program's one outgoing HTTP client.
+//! Sends requests to the ACME CA, and retries them.
 //!
-//! After a transient failure, the same bytes are sent again. If the CA has seen them it responds with `badNonce`, and the ACME client
-//! signs the request anew. So any request may take effect twice.
+//! After a transient failure, the same signed bytes are sent again. If the CA has processed them
+//! already, it responds with `badNonce`, and the ACME client signs the request with a new nonce and
+//! sends it once more. So any request may take effect twice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::failure::Failure;
 
-/// For a whole request and its response.
+/// The time limit for one request and its response.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RESPONSE: usize = 1 << 20;
 /// The most times that the ACME client signs one request, each time with a new nonce.
@@ -55,7 +56,7 @@ fn explain(error: &SendError) -> String {
     }
 }
 
-/// Sends and retries the requests of one attempt, one at a time.
+/// Sends and retries the requests of one attempt to get a certificate, one at a time.
 #[derive(Clone)]
 pub struct Session {
     transport: Arc<dyn Transport>,
@@ -136,7 +137,8 @@ impl Session {
                 return Err(failure);
             }
         } else if request.method() != Method::HEAD {
-            // HEAD only fetches a nonce for the current request.
+            // The request has succeeded, so reset the state. A HEAD does not count, because it only
+            // fetches a nonce for the request that is being retried.
             *state = State {
                 retry_after: caravel_http::retry_after(response.headers()),
                 ..State::default()

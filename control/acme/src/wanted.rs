@@ -1,5 +1,8 @@
-//! Computes the certificates that a namespace's Ingresses and Gateways (the *requesters*) need: one for each Secret,
-//! with the hosts that the namespace may have. Pure.
+//! Computes the ACME certificates that a namespace's Ingresses and Gateways (the *requesters*)
+//! need: one for each Secret, with the hosts that the namespace may have. This module does no I/O.
+//!
+//! A *frontend* is the proxy that serves a host's HTTP-01 challenge: the Ingress proxy, or that of
+//! one Gateway. A namespace has *proved* a host once the CA has validated its order for that host.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +23,7 @@ const MAX_SHARERS: usize = 4;
 /// The most events about one object.
 const MAX_EVENTS: usize = 8;
 
+/// A certificate that the namespace needs.
 #[derive(Clone, Debug, Default)]
 pub struct Wanted {
     pub secret: String,
@@ -27,11 +31,14 @@ pub struct Wanted {
     pub hosts: BTreeMap<String, BTreeSet<Frontend>>,
     /// Why a host has no frontend.
     pub unreachable: &'static str,
+    /// The requesters, which get the events about this certificate.
     pub objects: Vec<ObjectReference>,
-    /// A digest of the objects' retry annotations.
+    /// A digest of the requesters' retry annotations. A user changes one to retry a failed order at
+    /// once.
     pub retry: String,
 }
 
+/// The owner of a host, relative to the namespace that is being reconciled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
     Nobody,
@@ -118,7 +125,8 @@ pub fn collect(
                 .map(|problem| (INVALID, problem.clone())),
         );
         let secrets = requester.secrets.iter();
-        for (secret, host) in secrets.flat_map(|it| it.1.iter().map(|host| (&it.0, host))) {
+        for (secret, host) in secrets.flat_map(|entry| entry.1.iter().map(|host| (&entry.0, host)))
+        {
             let known = all.get(secret.as_str());
             if budget == 0 || known.is_none() && all.len() >= MAX_SECRETS_OF_NAMESPACE {
                 problems.push((INVALID, format!(
@@ -173,8 +181,9 @@ fn name_problem(secret: &str, host: &str) -> Option<Problem> {
     }
 }
 
-/// Why the requester may not have this host. A proof takes precedence, and then the earliest claim. The challenge alone
-/// cannot decide, because on the nodes' shared addresses any namespace could answer it.
+/// Why the requester may not have this host, if there is a reason. A namespace that has proved the
+/// host takes precedence, and then the one that named it first. The challenge alone cannot decide,
+/// because on the nodes' shared addresses any namespace could answer it.
 fn ownership_problem(requester: &Requester, host: &str, owners: Ownership) -> Option<Problem> {
     let is_ingress = requester.object.kind.as_deref() == Some("Ingress");
     let by_ingress = "an Ingress of another namespace has it";
@@ -213,6 +222,8 @@ mod tests {
     #[test]
     fn a_namespace_gets_only_its_own_hosts() {
         let own_address = || Frontend::Gateway("uid".into());
+        // The columns: the requester's kind, frontend and host, the host's owner by Ingress rules
+        // and by proof, and the expected event, which is empty if the host is granted.
         #[rustfmt::skip] // a table
         let cases = [
             ("Ingress", Frontend::Ingress, "a.test", Own, Nobody, ""),
@@ -234,13 +245,13 @@ mod tests {
                 gateway: Nobody,
                 certificate,
             });
-            let said = String::from_iter(events.iter().map(ToString::to_string));
+            let event_text = String::from_iter(events.iter().map(ToString::to_string));
             assert!(
-                said.contains(expected),
-                "{kind} {ingress:?} {certificate:?}: {said}"
+                event_text.contains(expected),
+                "{kind} {ingress:?} {certificate:?}: {event_text}"
             );
             assert_eq!(
-                (wanted.len(), said.is_empty()),
+                (wanted.len(), event_text.is_empty()),
                 (expected.is_empty().into(), expected.is_empty())
             );
         }
@@ -253,16 +264,17 @@ mod tests {
             gateway: Nobody,
             certificate: Nobody,
         };
+        // `expected` is the number of certificates, and the total number of their hosts.
         for (secrets, hosts, max_hosts, expected) in [
             (1, 101, 100, (1, 100)),
             (1, 26, 25, (1, 25)),
             (600, 1, 100, (512, 512)),
             (30, 100, 100, (21, 2048)),
         ] {
-            let secret = |it| {
+            let secret = |index| {
                 (
-                    format!("s{it}"),
-                    Vec::from_iter((0..hosts).map(|host| format!("h{host}.s{it}"))),
+                    format!("s{index}"),
+                    Vec::from_iter((0..hosts).map(|host| format!("h{host}.s{index}"))),
                 )
             };
             let requester = requester(

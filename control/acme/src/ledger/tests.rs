@@ -1,4 +1,5 @@
-//! The limits of a namespace, against a tenant that orders as often as it may.
+//! Tests the rate limits on a namespace's ACME orders, with a namespace that orders as often as it
+//! may. The *ledger* is the stored history of its orders, from which the limits are computed.
 
 use super::*;
 use crate::tests::config;
@@ -12,13 +13,15 @@ fn wanted(secret: &str, hosts: &[&str]) -> Wanted {
         secret: secret.to_owned(),
         hosts: hosts
             .iter()
-            .map(|it| ((*it).to_owned(), [].into()))
+            .map(|host| ((*host).to_owned(), [].into()))
             .collect(),
         ..Wanted::default()
     }
 }
 
-/// Tries once a minute, ignoring back-offs. Returns how many orders were placed.
+/// Tries to order once a minute, ignoring back-offs. `request` gives the certificate to order in
+/// each minute. Every order ends with `failure`, or succeeds if that is `None`. Returns how many
+/// orders were placed.
 fn orders(minutes: i64, request: impl Fn(i64) -> Wanted, failure: Option<&Failure>) -> usize {
     let (mut ledger, mut placed) = (Ledger::default(), 0);
     for minute in 0..minutes {
@@ -58,6 +61,7 @@ fn no_renaming_gets_a_namespace_more_than_its_share_of_orders() {
         retry_after: Some(Duration::from_secs(7200)),
         ..Failure::transient("")
     };
+    // `config()` allows 50 orders in three hours, and 20 new certificates per domain in a week.
     assert_eq!(orders(180, same, None), 50);
     assert_eq!(orders(181, same, None), 51);
     assert_eq!(orders(180, new_domain, None), 50);
@@ -89,7 +93,7 @@ fn the_back_off_grows_and_shrinks_before_expiry() {
 }
 
 #[test]
-fn the_stored_ledger_is_read_whole_and_still_limits() {
+fn a_stored_ledger_is_read_without_loss_and_its_limits_apply() {
     let stored = include_str!("../../../../tests/upgrade/acme/ledger.json");
     let mut ledger: Ledger = serde_json::from_str(stored).unwrap();
     let requests = [wanted("web", &["a.test"]), wanted("shop", &["b.test"])];
@@ -97,19 +101,23 @@ fn the_stored_ledger_is_read_whole_and_still_limits() {
     let expected: serde_json::Value = stored.parse().unwrap();
     assert_eq!(serde_json::to_value(&ledger).unwrap(), expected);
     assert!(ledger.is_renewal(&requests[0]));
-    let limits = requests
-        .each_ref()
-        .map(|it| ledger.limit(it, &config(), at(60)).map(|it| it.0));
+    let limits = requests.each_ref().map(|request| {
+        ledger
+            .limit(request, &config(), at(60))
+            .map(|limit| limit.0)
+    });
     assert_eq!(limits, [None, Some(at(HOUR))]);
-    // As after a clock that was years ahead.
+    // The entries now seem to come from a clock that was over a year ahead, so they are dropped.
     ledger.prune(&requests, |_| None, &config(), at(-400 * DAY));
     assert_eq!(ledger.limit(&requests[1], &config(), at(-400 * DAY)), None);
     assert!(ledger.backoffs.is_empty());
 }
 
 #[test]
-fn duplicates_are_limited_and_renewals_are_not() {
-    // The certificate's lifetime, the CA's suggestion, how often each Secret wants a new one, and the hours at which one is issued.
+fn repeated_certificates_for_the_same_hosts_are_limited_unless_renewal_is_due() {
+    // The columns: the certificate's lifetime, the time after which the CA suggests renewal, the
+    // Secrets (all for the same host), the hours between their attempts to get a new certificate,
+    // and the hours at which one is issued.
     for (lifetime, suggested, secrets, every, expected) in [
         (90 * DAY, None, &["a"][..], 1, &[0, 1, 2, 36, 70, 168][..]),
         (90 * DAY, None, &["a", "b"], 1, &[0, 0, 1, 35, 69, 168]),
@@ -136,7 +144,7 @@ fn duplicates_are_limited_and_renewals_are_not() {
             &[0, 24, 48, 72, 96, 120, 144, 168],
         ),
     ] {
-        let requests = Vec::from_iter(secrets.iter().map(|it| wanted(it, &["a.test"])));
+        let requests = Vec::from_iter(secrets.iter().map(|secret| wanted(secret, &["a.test"])));
         let (mut ledger, mut hours) = (Ledger::default(), Vec::new());
         for hour in (0..=168).step_by(every) {
             let now = at(hour * HOUR);
@@ -154,7 +162,7 @@ fn duplicates_are_limited_and_renewals_are_not() {
                 ledger.begin(wanted, None, now);
                 ledger.record_issued(wanted, &leaf, now);
                 let issued = ledger.issued.get_mut(&wanted.secret).unwrap();
-                issued.renew_at = suggested.map(|it| after(now, it));
+                issued.renew_at = suggested.map(|seconds| after(now, seconds));
                 hours.push(hour);
             }
         }
@@ -163,13 +171,13 @@ fn duplicates_are_limited_and_renewals_are_not() {
 }
 
 #[test]
-fn stored_duplicates_and_released_hosts_are_read_whole() {
+fn stored_duplicates_and_released_hosts_are_read_without_loss() {
     let stored = include_str!("../../../../tests/upgrade/acme/ledger-duplicates.json");
     let mut ledger: Ledger = serde_json::from_str(stored).unwrap();
     let expected: serde_json::Value = stored.parse().unwrap();
     assert_eq!(serde_json::to_value(&ledger).unwrap(), expected);
     let limit = ledger.limit(&wanted("web", &["a.test"]), &config(), at(60));
     assert_eq!(limit.unwrap().0, at(34 * HOUR));
-    ledger.hold(&["a.test", "b.test"].into(), |_| false, at(60));
+    ledger.update_proved_hosts(&["a.test", "b.test"].into(), |_| false, at(60));
     assert_eq!(Vec::from_iter(ledger.hosts), ["a.test"]);
 }

@@ -1,4 +1,7 @@
-//! A CA for what Pebble cannot do: renewal information, rate limits, and faults. It checks no signature and validates every host.
+//! A fake ACME CA, for what the test server Pebble cannot do: renewal information, rate limits, and
+//! injected faults. It checks no signature, and every challenge succeeds.
+//!
+//! The *kind* of a request is the first segment of its path, such as `finalize`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +22,7 @@ use crate::transport::{SendError, Transport};
 
 #[derive(Default)]
 pub struct FakeCa {
-    /// Unix time.
+    /// The current Unix time, in seconds.
     pub now: Arc<AtomicI64>,
     pub state: Mutex<State>,
 }
@@ -30,32 +33,36 @@ pub struct State {
     pub orders: Vec<Value>,
     /// The start of the renewal window, which lasts a second.
     pub renew_at: i64,
-    /// Counts every host as proved.
+    /// Reports every authorization as valid, without a challenge.
     pub skips_validation: bool,
-    /// Their status, by host. `processing` is a pending one whose challenge has been answered.
+    /// The status of each host's authorization. `processing` means that it is pending, and that the
+    /// client has asked for its validation.
     pub authorizations: BTreeMap<String, &'static str>,
     certificates: BTreeMap<String, String>,
     /// How many certificates it has signed.
     pub signed: usize,
-    /// Finalized orders are `processing` until then.
+    /// Finalized orders stay `processing` until this time.
     pub signs_at: Option<tokio::time::Instant>,
     /// Every order also has this host's authorization.
     pub second_host: Option<&'static str>,
-    /// The first segment of a path, its fault, and for how many more requests.
+    /// The fault to inject: the kind of request that it affects, the fault, and the number of such
+    /// requests that will still fail.
     pub fault: Option<(&'static str, Fault, usize)>,
-    /// The first segments of all requests.
+    /// The kinds of all requests so far.
     pub requests: Vec<String>,
     used_nonces: BTreeSet<String>,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub enum Fault {
-    /// A status, a problem type, and `Retry-After`. The request only uses up its nonce.
+    /// An error response with this status, problem type and `Retry-After`. The request has no
+    /// effect, except that its nonce is used up.
     Error(u16, &'static str, Option<u32>),
-    /// The request takes effect, and then the connection breaks or hangs.
+    /// The request takes effect, and then the connection is reset.
     Reset,
+    /// The request takes effect, and then the connection hangs.
     Hang,
-    /// HTML with status 200.
+    /// The response is an HTML page with status 200.
     Page,
 }
 
@@ -89,7 +96,7 @@ impl State {
                 return Some(Fault::Error(400, "badNonce", None));
             }
         }
-        let (_, fault, left) = self.fault.as_mut().filter(|it| it.0 == kind)?;
+        let (_, fault, left) = self.fault.as_mut().filter(|injected| injected.0 == kind)?;
         *left = left.checked_sub(1)?;
         Some(*fault)
     }
@@ -105,7 +112,8 @@ impl State {
     fn order(&self, host: &str) -> Value {
         let is_slow = self.signs_at > Some(tokio::time::Instant::now());
         let hosts = std::iter::once(host).chain(self.second_host);
-        let authorizations = Vec::from_iter(hosts.map(|it| url(&format!("authorization/{it}"))));
+        let authorizations =
+            Vec::from_iter(hosts.map(|host| url(&format!("authorization/{host}"))));
         let status = match self.status(host) {
             "deactivated" => "invalid",
             "valid" if is_slow && self.certificates.contains_key(host) => "processing",
@@ -146,7 +154,7 @@ impl State {
 }
 
 impl FakeCa {
-    /// `None` hangs.
+    /// Handles a request. Returns `None` if the connection is to hang.
     fn respond(&self, request: &Request<Bytes>) -> Option<Response<Bytes>> {
         let signed: Value = serde_json::from_slice(request.body()).unwrap_or_default();
         let payload: Value =

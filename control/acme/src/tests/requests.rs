@@ -1,4 +1,5 @@
-//! Faults of each request within one attempt, on a paused clock.
+//! Injects faults into each of the requests that one ACME order makes. The tests run on a paused
+//! clock.
 
 use tokio::time::Instant;
 
@@ -6,6 +7,7 @@ use super::fake_ca::Fault;
 use super::*;
 use crate::order::{Order, Request, new_key};
 
+/// The kinds of requests in an order, as the fake CA names them. All but the first two are signed.
 const REQUESTS: [&str; 9] = [
     "directory",
     "nonce",
@@ -41,7 +43,7 @@ async fn attempt(ca: &Arc<FakeCa>) -> Result<String, Failure> {
     order.finalize(&hosts, &new_key()?).await
 }
 
-fn faulty(request: &'static str, fault: Fault, times: usize) -> Arc<FakeCa> {
+fn faulty_ca(request: &'static str, fault: Fault, times: usize) -> Arc<FakeCa> {
     let ca = Arc::<FakeCa>::default();
     ca.state.lock().fault = Some((request, fault, times));
     ca
@@ -60,7 +62,7 @@ async fn a_transient_failure_repeats_only_its_request() {
         (&REQUESTS, Fault::Hang, 60),
     ] {
         for request in requests {
-            let ca = faulty(request, fault, 2);
+            let ca = faulty_ca(request, fault, 2);
             let started = Instant::now();
             let result = attempt(&ca).await;
             let state = ca.state.lock();
@@ -69,7 +71,7 @@ async fn a_transient_failure_repeats_only_its_request() {
             assert_eq!((state.signed, state.fault.unwrap().2), (1, 0), "{case}");
             assert!(started.elapsed().as_secs() >= least_seconds, "{case}");
             for other in ["account", "new", "challenge", "finalize", "certificate"] {
-                let count = state.requests.iter().filter(|it| *it == other).count();
+                let count = state.requests.iter().filter(|kind| *kind == other).count();
                 assert!(count == 1 || other == *request, "{case}");
             }
         }
@@ -77,7 +79,7 @@ async fn a_transient_failure_repeats_only_its_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lasting_failure_has_its_own_reason() {
+async fn a_persistent_failure_is_reported_with_its_cause() {
     for (fault, expected, is_resumable, retry_after) in [
         (
             Fault::Error(503, "serverInternal", None),
@@ -112,8 +114,8 @@ async fn a_lasting_failure_has_its_own_reason() {
         (Fault::Hang, "did not respond", true, None),
     ] {
         for request in REQUESTS {
-            let failure = attempt(&faulty(request, fault, 100)).await.unwrap_err();
-            let seconds = failure.retry_after.map(|it| it.as_secs());
+            let failure = attempt(&faulty_ca(request, fault, 100)).await.unwrap_err();
+            let seconds = failure.retry_after.map(|delay| delay.as_secs());
             let found = (
                 failure.message.contains(expected),
                 failure.is_resumable,
@@ -131,17 +133,24 @@ async fn a_lasting_failure_has_its_own_reason() {
 #[tokio::test(start_paused = true)]
 async fn a_slow_ca_is_polled_and_its_order_stays_open() {
     let unfinished = "the CA is still signing the certificate".to_owned();
+    // The CA signs after `seconds`, and an attempt polls for 90 seconds. `expected` is the
+    // failure's message, and whether the order can be resumed.
     for (seconds, expected) in [(65, None), (89, None), (600, Some((unfinished, true)))] {
         let ca = Arc::<FakeCa>::default();
         ca.state.lock().signs_at = Some(Instant::now() + Duration::from_secs(seconds));
         let failure = attempt(&ca).await.err();
-        assert_eq!(failure.map(|it| (it.message, it.is_resumable)), expected);
+        assert_eq!(
+            failure.map(|failure| (failure.message, failure.is_resumable)),
+            expected
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_answered_authorizations_are_deactivated_and_pending_ones_count() {
+async fn only_used_authorizations_are_deactivated_and_pending_ones_count_as_failed() {
     let hosts = ["a.test", "b.test"].map(str::to_owned);
+    // An earlier order has left the authorization of `a.test` in `status`, while that of `b.test`
+    // is unused. `expected` lists the hosts that count as failed validations.
     for (status, expected) in [("valid", &[][..]), ("processing", &["a.test"])] {
         let ca = Arc::<FakeCa>::default();
         ca.state.lock().second_host = Some("b.test");

@@ -1,4 +1,6 @@
-//! Orders that outlive their attempt and their leader.
+//! Tests that an unfinished (*open*) ACME order is resumed by a later attempt, or by the next
+//! leader. An open order *reserves* its hosts against other namespaces. The *ledger* is a
+//! namespace's stored history of orders, from which its rate limits are computed.
 
 use caravel_api::{ApiError, Kind as _};
 use futures::future::join_all;
@@ -9,11 +11,12 @@ use super::*;
 use crate::ledger::MINUTE;
 use crate::records::{Record, Records, failing_orders, is_ordered_by_other};
 
-/// The requests after an order is stored.
+/// The kinds of requests to the CA that follow after the order has been stored.
 const REQUESTS: [&str; 4] = ["challenge", "order", "finalize", "certificate"];
 const DOWN: Fault = Fault::Error(503, "serverInternal", Some(60));
 
 impl World {
+    /// Creates a cluster with one Ingress, whose CA fails once on this kind of request.
     async fn with_fault(request: &'static str, fault: Fault) -> Self {
         let world = Self::new().await;
         world.ca.state.lock().fault = Some((request, fault, 1));
@@ -21,7 +24,7 @@ impl World {
         world
     }
 
-    /// The leader dies in the request that hangs.
+    /// Starts a reconcile, and cancels it once a request hangs, as if the leader had crashed.
     async fn interrupt(&self) {
         let (context, _events) = self.context(Some(config()));
         let mut reported = Reported::default();
@@ -40,23 +43,26 @@ impl World {
         Records::read(&self.store.snapshot().into(), "shop")
     }
 
-    fn failing(&self) -> String {
+    fn failure_messages(&self) -> String {
         let snapshot = self.store.snapshot();
         let all = snapshot.list(&ConfigMap::resource_type().prefix(None));
-        all.flat_map(failing_orders).map(|it| it.message).collect()
+        all.flat_map(failing_orders)
+            .map(|order| order.message)
+            .collect()
     }
 
     fn is_reserved(&self) -> bool {
         is_ordered_by_other(&self.store.snapshot().into(), "a.test", "other")
     }
 
-    /// With no room for a second order.
-    async fn finishes_its_only_order(&self) {
+    /// Asserts that the open order is finished and cleaned up, and that it counted only once. The
+    /// rate limit is set to one order, so a second one cannot be placed.
+    async fn assert_only_order_finishes(&self) {
         let config = Config {
             max_orders: 1,
             ..config()
         };
-        has(
+        assert_contains(
             &self.settle_with("shop", Some(config)).await,
             "CertificateIssued",
         );
@@ -70,7 +76,7 @@ impl World {
         );
         assert_ne!(orders[0]["domains"], json!([]));
         assert!(self.records().orders.get("tls").is_none() && !self.is_reserved());
-        assert_eq!(self.failing(), "");
+        assert_eq!(self.failure_messages(), "");
     }
 }
 
@@ -79,12 +85,12 @@ async fn the_next_leader_resumes_an_order_at_once() {
     join_all(REQUESTS.map(async |request| {
         let world = World::with_fault(request, Fault::Hang).await;
         world.interrupt().await;
-        assert_eq!(world.failing(), "");
+        assert_eq!(world.failure_messages(), "");
         world.ca.state.lock().fault = Some(("directory", Fault::Hang, 1));
         world.interrupt().await;
         let challenges = ConfigMap::resource_type().key("kube-system", "acme-challenges.shop");
         assert!(world.store.snapshot().entry(&challenges).is_some());
-        world.finishes_its_only_order().await;
+        world.assert_only_order_finishes().await;
     }))
     .await;
 }
@@ -93,18 +99,22 @@ async fn the_next_leader_resumes_an_order_at_once() {
 async fn an_order_is_resumed_after_an_outage() {
     join_all(REQUESTS.map(async |request| {
         let world = World::with_fault(request, DOWN).await;
-        has(
+        assert_contains(
             &world.settle("shop").await,
             "the reason. Next attempt at 2027-01-15T08:01:00Z",
         );
-        assert_eq!(world.failing(), "the CA reports serverInternal: the reason");
+        assert_eq!(
+            world.failure_messages(),
+            "the CA reports serverInternal: the reason"
+        );
+        // The certificate counts against the limits as soon as the CA has accepted the CSR.
         let is_counted = json!(world.records().ledger)["orders"][0]["issued"] == true;
         assert_eq!(is_counted, request == "certificate");
         world.ingress("shop", "a.test", "again").await;
-        has(&world.settle("shop").await, "CertificateDelayed");
-        assert_eq!(world.failing(), "the CA requested a delay");
+        assert_contains(&world.settle("shop").await, "CertificateDelayed");
+        assert_eq!(world.failure_messages(), "the CA requested a delay");
         world.set_time(if request == "order" { 4 * HOUR } else { MINUTE });
-        world.finishes_its_only_order().await;
+        world.assert_only_order_finishes().await;
     }))
     .await;
 }
@@ -115,14 +125,14 @@ async fn a_certificate_that_cannot_be_stored_is_kept() {
     world.ingress("shop", "a.test", "").await;
     let refusal = ApiError::bad_request("exceeded quota");
     *world.executor.refuse.lock() = Some(("create secret shop/".into(), refusal));
-    has(
+    assert_contains(
         &world.settle("shop").await,
         "cannot store the certificate: exceeded quota",
     );
     assert!(!world.is_reserved());
     *world.executor.refuse.lock() = None;
     world.set_time(MINUTE);
-    world.finishes_its_only_order().await;
+    world.assert_only_order_finishes().await;
 }
 
 #[tokio::test]
@@ -130,7 +140,7 @@ async fn an_order_that_cannot_be_resumed_is_replaced() {
     let cases = ["old", "other host", "other profile", "invalid", "unknown"];
     join_all(cases.map(async |case| {
         let world = World::with_fault("challenge", DOWN).await;
-        has(&world.settle("shop").await, "CertificateFailed");
+        assert_contains(&world.settle("shop").await, "CertificateFailed");
         world.set_time(MINUTE);
         let mut config = config();
         match case {
@@ -139,17 +149,17 @@ async fn an_order_that_cannot_be_resumed_is_replaced() {
             "other profile" => config.profile = None,
             "invalid" => {
                 world.ca.state.lock().authorizations = [("a.test".into(), "deactivated")].into();
-                has(&world.settle("shop").await, "the order is invalid");
+                assert_contains(&world.settle("shop").await, "the order is invalid");
                 world.set_time(HOUR);
             }
             _ => {
                 world.ca.state.lock().fault =
                     Some(("order", Fault::Error(404, "malformed", None), 1));
-                has(&world.settle("shop").await, "malformed: the reason");
+                assert_contains(&world.settle("shop").await, "malformed: the reason");
                 world.set_time(HOUR);
             }
         }
-        has(
+        assert_contains(
             &world.settle_with("shop", Some(config)).await,
             "CertificateIssued",
         );
@@ -166,14 +176,18 @@ async fn an_order_that_cannot_be_resumed_is_replaced() {
 async fn a_failure_is_forgotten_when_no_order_is_needed() {
     for config in [Some(config()), None] {
         let world = World::with_fault("challenge", DOWN).await;
-        has(&world.settle("shop").await, "CertificateFailed");
-        let own = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"namespace": "shop", "name": "tls"}});
-        world.executor.put(&own).await.unwrap();
+        assert_contains(&world.settle("shop").await, "CertificateFailed");
+        let unmanaged = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"namespace": "shop", "name": "tls"}});
+        world.executor.put(&unmanaged).await.unwrap();
         world.settle_with("shop", config).await;
-        assert_eq!((world.failing().as_str(), world.is_reserved()), ("", false));
+        assert_eq!(
+            (world.failure_messages().as_str(), world.is_reserved()),
+            ("", false)
+        );
     }
 }
 
+/// Creates a cluster in which `shop` has the open orders of a fixture, but no Ingress.
 async fn with_stored_order() -> World {
     let world = World::new().await;
     let stored = include_str!("../../../../tests/upgrade/acme/orders.json");
@@ -189,16 +203,16 @@ async fn a_stored_order_is_finished_with_its_key() {
     let orders = world.records().orders;
     assert!(orders.get("unwritten").unwrap().chain.is_some());
     world.ingress("shop", "a.test", "").await;
-    world.finishes_its_only_order().await;
+    world.assert_only_order_finishes().await;
     let data = world.secret("shop").unwrap().data.clone().unwrap();
     assert_eq!(data["tls.key"].0, orders.get("tls").unwrap().key.as_bytes());
 }
 
 #[tokio::test]
-async fn an_open_order_never_shares_a_proof_with_another_namespace() {
+async fn an_open_order_never_shares_an_authorization_with_another_namespace() {
     let world = with_stored_order().await;
     world.ingress("other", "a.test", "").await;
-    has(
+    assert_contains(
         &world.settle("other").await,
         "waiting for an unfinished order",
     );
@@ -207,8 +221,9 @@ async fn an_open_order_never_shares_a_proof_with_another_namespace() {
         Vec::from_iter(crate::records::namespaces(&snapshot)),
         ["shop"]
     );
+    // `shop` no longer requests the host, so this reconcile drops its order.
     assert_eq!(world.settle("shop").await, "");
-    has(&world.settle("other").await, "CertificateIssued");
+    assert_contains(&world.settle("other").await, "CertificateIssued");
 }
 
 #[tokio::test]
@@ -230,20 +245,20 @@ async fn renewal_information_backs_off_after_transient_failures() {
 }
 
 #[tokio::test]
-async fn a_maintenance_page_keeps_the_order() {
+async fn an_order_is_resumed_after_a_maintenance_page() {
     join_all(REQUESTS.map(async |request| {
         let world = World::with_fault(request, Fault::Page).await;
-        has(&world.settle("shop").await, "the CA's response is not");
+        assert_contains(&world.settle("shop").await, "the CA's response is not");
         world.set_time(MINUTE);
-        world.finishes_its_only_order().await;
+        world.assert_only_order_finishes().await;
     }))
     .await;
 }
 
 #[tokio::test]
-async fn an_open_order_keeps_its_challenges_beside_another_and_waits_for_an_address() {
+async fn an_open_order_keeps_its_challenges_during_another_order_and_waits_for_an_address() {
     let world = World::with_fault("challenge", DOWN).await;
-    has(&world.settle("shop").await, "CertificateFailed");
+    assert_contains(&world.settle("shop").await, "CertificateFailed");
     let tls = json!([{"hosts": ["a.test"], "secretName": "tls"}, {"hosts": ["b.test"], "secretName": "second"}]);
     let mut ingress = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
@@ -252,14 +267,14 @@ async fn an_open_order_keeps_its_challenges_beside_another_and_waits_for_an_addr
         "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}},
     });
     world.executor.put(&ingress).await.unwrap();
-    has(&world.settle("shop").await, "issued for b.test");
+    assert_contains(&world.settle("shop").await, "issued for b.test");
     let challenges: Value = Record::challenges(&world.store.snapshot().into(), "shop").read();
-    has(&challenges.to_string(), "a.test");
+    assert_contains(&challenges.to_string(), "a.test");
 
     ingress["status"] = json!({});
     world.executor.put(&ingress).await.unwrap();
     world.set_time(MINUTE);
-    has(&world.settle("shop").await, "the Ingress has no address");
+    assert_contains(&world.settle("shop").await, "the Ingress has no address");
     assert_eq!(world.ca.state.lock().authorizations["a.test"], "pending");
     assert!(world.is_reserved());
 }

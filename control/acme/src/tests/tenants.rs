@@ -1,4 +1,9 @@
-//! Histories of two tenants, `a` and `b`, that want one host. An Ingress of a third has the nodes' port 80.
+//! Tests which of two namespaces, `a` and `b`, gets the certificate for a host that both request.
+//! Each test is a list of histories, and a history is a list of [`Step`]s.
+//!
+//! A namespace has *proved* a host once the CA has validated its order for it. An unproved host
+//! belongs to the object with the lowest *rank*, which is the one that named the host first. An
+//! Ingress in a third namespace keeps port 80 open on the nodes, for the challenges.
 
 use caravel_api::Kind as _;
 use caravel_store::{Change, Expect, Txn};
@@ -8,23 +13,27 @@ use super::*;
 const GROUP: &str = "gateway.networking.k8s.io";
 const HOST: &str = "www.shop.test";
 const ISSUED: &str = "CertificateIssued";
-const HELD: &str = "another namespace has a certificate for it";
-const NAMED: &str = "a Gateway or route of another namespace named it first";
+const PROVED_BY_OTHER: &str = "another namespace has a certificate for it";
+const NAMED_BY_OTHER: &str = "a Gateway or route of another namespace named it first";
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// A namespace's object for [`HOST`], with this value of the annotation. It keeps its rank until it is deleted.
+    /// Creates or updates an Ingress for [`HOST`]: its namespace, and the value of the annotation
+    /// `caravel.io/acme`. The Ingress keeps its rank until it is deleted.
     Ingress(&'static str, &'static str),
+    /// The same for a Gateway.
     Gateway(&'static str, &'static str),
-    /// A Gateway without the annotation: its namespace, its hostname, and whether it is on the nodes' addresses.
+    /// Creates a Gateway that requests no certificate: its namespace, its listener's hostname, and
+    /// whether it listens on the nodes' addresses instead of an address of its own.
     Listener(&'static str, &'static str, bool),
-    /// A route for [`HOST`]: its namespace and that of its Gateway.
+    /// Creates an HTTPRoute for [`HOST`]: its namespace, and that of its Gateway.
     Route(&'static str, &'static str),
     DeleteIngress(&'static str),
     DeleteSecret(&'static str),
-    /// Sets the clock.
+    /// Sets the clock, in seconds since the start.
     At(i64),
-    /// The namespace's events have this text, or there is none.
+    /// Reconciles the namespace, and expects events that all contain this text. An empty text
+    /// expects no event.
     Gets(&'static str, &'static str),
 }
 use Step::{At, DeleteIngress, DeleteSecret, Gateway, Gets, Ingress, Listener, Route};
@@ -40,7 +49,8 @@ impl World {
         self.store.commit(deletion).await.unwrap();
     }
 
-    /// As the Gateway controller publishes it.
+    /// Stores the ConfigMap that the Gateway controller would publish for a Gateway or a route.
+    /// `claims` maps each host to its rank.
     async fn publish(&self, namespace: &str, kind: &str, config: Value, claims: Value) {
         let labels = json!({"gateway.caravel.io/config": "any"});
         let name = format!("{}.{namespace}.web", kind.to_lowercase());
@@ -84,8 +94,8 @@ async fn play(steps: &[Step]) -> Result<World, String> {
     let names =
         json!({"plural": "gateways", "singular": "gateway", "kind": "Gateway", "listKind": "List"});
     let version = json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
-    let conditions =
-        ["Established", "NamesAccepted"].map(|it| json!({"type": it, "status": "True"}));
+    let conditions = ["Established", "NamesAccepted"]
+        .map(|condition| json!({"type": condition, "status": "True"}));
     let crd = json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": {"name": format!("gateways.{GROUP}"), "uid": "gateways"},
@@ -128,10 +138,10 @@ async fn play(steps: &[Step]) -> Result<World, String> {
             }
             At(seconds) => world.set_time(seconds),
             Gets(namespace, expected) => {
-                let said = world.settle(namespace).await;
+                let event_text = world.settle(namespace).await;
                 let is_expected = |line: &str| !expected.is_empty() && line.contains(expected);
-                if !said.contains(expected) || !said.lines().all(is_expected) {
-                    return Err(format!("step {index}, {step:?}: {said:?}"));
+                if !event_text.contains(expected) || !event_text.lines().all(is_expected) {
+                    return Err(format!("step {index}, {step:?}: {event_text:?}"));
                 }
             }
         }
@@ -152,10 +162,10 @@ async fn check(histories: &[&[Step]]) {
 #[rustfmt::skip] // a table
 async fn a_proved_host_stays_with_the_namespace_that_requests_it() {
     check(&[
-        &[Gateway("a", "true"), Gets("a", ISSUED), Ingress("b", "true"), Gets("a", ""), Gets("b", HELD), At(71 * DAY), Gets("a", ISSUED)],
-        &[Ingress("a", "true"), Gets("a", ISSUED), Ingress("b", "true"), Ingress("a", "True"), Gets("a", "must be true or false"), Gets("b", HELD)],
-        // It is moved.
-        &[Ingress("a", "true"), Gets("a", ISSUED), Ingress("b", "true"), DeleteIngress("a"), Gets("a", ""), Gets("b", ISSUED), Gateway("a", "true"), Gets("a", HELD)],
+        &[Gateway("a", "true"), Gets("a", ISSUED), Ingress("b", "true"), Gets("a", ""), Gets("b", PROVED_BY_OTHER), At(71 * DAY), Gets("a", ISSUED)],
+        &[Ingress("a", "true"), Gets("a", ISSUED), Ingress("b", "true"), Ingress("a", "True"), Gets("a", "must be true or false"), Gets("b", PROVED_BY_OTHER)],
+        // The host moves to `b` once `a` stops requesting it.
+        &[Ingress("a", "true"), Gets("a", ISSUED), Ingress("b", "true"), DeleteIngress("a"), Gets("a", ""), Gets("b", ISSUED), Gateway("a", "true"), Gets("a", PROVED_BY_OTHER)],
     ]).await;
 }
 
@@ -163,15 +173,15 @@ async fn a_proved_host_stays_with_the_namespace_that_requests_it() {
 #[rustfmt::skip] // a table
 async fn an_unproved_host_goes_to_the_namespace_that_named_it_first() {
     check(&[
-        &[Gateway("a", "false"), Gateway("b", "true"), Gets("b", NAMED), Gateway("a", "true"), Gets("a", ISSUED)],
-        &[Gateway("a", "false"), Ingress("b", "true"), Gets("b", NAMED), Gateway("a", "true"), Gets("a", ISSUED)],
+        &[Gateway("a", "false"), Gateway("b", "true"), Gets("b", NAMED_BY_OTHER), Gateway("a", "true"), Gets("a", ISSUED)],
+        &[Gateway("a", "false"), Ingress("b", "true"), Gets("b", NAMED_BY_OTHER), Gateway("a", "true"), Gets("a", ISSUED)],
         &[Ingress("a", "false"), Gateway("b", "true"), Gets("b", "an Ingress of another namespace"), Ingress("a", "true"), Gets("a", ISSUED)],
-        &[Listener("a", "", true), Route("a", "a"), Gateway("b", "true"), Gets("b", NAMED)],
+        &[Listener("a", "", true), Route("a", "a"), Gateway("b", "true"), Gets("b", NAMED_BY_OTHER)],
         // A route names a host for its Gateway's namespace too.
         &[Listener("a", "", true), Route("b", "a"), Gateway("a", "true"), Gets("a", ISSUED)],
-        &[Listener("a", "*.shop.test", true), Ingress("b", "true"), Gets("b", NAMED)],
+        &[Listener("a", "*.shop.test", true), Ingress("b", "true"), Gets("b", NAMED_BY_OTHER)],
         &[Ingress("b", "true"), Listener("a", "*.shop.test", true), Gets("b", ISSUED)],
-        // These reserve nothing.
+        // These Gateways do not keep `b` from getting the host.
         &[Listener("a", "*.shop.test", false), Ingress("b", "true"), Gets("b", ISSUED)],
         &[Listener("a", "*.test", true), Ingress("b", "true"), Gets("b", ISSUED)],
         &[Listener("a", "", true), Ingress("b", "true"), Gets("b", ISSUED)],
@@ -181,16 +191,17 @@ async fn an_unproved_host_goes_to_the_namespace_that_named_it_first() {
 
 #[tokio::test]
 #[rustfmt::skip] // a table
-async fn a_gap_in_a_request_keeps_the_proof_and_the_time_of_renewal() {
+async fn briefly_not_requesting_a_host_keeps_its_proof_and_the_time_of_renewal() {
     let issued = [Ingress("a", "true"), Gets("a", ISSUED), Gateway("b", "false")];
-    // Without the CA's suggestion, it would be renewed on day 60.
-    let kept = [Ingress("a", "true"), Gets("a", ""), Gateway("b", "true"), Gets("b", HELD), At(65 * DAY), Gets("a", ""), At(71 * DAY), Gets("a", ISSUED)];
+    // The certificate is renewed after day 70, as the CA suggested. If the suggestion had been lost
+    // in the gap, it would be renewed on day 60.
+    let kept = [Ingress("a", "true"), Gets("a", ""), Gateway("b", "true"), Gets("b", PROVED_BY_OTHER), At(65 * DAY), Gets("a", ""), At(71 * DAY), Gets("a", ISSUED)];
     let history = |gap: &[Step]| [&issued, gap, &kept].concat();
     check(&[
         &history(&[Ingress("a", "True"), Gets("a", "must be true or false")]),
         &history(&[Ingress("a", "false"), Gets("a", "")]),
         &history(&[DeleteIngress("a"), Gets("a", ""), At(HOUR - 1), Gets("a", "")]),
-        // An old certificate does not take a host back.
+        // After a gap of an hour, `a` has lost its proof, although it still has the certificate.
         &[Ingress("a", "true"), Gets("a", ISSUED), DeleteIngress("a"), Gets("a", ""), Ingress("b", "false"), At(HOUR), Gateway("a", "true"), Gets("a", "an Ingress of another namespace")],
         &[Ingress("a", "true"), Gets("a", ISSUED), DeleteIngress("a"), Gets("a", ""), At(65 * DAY), Gets("a", ""), Ingress("a", "true"), Gets("a", "")],
     ]).await;
@@ -198,7 +209,7 @@ async fn a_gap_in_a_request_keeps_the_proof_and_the_time_of_renewal() {
 
 #[tokio::test]
 #[rustfmt::skip] // a table
-async fn deleting_a_secret_again_and_again_is_delayed() {
+async fn repeatedly_deleting_a_secret_delays_its_next_certificate() {
     let again = [DeleteSecret("a"), Gets("a", ISSUED)];
     let thrice = [[Ingress("a", "true"), Gets("a", ISSUED)], again, again].concat();
     let delayed = Gets("a", "CertificateDelayed: Secret tls: this namespace got 3 certificates for the same hosts");
@@ -210,13 +221,14 @@ async fn deleting_a_secret_again_and_again_is_delayed() {
 }
 
 #[tokio::test]
-async fn a_stored_claim_keeps_its_rank() {
+async fn a_stored_gateway_keeps_its_rank() {
     let stored = include_str!("../../../../tests/upgrade/acme/claims.json");
-    for (rank, expected) in [("r811x1", ISSUED), ("r813x1", NAMED)] {
+    // The stored Gateway has rank 812. The Ingress's annotation gives it rank 811 or 813.
+    for (rank, expected) in [("r811x1", ISSUED), ("r813x1", NAMED_BY_OTHER)] {
         let world = World::new().await;
         world.put(stored.parse().unwrap()).await;
         let annotations = json!({"caravel.io/acme": "true", "caravel.io/ingress-claims": rank});
         world.annotated_ingress("b", "a.test", annotations).await;
-        has(&world.settle("b").await, expected);
+        assert_contains(&world.settle("b").await, expected);
     }
 }
