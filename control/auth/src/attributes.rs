@@ -9,7 +9,8 @@ use caravel_api::selector::FieldRequirement;
 #[derive(Clone, Debug)]
 pub struct Attributes<'a> {
     pub user: &'a UserInfo,
-    /// get, list, watch, create, update, patch, delete, deletecollection, or the lower-case HTTP method of a path.
+    /// One of get, list, watch, create, update, patch, delete and deletecollection. For a
+    /// non-resource request, it is the HTTP method in lower case.
     pub verb: &'a str,
     pub group: &'a str,
     pub version: &'a str,
@@ -59,7 +60,7 @@ impl<'a> Attributes<'a> {
     }
 
     #[must_use]
-    #[allow(clippy::should_implement_trait)] // nobody subtracts requests
+    #[allow(clippy::should_implement_trait)] // `sub` is short for subresource
     pub fn sub(self, subresource: &'a str) -> Self {
         Self {
             subresource,
@@ -75,7 +76,7 @@ impl<'a> Attributes<'a> {
         matches!(self.verb, "get" | "list" | "watch")
     }
 
-    /// `pods` or `pods/log`.
+    /// The resource with its subresource, such as `pods` or `pods/log`.
     pub fn resource_and_sub(&self) -> String {
         if self.subresource.is_empty() {
             self.resource.to_owned()
@@ -84,7 +85,7 @@ impl<'a> Attributes<'a> {
         }
     }
 
-    /// `pods` or `deployments.apps`: how a Status names the resource.
+    /// The resource as a Status names it, such as `pods` or `deployments.apps`.
     pub fn group_resource(&self) -> String {
         if self.group.is_empty() {
             self.resource.to_owned()

@@ -45,16 +45,17 @@ pub enum AuthnError {
 /// Looks up the objects that a token depends on. `None` means that the object does not exist.
 pub trait IdentityView {
     fn service_account_uid(&self, namespace: &str, name: &str) -> Option<String>;
-    /// The pod's uid and, if it is being deleted, since when (seconds since 1970).
     fn pod(&self, namespace: &str, name: &str) -> Option<BoundObject>;
     fn secret(&self, namespace: &str, name: &str) -> Option<BoundObject>;
     fn node(&self, name: &str) -> Option<BoundObject>;
     fn bootstrap_token(&self, id: &str) -> Option<BootstrapToken>;
 }
 
+/// The current state of an object that a token is bound to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BoundObject {
     pub uid: String,
+    /// The object's deletion timestamp, in Unix time.
     pub deleted: Option<u64>,
 }
 
@@ -95,8 +96,9 @@ impl Authenticator {
         &self.authority
     }
 
-    /// The request's identity. `peer` is the TLS peer's certificate chain, leaf first (empty without one).
-    /// `None`: neither a certificate nor a token was given; the caller continues as [`UserInfo::anonymous`] or refuses.
+    /// Returns the request's identity. `peer` is the TLS peer's certificate chain, leaf first, and
+    /// is empty if it sent none. The result is `None` if the request has neither a certificate nor
+    /// a token. The caller then continues as [`UserInfo::anonymous`], or refuses the request.
     pub fn authenticate(
         &self,
         headers: &HeaderMap,
@@ -146,17 +148,17 @@ impl Authenticator {
     ) -> Result<Authenticated, AuthnError> {
         let tokens = self.authority.tokens();
         if let Some((id, secret)) = bootstrap_token::parse(token) {
-            // Such a token is valid only for the API server itself.
-            let mut own = tokens.default_audiences().to_vec();
-            own.retain(|audience| audiences.is_empty() || audiences.contains(audience));
+            // A bootstrap token is valid only for the API server's own audiences.
+            let mut api_audiences = tokens.default_audiences().to_vec();
+            api_audiences.retain(|audience| audiences.is_empty() || audiences.contains(audience));
             let user = view
                 .bootstrap_token(id)
-                .filter(|stored| stored.has_secret(secret) && !own.is_empty())
+                .filter(|stored| stored.has_secret(secret) && !api_audiences.is_empty())
                 .and_then(|stored| stored.user(caravel_api::time::now()));
             return Ok(Authenticated {
                 user: user.ok_or(AuthnError::UnknownToken)?,
                 method: Method::BootstrapToken,
-                audiences: own,
+                audiences: api_audiences,
             });
         }
         let claims = tokens.verify(token, self.now())?;
@@ -236,7 +238,8 @@ impl Authenticator {
         }
     }
 
-    /// The user of a certificate from before a migration, unless it is a node's or a component's.
+    /// The user of a certificate that was issued by the cluster that this one was migrated from.
+    /// Certificates of that cluster's nodes and control plane are not accepted.
     fn inherited_user(
         &self,
         leaf: &CertificateDer<'_>,
@@ -272,7 +275,8 @@ impl Authenticator {
 /// The prefix of the WebSocket subprotocol in which a browser sends its token.
 pub const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 
-/// `Authorization: Bearer T`, or the sub-protocol by which browsers' WebSockets carry a token.
+/// The bearer token of a request. It is in the `Authorization` header, or in a WebSocket
+/// subprotocol, since browsers cannot set that header on a WebSocket.
 pub fn bearer(headers: &HeaderMap) -> Result<Option<String>, AuthnError> {
     let header = headers.get(http::header::AUTHORIZATION);
     if let Some((scheme, token)) =

@@ -1,9 +1,12 @@
-//! A cluster's signing keys: the cluster CA, the front proxy CA, and the key that signs service account tokens.
+//! A cluster's signing keys, together called its [`Authority`]: the cluster CA, the front proxy CA,
+//! and the key that signs service account tokens.
 //!
-//! The first server generates them at its first start. They are one record in the datastore, encrypted at rest. The CAs
-//! are separate because a front proxy's certificate may act as any user, and a client's may not.
+//! The first server generates them at its first start. They are one *record* in the datastore
+//! ([`AuthorityPem`]), encrypted at rest. The CAs are separate because a front proxy's certificate
+//! may act as any user, and a client's may not.
 //!
-//! A rotation replaces both CAs while the server runs, so hold on to the [`Authority`], and never cache what it
+//! A *rotation* replaces both CAs. The previous ones stay trusted until the rotation is finished.
+//! This happens while the server runs, so hold on to the [`Authority`], and never cache what it
 //! returns.
 
 mod lineage;
@@ -58,6 +61,8 @@ pub struct AuthorityPem {
     pub cluster_predecessors: Predecessors,
     #[serde(default, skip_serializing_if = "Predecessors::is_empty")]
     pub front_proxy_predecessors: Predecessors,
+    /// The public keys of the cluster that this one was migrated from, whose credentials are still
+    /// accepted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inherited: Option<Inherited>,
 }
@@ -86,6 +91,7 @@ pub struct Authority {
 /// Both CAs and the token key at one moment.
 #[derive(Debug)]
 pub struct Cas {
+    /// The cluster CA, with the certificates of the CAs that it has replaced.
     pub cluster: Lineage,
     pub front_proxy: Lineage,
     pub tokens: Arc<Tokens>,
@@ -169,7 +175,9 @@ impl Authority {
         })
     }
 
-    /// A new authority for a migrated cluster. The old server CA cross-signs its CA, and is not kept (ADR 103).
+    /// Creates the authority of a cluster that is migrated from another distribution. The old
+    /// cluster's server CA cross-signs the new cluster CA, so that existing clients trust it. The
+    /// old CA's key is not kept (ADR 103).
     pub fn succeed(
         old_cert: &str,
         old_key: &str,
@@ -324,7 +332,7 @@ impl Authority {
         self.cas.borrow().tokens.clone()
     }
 
-    /// The CA that signs now.
+    /// The cluster CA that signs new certificates.
     pub fn cluster_ca(&self) -> Arc<Ca> {
         self.cas().cluster.ca.clone()
     }
@@ -365,12 +373,13 @@ impl Authority {
         Ok(cluster.chain(cluster.ca.sign_approved(approved, now, ttl)?))
     }
 
-    /// SHA-256 of the cluster CA's certificate (DER), in hex: what a join token pins.
+    /// The SHA-256 of the cluster CA's certificate (DER), in hex. A join token contains it.
     pub fn ca_hash(&self) -> String {
         hex::encode(Sha256::digest(self.cluster_ca().der()))
     }
 
-    /// A server's own certificate, with which it serves the API: leaf, then the cluster CA.
+    /// Issues the certificate with which a server serves the API. The chain has the leaf first, and
+    /// the cluster CA last.
     pub fn issue_server(&self, dns: &[String], ips: &[IpAddr]) -> Result<Issued, CertificateError> {
         let profile = Profile::Server {
             name: "kube-apiserver".into(),
@@ -432,7 +441,7 @@ impl Authority {
         self.issue(&peer(server))
     }
 
-    /// Signs a node's key as the client `system:node:<name>`.
+    /// Signs a node's client certificate, for the user `system:node:<name>`.
     pub fn sign_node_client(
         &self,
         machine: &Machine,
@@ -447,7 +456,7 @@ impl Authority {
         self.sign(csr_pem, &profile, start)
     }
 
-    /// Signs the key of a node's DNS server or Ingress proxy.
+    /// Signs the client certificate of a node's DNS server or Ingress proxy.
     pub fn sign_node_service(
         &self,
         service: user::NodeService,

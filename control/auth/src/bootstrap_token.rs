@@ -20,12 +20,15 @@ pub const SECRET_PREFIX: &str = "bootstrap-token-";
 pub const USER_PREFIX: &str = "system:bootstrap:";
 /// The group to which kubeadm's roles are bound.
 pub const KUBEADM_GROUP: &str = "system:bootstrappers:kubeadm:default-node-token";
-/// Admission sets this annotation to `true` on a new token. One from a release that ignored such tokens lacks it.
+/// The annotation without which a token is not valid. Admission sets it to `true` on a new token.
+/// Earlier releases stored token Secrets and ignored them, and an upgrade must not make those
+/// valid.
 pub const ENABLED: &str = "caravel.io/bootstrap-token-enabled";
 /// The namespace and the name of the ConfigMap that tokens sign.
 pub const CLUSTER_INFO: (&str, &str) = ("kube-public", "cluster-info");
-/// The key of the signed text in that ConfigMap. The key of a signature is the prefix and a token's ID.
+/// The key of the signed kubeconfig in that ConfigMap.
 pub const KUBECONFIG_KEY: &str = "kubeconfig";
+/// The key of a token's signature in that ConfigMap is this prefix, followed by the token's ID.
 pub const SIGNATURE_PREFIX: &str = "jws-kubeconfig-";
 
 const GROUP: &str = "system:bootstrappers";
@@ -37,7 +40,7 @@ const SECRET_LENGTH: usize = 16;
 pub struct BootstrapToken {
     pub id: String,
     secret: String,
-    /// An expiry that cannot be parsed has passed.
+    /// When the token expires. If the stored time cannot be parsed, the token counts as expired.
     pub expires: Option<Timestamp>,
     pub description: String,
     pub is_enabled: bool,
@@ -145,7 +148,8 @@ impl BootstrapToken {
         Sha256::digest(secret) == Sha256::digest(&self.secret)
     }
 
-    /// The user of whoever has the token. `None` if it does not authenticate, or names a group that is not a bootstrappers'.
+    /// The user that the token authenticates. `None` if it is not valid for authentication, or if
+    /// one of its extra groups is not under `system:bootstrappers:`.
     pub fn user(&self, now: Timestamp) -> Option<UserInfo> {
         let is_allowed = |group: &String| {
             let rest = group.strip_prefix("system:bootstrappers:");
@@ -166,7 +170,8 @@ impl BootstrapToken {
         Some(user)
     }
 
-    /// The detached JWS of `content`, if the token signs. kubeadm compares its text, so the header must be exactly this.
+    /// The detached JWS of `content`, if the token is valid for signing. kubeadm computes the JWS
+    /// too and compares the two texts, so the header must be byte for byte the same as kubeadm's.
     pub fn signature(&self, content: &str, now: Timestamp) -> Option<String> {
         if !(self.is_valid(now) && self.signs) {
             return None;

@@ -62,7 +62,8 @@ pub enum NotBefore {
 pub enum Profile {
     /// A user: CN = name, O = group.
     Client { name: String, group: Option<String> },
-    /// A node or one of its services, with its machine UID unless that is empty.
+    /// A client certificate for a node, its DNS server or its Ingress proxy. If `uid` is not empty,
+    /// it is put in the subject. It distinguishes this machine from a revoked one of the same name.
     Machine {
         name: String,
         group: Option<String>,
@@ -114,7 +115,7 @@ impl Ca {
         name: &str,
         now: SystemTime,
     ) -> Result<(Self, String), CertificateError> {
-        // Verifiers find an issuer by its name, so no two CAs share one.
+        // Verifiers find an issuer by its name, so every CA gets a unique one.
         let name = format!("{name}-{:08x}", caravel_host::random::value::<u32>());
         let next = Self::create(&name, now)?;
         let mut params = ca_params(&name, now);
@@ -125,7 +126,8 @@ impl Ca {
         Ok((next, cross_certificate.pem()))
     }
 
-    /// A new certificate with the same name and key, in PEM. Either verifies all that this CA signs.
+    /// A new certificate for this CA, with the same name and key, in PEM. Both the old and the new
+    /// certificate verify everything that the CA signs.
     pub(crate) fn renewed(&self, now: SystemTime) -> Result<String, CertificateError> {
         let name = || {
             let (_, own) = x509_parser::parse_x509_certificate(&self.der).ok()?;
@@ -318,7 +320,8 @@ fn subject(name: &str, group: Option<&str>) -> DistinguishedName {
 fn validity(params: &mut CertificateParams, start: NotBefore, now: SystemTime, ttl: Duration) {
     params.not_before = match start {
         NotBefore::Epoch => SystemTime::UNIX_EPOCH.into(),
-        // The signing time stays ahead for a while after a clock was set back.
+        // After the wall clock was set back, the caller's `now` can stay ahead of it for a while.
+        // The certificate must be valid at once even then.
         NotBefore::Recent => (now.min(caravel_api::clock::system()) - SKEW).into(),
     };
     params.not_after = (now + ttl).into();
@@ -327,7 +330,8 @@ fn validity(params: &mut CertificateParams, start: NotBefore, now: SystemTime, t
     params.serial_number = Some(SerialNumber::from_slice(&serial));
 }
 
-/// SHA-256 (hex) of the first certificate of a PEM text: how join tokens name a cluster CA.
+/// The SHA-256 of the first certificate of a PEM text, in hex. Join tokens identify the cluster CA
+/// by it.
 pub fn hash_of_first(pem: &str) -> Option<String> {
     hashes(pem).into_iter().next()
 }
@@ -340,10 +344,11 @@ pub fn hashes(pem: &str) -> Vec<String> {
         .collect()
 }
 
-/// A node's annotation with the comma-separated [`hashes`] of the CAs that it trusts. The first one signed its certificates.
-/// Nodes set it only in a cluster whose CA was rotated.
+/// A Node annotation with the comma-separated [`hashes`] of the CAs that the node trusts. The first
+/// CA signed the node's certificates. Nodes set it only in a cluster whose CA was rotated.
 pub const TRUSTED_CAS: &str = "caravel.io/trusted-cas";
-/// A node's annotation with the expiry of its client certificate, in Unix time. Earlier certificates cannot be renewed once expired.
+/// A Node annotation with the expiry of the node's current client certificate, in Unix time. A node
+/// may renew an expired certificate only if it is not older than that one.
 pub const CERTIFICATE_EXPIRY: &str = "caravel.io/certificate-expiry";
 /// The signer of the ClusterTrustBundle with the cluster's CAs.
 pub const SERVING_SIGNER: &str = "kubernetes.io/kube-apiserver-serving";

@@ -22,7 +22,8 @@ pub(crate) fn pem(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
 }
 
-/// A P-256 key as client-go writes it (RFC 5915). The Java client fabric8 takes every PKCS #8 key for RSA.
+/// Encodes a P-256 key as client-go writes it (RFC 5915). PKCS #8 would not work for clients,
+/// because the Java client fabric8 assumes that every PKCS #8 key is an RSA key.
 ///
 /// The CAs' keys and the token key stay in PKCS #8, the only form that rcgen loads.
 pub(crate) fn ec_private_key(key: &KeyPair) -> Result<String, rcgen::Error> {
@@ -63,8 +64,8 @@ pub(crate) fn pkcs8(key_pem: &str) -> Option<String> {
     };
     let algorithm = algorithm.ok()?;
     let wrapped = der(Tag::OctetString, &[key.secret_der()]).ok()?;
-    let whole = der(Tag::Sequence, &[VERSION, &algorithm, &wrapped]).ok()?;
-    Some(pem("PRIVATE KEY", &whole))
+    let key_info = der(Tag::Sequence, &[VERSION, &algorithm, &wrapped]).ok()?;
+    Some(pem("PRIVATE KEY", &key_info))
 }
 
 /// The content of one member of a DER sequence.
@@ -84,7 +85,7 @@ mod tests {
     use x509_parser::asn1_rs::Oid;
 
     #[test]
-    fn the_keys_of_users_name_their_curve_and_fit_their_certificates() {
+    fn client_keys_name_their_curve_and_match_their_certificates() {
         let authority = Authority::create("https://issuer").unwrap();
         let admin = authority.issue_admin().unwrap();
         let (key, request) = user_request::create("jane", &[]).unwrap();

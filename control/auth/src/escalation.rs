@@ -13,7 +13,8 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Escalation {
-    /// 403 on the object that was to be written, with this after `is forbidden: `.
+    /// A 403 for the object that was to be written. The text follows `is forbidden: ` in the
+    /// response.
     #[error("{0}")]
     Forbidden(String),
     /// 404: the role that the binding names does not exist, and the user lacks the `bind` verb for it.

@@ -18,7 +18,7 @@ pub enum ImpersonationError {
     /// 403 with this message.
     #[error("{0}")]
     Forbidden(String),
-    /// 500 upstream: groups, uid or extras without a user.
+    /// The headers have groups, a UID or extras, but no user. Upstream responds to this with 500.
     #[error("requested {0} without impersonating a user")]
     NoUser(String),
     #[error("the header {0} is not readable text")]

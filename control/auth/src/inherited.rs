@@ -1,4 +1,6 @@
-//! The credentials that a migrated cluster still accepts from its predecessor (ADR 103). Only public keys are kept.
+//! The credentials that this cluster still accepts from the k3s or kubeadm cluster that it was
+//! migrated from (ADR 103). Only the old cluster's public keys are kept, and only until the next
+//! rotation of the CA is finished.
 
 use crate::user::{NODES, UserInfo};
 use base64::Engine as _;
@@ -21,7 +23,8 @@ pub struct Inherited {
     /// The CA of users' certificates, in PEM.
     pub client_ca: String,
     pub token_keys: Vec<RsaKey>,
-    /// The UID of the Secret that held each long-lived token, by the token's SHA-256. The token itself has only the Secret's name.
+    /// The UID of the Secret that held each long-lived token, by the token's SHA-256. The token
+    /// names its Secret but not the UID, so a recreated Secret would otherwise make it valid again.
     pub secret_tokens: BTreeMap<String, String>,
 }
 
@@ -91,12 +94,13 @@ mod tests {
     #[derive(Deserialize)]
     struct Samples {
         key: RsaKey,
-        /// It expires at 2000.
+        /// A bound token, which expires at Unix time 2000.
         bound: String,
+        /// A long-lived token from a Secret.
         secret: String,
     }
 
-    /// The UID of the only Secret.
+    /// A cluster with one Secret, which has this UID.
     struct View(&'static str);
 
     impl IdentityView for View {
@@ -122,7 +126,8 @@ mod tests {
         serde_json::from_str(include_str!("inherited/tokens.json")).unwrap()
     }
 
-    /// The old client CA, and the authority after the migration, during a rotation, and after that.
+    /// Returns the old client CA, and the cluster's keys at three stages: after the migration,
+    /// during a rotation of the CA, and after that rotation.
     fn stages() -> (Ca, [AuthorityPem; 3]) {
         let [server, client] =
             ["server-ca", "client-ca"].map(|name| Ca::create(name, signing_time::now()).unwrap());
@@ -172,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recorded_authority_still_accepts_the_old_tokens() {
+    fn the_stored_format_round_trips_and_accepts_the_old_tokens() {
         let recorded = include_str!("../../../tests/upgrade/formats/inherited-credentials.json");
         let mut pem = Authority::create(DEFAULT_ISSUER).unwrap().to_pem();
         let mut record = serde_json::to_value(pem).unwrap();

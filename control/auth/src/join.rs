@@ -4,7 +4,8 @@
 //! the CA against the hash before it sends the secret. The cluster stores only a salted hash of the secret, so a leaked
 //! database reveals no token.
 //!
-//! A *chosen secret* is any other text, which the administrator gives to all machines in advance (ADR 100).
+//! Instead of a token, the administrator can give all machines a *chosen secret* in advance: any
+//! text that does not begin with `K10` (ADR 100).
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
@@ -16,7 +17,8 @@ use std::fmt;
 use std::str::FromStr;
 
 const PREFIX: &str = "K10";
-/// The ID under which a machine presents a chosen secret. No stored token has it, since it is not valid in a name.
+/// The ID under which a machine presents a chosen secret. No token in a Secret can have this ID,
+/// because an object's name cannot contain parentheses.
 pub const CHOSEN_ID: &str = "(chosen)";
 /// Stored tokens are Secrets of this type in this namespace, so that `kubectl` can list and revoke them.
 pub const SECRET_TYPE: &str = "caravel.dev/join-token";
@@ -136,7 +138,7 @@ pub struct StoredToken {
     /// round is enough. A chosen secret may be weak, so its hash is stored where the API does not serve it.
     pub salt: String,
     pub hash: String,
-    /// Seconds since 1970; absent: does not expire.
+    /// The expiry in Unix time. `None` if the token does not expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires: Option<u64>,
     #[serde(default, skip_serializing_if = "String::is_empty")]

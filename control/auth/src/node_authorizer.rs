@@ -1,4 +1,4 @@
-//! The Node authorizer: a node may access its own Node, its pods, and the Secrets, ConfigMaps and claims they use.
+//! The Node authorizer: a node may access its own Node, its pods, and the Secrets, ConfigMaps and PVCs they use.
 //!
 //! Follows upstream's `plugin/pkg/auth/authorizer/node` (with selectors). It is first in the chain and never denies:
 //! what it does not allow may still be allowed by RBAC.
@@ -244,7 +244,7 @@ fn refers(pod: &Pod, kind: Reference, name: &str) -> bool {
     }
 }
 
-/// The names of all secrets or config maps in a pod's spec: pull secrets, environment, volumes.
+/// The names of all Secrets in a pod's spec: in pull secrets, the environment and volumes.
 pub fn secret_names(spec: &PodSpec) -> Vec<&str> {
     pod_names(spec, Reference::Secret)
 }
@@ -370,6 +370,7 @@ mod tests {
         pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) == Some(node)
     }
 
+    /// A cluster with these pods. Any other object named `on-NODE` is assigned to that node.
     struct View(Vec<Arc<Pod>>);
     impl NodeView for View {
         fn any_pod_on(&self, node: &str, _: Option<&str>, test: &dyn Fn(&Pod) -> bool) -> bool {
@@ -397,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mirror_pod_relates_its_node_only_to_itself() {
+    fn a_mirror_pod_gives_its_node_no_access_to_the_objects_that_it_references() {
         for mirror in [false, true] {
             let annotations = serde_json::json!({if mirror { MIRROR } else { "other" }: "x"});
             let view = View(vec![serde_json::from_value(serde_json::json!({
@@ -406,16 +407,16 @@ mod tests {
                     "volumes": [{"name": "0", "ephemeral": {}}, {"name": "c", "configMap": {"name": "c"}}]}
             })).unwrap()]);
             let node = UserInfo::node("n1");
-            let ask = |verb, resource, name| {
+            let request_for = |verb, resource, name| {
                 Attributes::resource(&node, verb, "", resource, "ns").named(name)
             };
             for request in [
-                ask("get", "secrets", "s"),
-                ask("get", "configmaps", "c"),
-                ask("patch", "persistentvolumeclaims", "p-0").sub("status"),
-                ask("get", "persistentvolumes", "pv-p-0"),
-                ask("create", "serviceaccounts", "default").sub("token"),
-                ask("get", "serviceaccounts", "default"),
+                request_for("get", "secrets", "s"),
+                request_for("get", "configmaps", "c"),
+                request_for("patch", "persistentvolumeclaims", "p-0").sub("status"),
+                request_for("get", "persistentvolumes", "pv-p-0"),
+                request_for("create", "serviceaccounts", "default").sub("token"),
+                request_for("get", "serviceaccounts", "default"),
             ] {
                 assert_eq!(
                     authorize(&request, &view).is_allowed(),
@@ -424,12 +425,12 @@ mod tests {
                     request.denial("")
                 );
             }
-            assert!(authorize(&ask("get", "pods", "p"), &view).is_allowed());
+            assert!(authorize(&request_for("get", "pods", "p"), &view).is_allowed());
         }
     }
 
     #[test]
-    fn a_node_reaches_only_objects_assigned_to_it() {
+    fn a_node_may_access_only_objects_assigned_to_it() {
         let pod = serde_json::json!({"metadata": {"namespace": "ns"}, "spec": {"nodeName": "n1", "resourceClaims": [{"resourceClaimName": "gpu"}]},
             "status": {"resourceClaimStatuses": [{"resourceClaimName": "generated"}], "extendedResourceClaimStatus": {"resourceClaimName": "extended"}}});
         let view = View(vec![serde_json::from_value(pod).unwrap()]);
@@ -466,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_reaches_what_its_pods_use() {
+    fn a_node_may_access_what_its_pods_use() {
         let pod: Pod = serde_json::from_value(serde_json::json!({
             "metadata": {"name": "p", "namespace": "ns"},
             "spec": {"nodeName": "n1", "serviceAccountName": "sa", "imagePullSecrets": [{"name": "pull"}],

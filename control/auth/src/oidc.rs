@@ -1,14 +1,14 @@
-//! The OIDC discovery document and the key set, with which other services verify service account tokens. Both are
-//! public.
-//! Also the flags by which the API server trusts the tokens of another issuer.
+//! The OIDC discovery document and the key set, with which other services verify service account
+//! tokens. Both are public. This file also has the flags that make the API server trust the tokens
+//! of another issuer.
 //!
 //! Follows upstream's `pkg/serviceaccount/openidmetadata.go`.
 
 use crate::token::Tokens;
 use serde_json::{Value, json};
 
-/// `/.well-known/openid-configuration`; `jwks_uri` is under the issuer unless the cluster advertises another.
-/// `None` for an issuer that OIDC does not allow.
+/// The document at `/.well-known/openid-configuration`. Its `jwks_uri` is under the issuer's URL
+/// unless another is configured. Returns `None` if the issuer is not a URL that OIDC allows.
 pub fn configuration(tokens: &Tokens) -> Option<Value> {
     if !tokens.issuer().starts_with("https://") || tokens.issuer().contains(['?', '#']) {
         return None;
@@ -36,10 +36,11 @@ pub fn key_set(tokens: &Tokens) -> Value {
 pub struct OidcFlags {
     pub issuer_url: String,
     pub client_id: String,
-    /// PEM; empty for the system's roots.
+    /// The issuer's CA bundle in PEM. If it is empty, the system's roots are used.
     pub ca: String,
     pub username_claim: String,
-    /// Empty: the issuer and `#`, unless the claim is `email`. `-`: no prefix.
+    /// The prefix of user names. `-` means no prefix. If it is empty, the prefix is the issuer
+    /// followed by `#`, except that names from the claim `email` get none.
     pub username_prefix: String,
     pub groups_claim: String,
     pub groups_prefix: String,
@@ -62,7 +63,8 @@ mod tests {
         ] {
             tokens.config.issuers = vec![issuer.into(), "second".into()];
             tokens.config.jwks_uri = jwks_uri.map(Into::into);
-            let found = configuration(&tokens).map(|it| json!([it["issuer"], it["jwks_uri"]]));
+            let found = configuration(&tokens)
+                .map(|document| json!([document["issuer"], document["jwks_uri"]]));
             assert_eq!(found, expected.map(|uri| json!([issuer, uri])));
         }
     }

@@ -1,8 +1,9 @@
-//! The default roles and bindings that every cluster starts with, and the aggregation of ClusterRoles.
+//! The default roles and bindings that every cluster starts with, and the aggregation of
+//! ClusterRoles.
 //!
-//! The tables follow upstream's `plugin/pkg/auth/authorizer/rbac/bootstrappolicy`, and are built into objects on
-//! demand. At
-//! start-up the server creates what is missing and adds rules and subjects that were removed, unless an object carries
+//! The tables follow upstream's `plugin/pkg/auth/authorizer/rbac/bootstrappolicy`, and are built
+//! into objects on demand. At start-up the server creates what is missing and adds rules and
+//! subjects that were removed, unless an object carries
 //! `rbac.authorization.kubernetes.io/autoupdate: "false"`.
 
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding};

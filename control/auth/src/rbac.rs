@@ -15,8 +15,8 @@ use std::sync::Arc;
 
 pub const GROUP: &str = "rbac.authorization.k8s.io";
 
-/// Roles and bindings as they are now. Aggregated ClusterRoles have their rules filled in (the aggregation controller's
-/// work, or [`crate::policy::aggregate`]).
+/// The current roles and bindings. Aggregated ClusterRoles must have their rules filled in, by the
+/// aggregation controller or by [`crate::policy::aggregate`].
 pub trait RbacView {
     fn cluster_role(&self, name: &str) -> Option<Arc<ClusterRole>>;
     fn role(&self, namespace: &str, name: &str) -> Option<Arc<Role>>;
@@ -25,7 +25,8 @@ pub trait RbacView {
     fn role_bindings(&self, namespace: &str, user: &UserInfo) -> Vec<Arc<RoleBinding>>;
 }
 
-/// Index terms for the subjects of a binding in `namespace`. A binding applies to a user only if they share a term.
+/// The keys under which a binding in `namespace` is indexed, one for each subject, such as `group
+/// dev`. A binding can apply to a user only if one of them is among the [`user_terms`].
 pub fn subject_terms(subjects: &[Subject], namespace: &str) -> Vec<String> {
     let term = |subject: &Subject| match subject.kind.as_str() {
         "User" => Some(format!("user {}", subject.name)),
@@ -40,6 +41,7 @@ pub fn subject_terms(subjects: &[Subject], namespace: &str) -> Vec<String> {
     subjects.iter().filter_map(term).collect()
 }
 
+/// The index keys to look up for a user: its name, and each of its groups.
 pub fn user_terms(user: &UserInfo) -> impl Iterator<Item = String> {
     let groups = user.groups.iter().map(|group| format!("group {group}"));
     std::iter::once(format!("user {}", user.name)).chain(groups)
@@ -311,7 +313,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn rules_match_as_upstreams() {
+    fn rules_match_as_in_upstream() {
         let user = UserInfo::new("u", &[]);
         let get = |resource, sub| {
             Attributes::resource(&user, "get", "", resource, "ns")

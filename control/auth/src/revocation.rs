@@ -1,7 +1,9 @@
-//! Decides whether a credential belongs to a revoked machine (ADR 74). Pure.
+//! Decides whether a credential belongs to a revoked machine (ADR 74). This module does no I/O.
 //!
-//! Revoking a node's name stores a random machine UID. From then on, a credential of that name is valid only if it carries
-//! this UID. A machine gets it by joining with a newer token, and passes it on to the credentials that it requests.
+//! An administrator revokes a node by its name, which stores a random *machine UID* for that name.
+//! From then on, a credential for that name is valid only if it carries this UID, which the revoked
+//! machine's credentials do not. A machine gets the UID by joining with a token that is newer than
+//! the revocation. The credentials that it then requests carry the UID too.
 
 use crate::user::{DNS_SERVER, INGRESS_PROXY, UserInfo};
 use caravel_api::Key;
@@ -24,7 +26,7 @@ pub struct Revoked(String);
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Machine {
     pub node: String,
-    /// Empty unless it joined after its name was revoked.
+    /// The machine UID. It is empty unless the machine joined after its node name was revoked.
     pub uid: String,
 }
 

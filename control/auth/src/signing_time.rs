@@ -1,7 +1,9 @@
-//! The signing time, from which a server dates the cluster's own certificates (docs/adr/048). It is the wall clock,
-//! unless that went backwards: then it continues from the latest trusted time.
+//! The *signing time*, from which a server computes the expiry of the cluster's own certificates
+//! (docs/adr/048). It is the wall clock's time, unless that clock went backwards. Then it continues
+//! from the latest trusted time, so that new certificates do not expire too early.
 //!
-//! It only makes certificates last longer. Never verify by it: a clock that was once ahead would lock users out.
+//! Never use it to verify a certificate. If the clock was once wrongly ahead, valid certificates
+//! would seem to have expired, and users would be locked out.
 
 use caravel_api::clock;
 use caravel_host::PerHost;
@@ -48,12 +50,14 @@ pub fn is_due(issued: SystemTime) -> bool {
     is_due_at(issued, now())
 }
 
-/// A certificate is due at half its lifetime, which leaves six months to copies of the kubeconfig and to clients whose
-/// clock is ahead. It is also due if it was issued more than a day in the future.
+/// A certificate is due at half its lifetime. The remaining six months are a margin for copies of
+/// the kubeconfig that has it, and for clients whose clock is ahead. It is also due if it was
+/// issued more than a day in the future.
 fn is_due_at(issued: SystemTime, now: SystemTime) -> bool {
     now >= issued + crate::certificate::LEAF_VALIDITY / 2 || issued > now + DAY
 }
 
+/// Whether `time` is before 2025, which shows that a clock is not set.
 pub fn is_impossible(time: SystemTime) -> bool {
     time < SystemTime::UNIX_EPOCH + EARLIEST
 }
@@ -71,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_went_back_is_trusted_after_a_day_if_it_is_possible() {
+    fn a_clock_that_went_back_is_trusted_after_a_day_unless_it_is_before_the_first_release() {
         for (time, days_since, trusted) in [
             (25_000, 0, true),
             (30_000, 0, true),

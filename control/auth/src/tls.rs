@@ -29,7 +29,8 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(caravel_tls::provider())
 }
 
-/// The time at which a server verifies certificates: that of its cluster, if its own clock is wrong.
+/// The time at which a server verifies certificates. If the machine's own clock is wrong, this is
+/// the time that the cluster's servers agree on.
 pub fn now() -> UnixTime {
     let since = caravel_api::clock::system().duration_since(std::time::UNIX_EPOCH);
     UnixTime::since_unix_epoch(since.unwrap_or_default())

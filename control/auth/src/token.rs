@@ -61,9 +61,9 @@ pub struct TokenSpec {
     pub namespace: String,
     pub service_account: String,
     pub uid: String,
-    /// Empty: the API server itself.
+    /// The token's audiences. If this is empty, the token is for the API server itself.
     pub audiences: Vec<String>,
-    /// Seconds; callers have checked it against [`MIN_TTL`] and [`MAX_TTL`].
+    /// The lifetime in seconds. The caller has checked it against [`MIN_TTL`] and [`MAX_TTL`].
     pub ttl: u64,
     pub bound: Option<Bound>,
 }
@@ -108,7 +108,8 @@ pub struct Claims {
     pub jti: String,
     #[serde(rename = "kubernetes.io")]
     pub kubernetes: PrivateClaims,
-    /// See [`crate::revocation`].
+    /// Distinguishes the token's node from a revoked machine of the same name. See
+    /// [`crate::revocation`].
     #[serde(
         rename = "caravel.io/machine-uid",
         default,
@@ -123,7 +124,8 @@ pub struct Claims {
 /// The values of `--service-account-issuer` and `--service-account-jwks-uri`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IssuerConfig {
-    /// The first is the issuer of new tokens, and all are their default audiences. Empty: the default issuer.
+    /// The first is the issuer of new tokens, and all of them are the default audiences. If this is
+    /// empty, the default issuer is used.
     pub issuers: Vec<String>,
     pub jwks_uri: Option<String>,
 }
@@ -206,7 +208,7 @@ impl Tokens {
         &self.public.kid
     }
 
-    /// `None` in a cluster that still has its first key.
+    /// The ID of the signing key, if the key has ever been rotated.
     pub fn rotated_key_id(&self) -> Option<&str> {
         self.rotation.as_ref().map(|_| self.key_id())
     }
@@ -220,7 +222,7 @@ impl Tokens {
         self.rotation.as_ref()?.previous.as_ref()
     }
 
-    /// A new key, which also accepts this one's tokens.
+    /// Creates the next signing key. The result still accepts the tokens of this key.
     pub(crate) fn successor(&self, started: i64) -> Result<Self, TokenError> {
         let previous = Some(self.public.clone());
         Ok(Self {
@@ -303,7 +305,8 @@ impl Tokens {
 
     /// Checks the signature and the times, but neither the audience nor the bound objects.
     ///
-    /// Only this cluster has the key, so a signed issuer is one that a server has or once had.
+    /// The issuer is not checked either. Only this cluster has the key, so the issuer in a validly
+    /// signed token is one that a server is or was configured with.
     pub fn verify(&self, token: &str, now: u64) -> Result<Claims, TokenError> {
         let is_named = |key: &&PublicKey| key_id_of(token.as_bytes()).as_ref() == Some(&key.kid);
         let previous = self.previous().filter(is_named);
@@ -405,7 +408,7 @@ mod tests {
         let second = first.successor(0).unwrap();
         let third = second.successor(0).unwrap();
         let tokens = [&first, &second, &third].map(|key| key.issue(&spec(700), 0).unwrap().token);
-        let accepted = |key: &Tokens| tokens.each_ref().map(|it| key.verify(it, 1).is_ok());
+        let accepted = |key: &Tokens| tokens.each_ref().map(|token| key.verify(token, 1).is_ok());
         assert_eq!(accepted(&second), [true, true, false]);
         assert_eq!(accepted(&third), [false, true, true]);
     }

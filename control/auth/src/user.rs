@@ -112,13 +112,13 @@ impl UserInfo {
             .filter(|n| !n.is_empty() && self.in_group(NODES))
     }
 
-    /// The node whose `service` this identity is.
+    /// If this user is the `service` of a node, that node's name.
     pub fn as_node_service(&self, service: NodeService) -> Option<&str> {
         let node = self.name.strip_prefix(service.group)?.strip_prefix(':')?;
         (!node.is_empty() && self.in_group(service.group)).then_some(node)
     }
 
-    /// (namespace, name) of the service account that this identity is.
+    /// If this user is a service account, its namespace and name.
     pub fn as_service_account(&self) -> Option<(&str, &str)> {
         self.name
             .strip_prefix(SERVICE_ACCOUNT_PREFIX)?
@@ -156,7 +156,7 @@ mod tests {
         assert_eq!(
             UserInfo::new("system:node:n1", &["dev"]).as_node(),
             None,
-            "the group decides too"
+            "a node must also be in system:nodes"
         );
         assert_eq!(UserInfo::new("system:node:", &[NODES]).as_node(), None);
         assert_eq!(

@@ -1,4 +1,5 @@
-//! A certificate's period of validity, and when a node renews it. Pure.
+//! A certificate's period of validity, and when a node renews the certificate. This module does no
+//! I/O.
 
 use crate::certificate::{LEAF_VALIDITY, parse_pem};
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -39,7 +40,8 @@ impl Validity {
         Some(validity)
     }
 
-    /// When a leaf certificate was signed.
+    /// When a leaf certificate was signed. `not_before` may be backdated to 1970, so in that case
+    /// the time is computed from the expiry.
     pub fn issued(&self) -> SystemTime {
         self.not_before.max(self.not_after - LEAF_VALIDITY)
     }
@@ -70,6 +72,7 @@ mod tests {
 
     #[test]
     fn renewal_is_due_between_seven_and_nine_tenths() {
+        // The times are in days. The certificate was issued on day 1000, and expires on day 1365.
         for (start, jitter, now, due) in [
             (0, 0, 1, false),
             (0, 0, 1255, false),
@@ -109,7 +112,10 @@ mod tests {
         ] {
             let issued = ca.issue(profile, day(1000), LEAF_VALIDITY).unwrap();
             let found = Validity::of_signed(&parse_pem(&issued.cert_pem), ours.cert_pem());
-            assert_eq!(found.map(|it| (it.not_before, it.issued())), expected);
+            assert_eq!(
+                found.map(|validity| (validity.not_before, validity.issued())),
+                expected
+            );
         }
     }
 }

@@ -3,6 +3,8 @@
 use super::*;
 use crate::token::{Bound, TokenSpec};
 
+/// A cluster with the service account `sa` and one pod. The fields are the pod's UID, which is
+/// empty if there is no pod, and its deletion timestamp.
 struct View(&'static str, Option<u64>);
 impl IdentityView for View {
     fn service_account_uid(&self, _: &str, name: &str) -> Option<String> {
@@ -81,11 +83,11 @@ fn certificates_name_users_and_foreign_ones_are_refused() {
         ("jane", Method::FrontProxy)
     );
     assert!(jane.user.in_group(AUTHENTICATED));
-    let mut unknown = HeaderMap::new();
-    unknown.insert("x-remote-user", "system:anonymous".parse().unwrap());
-    unknown.insert("x-remote-group", UNAUTHENTICATED.parse().unwrap());
-    let unknown = authenticator.authenticate(&unknown, &proxy, &view);
-    assert_eq!(unknown.unwrap().unwrap().user, UserInfo::anonymous());
+    let mut anonymous = HeaderMap::new();
+    anonymous.insert("x-remote-user", "system:anonymous".parse().unwrap());
+    anonymous.insert("x-remote-group", UNAUTHENTICATED.parse().unwrap());
+    let anonymous = authenticator.authenticate(&anonymous, &proxy, &view);
+    assert_eq!(anonymous.unwrap().unwrap().user, UserInfo::anonymous());
     assert_eq!(
         authenticator
             .authenticate(&headers, &admin, &view)
@@ -123,10 +125,10 @@ fn tokens_are_invalid_once_their_bound_object_is_deleted() {
         (View("other", None), false),
         (View("", None), false),
     ];
-    for (view, lives) in cases {
+    for (view, is_valid) in cases {
         assert_eq!(
             authenticator.authenticate(&headers, &[], &view).is_ok(),
-            lives,
+            is_valid,
             "{:?} {:?}",
             view.0,
             view.1
@@ -137,7 +139,7 @@ fn tokens_are_invalid_once_their_bound_object_is_deleted() {
             .authenticate_token(&token, &["vault".into()], &View("pu", None))
             .is_err()
     );
-    let (wrong, foreign) = (
+    let (wrong_uid, unknown_account) = (
         TokenSpec {
             uid: "old".into(),
             ..spec.clone()
@@ -147,7 +149,7 @@ fn tokens_are_invalid_once_their_bound_object_is_deleted() {
             ..spec
         },
     );
-    for bad in [wrong, foreign] {
+    for bad in [wrong_uid, unknown_account] {
         let token = authority.tokens().issue(&bad, now()).unwrap().token;
         assert!(
             authenticator
@@ -164,7 +166,7 @@ fn tokens_are_invalid_once_their_bound_object_is_deleted() {
 }
 
 #[test]
-fn tokens_outlive_a_change_of_the_issuer() {
+fn tokens_stay_valid_when_the_issuer_changes() {
     let authority = Arc::new(Authority::create("default").unwrap());
     let authenticator = Authenticator::new(authority.clone()).unwrap();
     let list = |text: &str| Vec::from_iter(text.split_whitespace().map(str::to_owned));
@@ -176,6 +178,9 @@ fn tokens_outlive_a_change_of_the_issuer() {
         authority.set_issuer(&config).unwrap();
         authority.replace(&authority.to_pem()).unwrap();
     };
+    // A token is requested for `audiences` while the configured issuers are `before`, and is used
+    // once they are `after`. `issuer` is its expected `iss` claim, and `accepted` the audiences for
+    // which the API server accepts it. Lists are separated by spaces.
     for (before, audiences, after, issuer, accepted) in [
         ("", "", "a", "default", Some("default")),
         ("a", "", "b", "a", Some("a")),

@@ -1,4 +1,6 @@
-//! A lineage is the current CA together with the certificates that rotations keep of its predecessors (docs/adr/029).
+//! A lineage is the current CA, together with the certificates of the CAs that it has replaced
+//! (docs/adr/029). A *rotation* replaces the CA and its key. A *renewal* gives the CA a new
+//! certificate for the same key.
 //!
 //! A new CA is cross-signed by the old one, and every certificate that it issues carries that cross-certificate. A
 //! client that still trusts only the old CA therefore accepts it. The reverse never holds: once the old CA is dropped,
@@ -17,7 +19,8 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-/// A client that never reloads its CA survives this many rotations. Verifiers limit the length of a chain.
+/// The most cross-certificates in a chain, because verifiers limit a chain's length. A client that
+/// never reloads its CA bundle keeps working for this many rotations.
 const CROSS_CERTIFICATES: usize = 3;
 
 /// The certificates that are kept of a CA's predecessors, in PEM. Their keys are never kept.
@@ -26,7 +29,8 @@ pub struct Predecessors {
     /// The previous CA, trusted until the rotation is finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trusted: Option<String>,
-    /// Each CA signed by its predecessor, the newest first. A renewed CA's earlier certificates follow them.
+    /// The certificate of each CA as signed by its predecessor, the newest first. After a renewal,
+    /// the CA's earlier self-signed certificates follow them.
     #[serde(default)]
     pub cross_certificates: Vec<String>,
 }
@@ -71,7 +75,8 @@ impl Lineage {
         Ok((ca, predecessors))
     }
 
-    /// A new certificate for this CA. The present one stays in every chain, since join tokens and absent nodes pin its hash.
+    /// Returns a new certificate for this CA. The present one stays in every chain, because join
+    /// tokens, and nodes that are offline now, recognize the CA by that certificate's hash.
     pub(super) fn renewed(
         &self,
         now: SystemTime,
@@ -79,7 +84,7 @@ impl Lineage {
         let mut predecessors = self.predecessors.clone();
         let chain = &mut predecessors.cross_certificates;
         chain.truncate(CROSS_CERTIFICATES - 1);
-        // Last, because OpenSSL stops at the first self-signed issuer.
+        // It comes last, because OpenSSL stops building a chain at the first self-signed issuer.
         chain.push(self.ca.cert_pem().to_owned());
         Ok((self.ca.renewed(now)?, predecessors))
     }
@@ -121,14 +126,15 @@ mod tests {
     use crate::authority::DEFAULT_ISSUER;
 
     #[test]
-    fn who_accepts_whom_during_a_rotation() {
+    fn old_certificates_are_accepted_until_the_rotation_is_finished() {
         let load = |pem| Authority::load(&pem, DEFAULT_ISSUER).unwrap();
         let before = Authority::create(DEFAULT_ISSUER).unwrap();
         let during = load(before.rotated().unwrap());
         let after = load(during.to_pem().finished());
         let later = load(load(after.rotated().unwrap()).to_pem().finished());
         let stages = [&before, &during, &after, &later];
-        // A row for each verifier, a column for each issuer.
+        // Whether the verifier at one stage (the row) accepts a certificate that was issued at
+        // another (the column).
         let expected = [
             [true, true, true, true],
             [true, true, true, true],
@@ -148,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_never_rotated_stores_the_first_format() {
+    fn a_cluster_that_never_rotated_stores_no_rotation_fields() {
         let pem = Authority::create(DEFAULT_ISSUER).unwrap().to_pem();
         let stored = serde_json::to_value(pem).unwrap();
         assert_eq!(stored.as_object().unwrap().len(), 5);

@@ -28,7 +28,8 @@ pub struct Approved<'a> {
     pub ips: &'a [IpAddr],
     pub emails: &'a [String],
     pub uris: &'a [String],
-    /// A serving certificate; otherwise a client certificate. Never both.
+    /// Whether this is a serving certificate. Otherwise it is a client certificate. It is never
+    /// both.
     pub serves: bool,
     pub key_encipherment: bool,
 }
@@ -138,6 +139,7 @@ mod tests {
 
     #[test]
     fn the_certificate_has_every_group_and_does_not_outlive_the_ca() {
+        // Encodes one attribute of a subject. The OID 2.5.4.10 is O, and 2.5.4.3 is CN.
         let attribute = |oid: u8, text: &str| {
             let pair = encoded(
                 SEQUENCE,

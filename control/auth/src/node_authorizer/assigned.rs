@@ -14,7 +14,8 @@ pub(super) const EVERY_VERB: &[&str] = &[
     "watch",
 ];
 
-/// Allows `verbs` on the node's own objects. Admission checks the `spec.nodeName` of a new object.
+/// Allows `verbs` on the node's own objects. For a create, it is NodeRestriction admission that
+/// checks the `spec.nodeName` of the new object.
 pub(super) fn check(
     request: &Attributes<'_>,
     node: &str,

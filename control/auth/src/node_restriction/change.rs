@@ -22,7 +22,7 @@ pub struct Change<'a> {
     pub namespace: &'a str,
     pub name: &'a str,
     pub object: Option<&'a dyn Any>,
-    /// For an eviction or a pod's deletion: the pod.
+    /// The stored object. For an eviction, it is the pod.
     pub old: Option<&'a dyn Any>,
 }
 

@@ -1,4 +1,5 @@
-//! A node reports the progress of a resize in a claim's status, and changes nothing else of it.
+//! NodeRestriction for PersistentVolumeClaims: a node may report the progress of a resize in the
+//! status, and may change nothing else.
 
 use super::change::{Operation, Request};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;

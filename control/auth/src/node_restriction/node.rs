@@ -1,4 +1,5 @@
-//! A node registers and updates its own Node, but cannot attract pods through taints or reserved labels.
+//! NodeRestriction for Nodes: a node registers and updates its own Node. It may not change its
+//! taints or set reserved labels, with which it could attract pods that are not meant for it.
 
 use super::change::{Operation, Request};
 use caravel_api::Selector;

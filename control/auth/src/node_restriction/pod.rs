@@ -1,4 +1,5 @@
-//! A node creates only mirror pods that reference no API object, and updates, evicts and deletes only its own pods.
+//! NodeRestriction for pods: a node creates only mirror pods that reference no API object, and
+//! updates, evicts and deletes only its own pods.
 
 use super::change::{Operation, Request};
 use crate::node_authorizer::{MIRROR, config_map_names, is_mirror, secret_names};
@@ -11,7 +12,7 @@ const LOCAL_VOLUMES: &str = "awsElasticBlockStore azureDisk cephfs cinder downwa
 
 pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {
     let node = request.node;
-    let own = |verb: &str| match node_of(request.old()?) == node {
+    let require_own_pod = |verb: &str| match node_of(request.old()?) == node {
         true => Ok(()),
         false => Err(format!(
             "node {node:?} can only {verb} pods with spec.nodeName set to itself"
@@ -19,16 +20,16 @@ pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {
     };
     match (request.change.subresource, request.change.operation) {
         ("", Operation::Create) => create(request, request.object()?),
-        ("", Operation::Delete) => own("delete"),
+        ("", Operation::Delete) => require_own_pod("delete"),
         ("", Operation::Update) => Err(format!(
             "{}, node {node:?} can only create and delete mirror pods",
             request.unexpected_operation()
         )),
         ("status", Operation::Update) => {
-            own("update pod status for")?;
+            require_own_pod("update pod status for")?;
             status(node, request.old()?, request.object()?)
         }
-        ("eviction", Operation::Create) => own("evict"),
+        ("eviction", Operation::Create) => require_own_pod("evict"),
         ("status" | "eviction", _) => Err(request.unexpected_operation()),
         (other, _) => Err(format!(
             "unexpected pod subresource {other:?}, only 'status' and 'eviction' are allowed"
@@ -66,7 +67,7 @@ fn status(node: &str, old: &Pod, new: &Pod) -> Result<(), String> {
 
 fn create(request: &Request<'_>, pod: &Pod) -> Result<(), String> {
     let node = request.node;
-    let only = |what: &str| {
+    let refuse_without = |what: &str| {
         Err(format!(
             "node {node:?} can only create pods with {what} set to itself"
         ))
@@ -77,15 +78,15 @@ fn create(request: &Request<'_>, pod: &Pod) -> Result<(), String> {
         ));
     }
     if node_of(pod) != node {
-        return only("spec.nodeName");
+        return refuse_without("spec.nodeName");
     }
     let owner = match pod.metadata.owner_references.as_deref().unwrap_or_default() {
-        [_, _, ..] => return only("a single owner reference"),
+        [_, _, ..] => return refuse_without("a single owner reference"),
         [owner] if owner.api_version == "v1" && owner.kind == "Node" && owner.name == node => owner,
-        _ => return only("an owner reference"),
+        _ => return refuse_without("an owner reference"),
     };
     if owner.controller != Some(true) {
-        return only("a controller owner reference");
+        return refuse_without("a controller owner reference");
     }
     if owner.block_owner_deletion == Some(true) {
         return Err(format!(

@@ -1,4 +1,5 @@
-//! A node requests a certificate only for a pod that runs on it and mounts one from that signer.
+//! NodeRestriction for PodCertificateRequests: a node may request a certificate only for a pod that
+//! runs on it, and only from a signer that one of the pod's volumes names.
 
 use super::change::{Operation, Request};
 use crate::node_authorizer::is_mirror;

@@ -1,4 +1,5 @@
-//! Tests what the node `n1` may write, with a table of cases for each rule.
+//! Tests what NodeRestriction admission lets the node `n1` write, with a table of cases for each
+//! rule.
 
 use super::node::may_label;
 use super::*;
@@ -60,7 +61,7 @@ impl RbacView for View {
 }
 
 #[test]
-fn tokens_a_node_may_ask_for() {
+fn tokens_a_node_may_request() {
     let view = View(object(json!({
         "metadata": {"name": "p", "namespace": "ns", "uid": "u"},
         "spec": {"nodeName": "n1", "containers": [], "volumes": [{"name": "v", "projected": {"sources": [
@@ -205,7 +206,7 @@ fn csr(signer: &str, name: &str) -> Value {
 
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
-fn each_row_admits_and_refuses() {
+fn each_rule_admits_and_refuses() {
     use Operation::{Create, Delete, Update};
     let volume = |volume: Value| json!({"/spec/volumes": [volume]});
     let projected =
@@ -214,7 +215,9 @@ fn each_row_admits_and_refuses() {
         |field: &str, value: Value| json!({format!("/metadata/ownerReferences/0/{field}"): value});
     let (same, foreign) = (json!({}), json!({"/spec/nodeName": "n2"}));
     let serving = "kubernetes.io/kubelet-serving";
-    // Operation, path below the namespace, edits, and a part of the refusal. For a deletion or a foreign object, the old one is edited.
+    // The columns: the operation, `NAMESPACE/RESOURCE/NAME[/SUBRESOURCE]`, the edits to the new
+    // object, and a part of the expected error, which is empty if the write is admitted. The edit
+    // `foreign` assigns the object to another node, and also applies to the old object.
     #[rustfmt::skip]
     let cases = [
         (Create, "ns/pods/p", same.clone(), ""),
@@ -288,13 +291,13 @@ fn each_row_admits_and_refuses() {
         (Create, "ns/podcertificaterequests/r", same.clone(), "unexpected type"),
     ];
     let view = View(Arc::default());
-    let mut refusing = std::collections::BTreeSet::new();
+    let mut resources_with_refusal = std::collections::BTreeSet::new();
     for (operation, path, edits, refusal) in cases {
         let parts: Vec<&str> = path.split('/').collect();
         let resource = parts[1];
         let new = sample(resource, &edits);
         let old = sample(resource, if edits == foreign { &foreign } else { &same });
-        let judge = |user: &UserInfo| {
+        let error_for = |user: &UserInfo| {
             let change = Change {
                 user,
                 operation,
@@ -310,19 +313,19 @@ fn each_row_admits_and_refuses() {
                 .err()
                 .map_or_default(|denied| denied.0)
         };
-        let why = judge(&UserInfo::node("n1"));
+        let why = error_for(&UserInfo::node("n1"));
         assert!(
             why.contains(refusal) && why.is_empty() == refusal.is_empty(),
             "{operation:?} {path} {edits}: {why:?}"
         );
-        assert_eq!(judge(&UserInfo::new("jane", &[])), "");
-        assert!(judge(&UserInfo::node("")).contains("could not determine node"));
-        refusing.extend((!why.is_empty()).then_some(resource));
+        assert_eq!(error_for(&UserInfo::new("jane", &[])), "");
+        assert!(error_for(&UserInfo::node("")).contains("could not determine node"));
+        resources_with_refusal.extend((!why.is_empty()).then_some(resource));
     }
     assert_eq!(
-        refusing.len(),
+        resources_with_refusal.len(),
         RULES.len(),
-        "a row has no case that it refuses"
+        "a rule has no case that it refuses"
     );
 }
 

@@ -1,4 +1,5 @@
-//! A node gets service account tokens only for its own pods, bound to them.
+//! NodeRestriction for TokenRequests: a node may request a service account token only if the token
+//! is bound to one of its own pods.
 
 use super::change::{Change, Operation, Request, View};
 use crate::attributes::Attributes;

@@ -1,6 +1,9 @@
-//! One ClusterRole per built-in controller, `system:controller:<name>`, bound to `kube-system/<name>`.
+//! One ClusterRole per built-in controller, `system:controller:<name>`, bound to the service
+//! account `kube-system/<name>`, as which the controller acts. Follows upstream's
+//! `bootstrappolicy/controller_policy.go`.
 //!
-//! Upstream's `bootstrappolicy/controller_policy.go`; the controllers of a Caravel server act under these identities.
+//! A rule is (verbs, API groups, resources). The verb `R` stands for get, list and watch, and a
+//! word in brackets is a resource name.
 
 use super::table::{EVENTS, RuleSpec, cluster_binding, cluster_role};
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding};

@@ -1,4 +1,5 @@
-//! The roles and bindings that `kubeadm join` needs, under kubeadm's names. They are not part of the default policy (ADR 107).
+//! The roles and bindings that `kubeadm join` needs, under kubeadm's names. They are not part of
+//! the default policy, and are only created once a bootstrap token for kubeadm exists (ADR 107).
 
 use super::Bootstrap;
 use super::table::{binding, cluster_binding, cluster_role, role};
@@ -9,12 +10,13 @@ const REQUESTS: &str = "system:certificates.k8s.io:certificatesigningrequests";
 pub fn policy() -> Bootstrap {
     let tokens = format!("group:{KUBEADM_GROUP}");
     let nodes = "group:system:nodes";
-    let both = format!("{tokens} {nodes}");
+    let tokens_and_nodes = format!("{tokens} {nodes}");
+    // The Roles that allow reading one ConfigMap: namespace, name, the ConfigMap, and subjects.
     #[rustfmt::skip] // a table
     let readers = [
         ("kube-public", "kubeadm:bootstrap-signer-clusterinfo", "configmaps [cluster-info]", "user:system:anonymous"),
-        ("kube-system", "kubeadm:nodes-kubeadm-config", "configmaps [kubeadm-config]", both.as_str()),
-        ("kube-system", "kubeadm:kubelet-config", "configmaps [kubelet-config]", both.as_str()),
+        ("kube-system", "kubeadm:nodes-kubeadm-config", "configmaps [kubeadm-config]", tokens_and_nodes.as_str()),
+        ("kube-system", "kubeadm:kubelet-config", "configmaps [kubelet-config]", tokens_and_nodes.as_str()),
     ];
     #[rustfmt::skip] // a table
     let cluster_role_bindings = vec![

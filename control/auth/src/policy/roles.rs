@@ -1,8 +1,13 @@
 //! The default roles for people, nodes and components, and their bindings.
 //!
-//! Upstream's `bootstrappolicy/policy.go` and `namespace_policy.go`, with Caravel's own at the end of each table:
-//! a node here is also its kube-proxy, so nodes have `system:node-proxier` and `caravel:node`. A node's DNS server and
-//! Ingress proxy have narrower roles of their own.
+//! The tables follow upstream's `bootstrappolicy/policy.go` and `namespace_policy.go`, with
+//! Caravel's own entries at the end of each. A Caravel node also does the work of kube-proxy, so
+//! nodes have `system:node-proxier` and `caravel:node`. A node's DNS server and Ingress proxy have
+//! narrower roles of their own.
+//!
+//! A rule is (verbs, API groups, resources). The verb `R` stands for get, list and watch, and `W`
+//! for all verbs that write. A word in brackets is a resource name. With the group `url`, the
+//! resources are non-resource URLs.
 
 use super::Bootstrap;
 use super::table::{
@@ -163,6 +168,7 @@ const LEADER_LOCKS: RuleSpec = (
     "leases leasecandidates",
 );
 
+/// (namespace, name, rules)
 #[rustfmt::skip] // a table
 const NAMESPACED: &[(&str, &str, &[RuleSpec])] = &[
     ("kube-system", "extension-apiserver-authentication-reader", &[(READ, "core", "configmaps [extension-apiserver-authentication]")]),
@@ -177,6 +183,7 @@ const NAMESPACED: &[(&str, &str, &[RuleSpec])] = &[
     ("kube-system", "caravel:ingress-proxy", &[("list watch", "core", "configmaps")]),
 ];
 
+/// (namespace, name of the binding, name of the role, subjects)
 #[rustfmt::skip] // a table
 const NAMESPACED_BINDINGS: &[(&str, &str, &str, &str)] = &[
     ("kube-system", "system::extension-apiserver-authentication-reader", "extension-apiserver-authentication-reader", "user:system:kube-controller-manager user:system:kube-scheduler"),

@@ -11,9 +11,10 @@ use k8s_openapi::api::rbac::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use std::collections::BTreeMap;
 
-/// (verbs, API groups, resources), each a list of words. Verb `R` is get, list, watch; `W` create, delete,
-/// deletecollection, patch, update. Group `core` is "". A resource in brackets is a resource name.
-/// With group `url` the resources are paths.
+/// A rule as (verbs, API groups, resources), each a list of words. The verb `R` stands for get,
+/// list and watch, and `W` for create, delete, deletecollection, patch and update. The group `core`
+/// stands for "". A resource in brackets is a resource name. With the group `url`, the resources
+/// are non-resource URLs.
 pub(crate) type RuleSpec = (&'static str, &'static str, &'static str);
 
 pub(crate) const READ: &str = "R";

@@ -1,4 +1,5 @@
-//! ES256 for `jsonwebtoken`, by `ring`, which TLS uses already. The crate's own providers would add a second set of crypto libraries.
+//! Implements ES256 for `jsonwebtoken` with `ring`, which TLS uses already. The providers that come
+//! with `jsonwebtoken` would add a second set of crypto libraries.
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::{ErrorKind, Result};

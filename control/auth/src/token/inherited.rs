@@ -1,4 +1,5 @@
-//! Reads the service account tokens that a migrated cluster's predecessor has signed (ADR 103).
+//! Reads the service account tokens that were signed by the cluster that this one was migrated from
+//! (ADR 103).
 
 use super::{Claims, MAX_TTL, ObjectRef, PrivateClaims};
 use crate::inherited::Inherited;
@@ -19,7 +20,8 @@ struct LegacyClaims {
     account_uid: String,
 }
 
-/// A token from a Secret names no audience, and gets `audiences`.
+/// The claims of `token`, if a key of the old cluster has signed it. A long-lived token from a
+/// Secret names no audience, so it is given `audiences`.
 pub(super) fn claims(old: &Inherited, token: &str, audiences: &[String]) -> Option<Claims> {
     let payload = old.payload(token)?;
     let Some(secret_uid) = old.secret_uid(token) else {

@@ -7,7 +7,8 @@ use jsonwebtoken::{Algorithm, DecodingKey};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-/// An annotation of the cluster's ClusterTrustBundle, once the key was rotated. Nodes renew their pods' tokens when it changes.
+/// An annotation with the ID of the signing key. It is set on the cluster's ClusterTrustBundle once
+/// the key has been rotated. Nodes renew their pods' tokens when it changes.
 pub const KEY_ID: &str = "caravel.io/token-key-id";
 
 /// A P-256 key, in the fields of a JWK.
@@ -19,7 +20,7 @@ pub struct PublicKey {
 }
 
 impl PublicKey {
-    /// From an uncompressed point: 4, x, y.
+    /// Parses an uncompressed point: the byte 4, then x, then y.
     pub(super) fn new(point: &[u8]) -> Result<Self, TokenError> {
         if point.len() != 65 {
             return Err(TokenError::Key("not a P-256 key".into()));
@@ -40,9 +41,9 @@ impl PublicKey {
 /// The last rotation of the signing key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRotation {
-    /// Unix time.
+    /// When the rotation started, in Unix time.
     pub started: i64,
-    /// Verifies tokens until the rotation is finished.
+    /// The previous key, which verifies tokens until the rotation is finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous: Option<PublicKey>,
 }

@@ -7,11 +7,12 @@ use std::sync::{Mutex, PoisonError};
 
 use sha2::{Digest as _, Sha256};
 
-/// A full cache is emptied.
+/// The most entries. A full cache is emptied.
 const MAX_ENTRIES: usize = 1024;
+/// The length in bytes above which a token is not cached.
 const MAX_TOKEN: usize = 2 << 10;
 
-/// Claims by digest, so that no credential stays in memory.
+/// The claims of verified tokens. The key is a digest, so that no token stays in memory.
 pub(super) struct Verified<C>(Mutex<BTreeMap<[u8; 32], C>>);
 
 impl<C: Clone> Verified<C> {
@@ -56,6 +57,8 @@ mod tests {
     fn only_an_accepted_token_is_remembered_and_only_for_its_key() {
         let cache = Verified::new();
         let long = "x".repeat(MAX_TOKEN + 1);
+        // The cases run in order on one cache. `verdict` is what verification returns if it is
+        // called, so `expected` differs from it on a cache hit.
         for (key, token, verdict, expected) in [
             ("old", "a", Err(()), Err(())),
             ("old", "a", Ok(1), Ok(1)),
