@@ -51,6 +51,8 @@ mod tests {
         for (allowed, name, host, refusal) in [
             (&none, "net.ipv4.tcp_syncookies", "", None),
             (&none, "net/ipv4/tcp_syncookies", "", None),
+            (&none, "net.ipv4.tcp_slow_start_after_idle", "", None),
+            (&none, "net.ipv4.tcp_notsent_lowat", "", None),
             (
                 &none,
                 "net.ipv4.tcp_syncookies",

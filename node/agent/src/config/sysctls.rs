@@ -17,6 +17,8 @@ const SAFE: &[&str] = &[
     "net.ipv4.tcp_keepalive_probes",
     "net.ipv4.tcp_rmem",
     "net.ipv4.tcp_wmem",
+    "net.ipv4.tcp_slow_start_after_idle",
+    "net.ipv4.tcp_notsent_lowat",
 ];
 
 /// Name prefixes, each with the namespace that its sysctls belong to. `kernel.sem` is a whole name.
