@@ -327,10 +327,17 @@ fn ignore_not_found(result: Result<Bytes, ApiError>) -> Result<(), ApiError> {
     }
 }
 
-/// Rebuilds the error from the status code and the body of a failed response.
+/// Rebuilds the error from the status code and the body of a failed response. An aggregated API
+/// server may send a body that is not a Status. Its code must then be kept, because callers take a
+/// 404 to mean that there are no objects.
 fn error_from_response(code: u16, body: &[u8]) -> ApiError {
-    let Ok(status) = serde_json::from_slice::<Status>(body) else {
-        return ApiError::no_such_resource();
+    let status = match serde_json::from_slice::<Status>(body) {
+        Ok(status) => status,
+        Err(_) if code == 404 => return ApiError::no_such_resource(),
+        Err(_) => Status {
+            message: Some(format!("the server responded with status {code}")),
+            ..Status::default()
+        },
     };
     let reason = match code {
         400 => "BadRequest",
@@ -347,4 +354,18 @@ fn error_from_response(code: u16, body: &[u8]) -> ApiError {
     let mut error = ApiError::new(code, reason, status.message.unwrap_or_default());
     error.details = status.details.map(Box::new);
     error
+}
+
+#[cfg(test)]
+mod tests {
+    use super::error_from_response;
+
+    #[test]
+    fn an_error_in_plain_text_keeps_its_code() {
+        for code in [403, 404, 500, 503] {
+            let error = error_from_response(code, b"plain text");
+            assert_eq!(error.code, code);
+            assert_eq!(error.is_no_such_resource(), code == 404);
+        }
+    }
 }
