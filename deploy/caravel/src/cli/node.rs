@@ -42,8 +42,8 @@ pub struct NodeSettings {
     /// Name of this node. Default: the hostname at the first start.
     #[arg(long, env = "CARAVEL_NODE_NAME", value_parser = |name: &str| anyhow::Ok(name.to_ascii_lowercase()))]
     pub node_name: Option<String>,
-    /// IP address at which other machines reach this node, or one of each IP family. Default: that of the interface with the default
-    /// route.
+    /// IP address at which other machines reach this node, or one of each IP family. Default: the address from which it reaches its
+    /// server, or else that of the default route.
     #[arg(long, env = "CARAVEL_NODE_IP", value_delimiter = ',', action = ArgAction::Set)]
     pub node_ip: Vec<IpAddr>,
     /// Public IP address of this node, or one of each IP family. LoadBalancer Services and Ingresses are published at it.
