@@ -3,8 +3,7 @@
 //! Such a write is *tolerated*: refusing it now would break manifests that work today. A missing
 //! check is therefore added here instead of to the kind's validation, unless the write is a
 //! security hole or loses data. The checks see the object as it was sent, before the defaults
-//! replace an empty string and the strategy resets a field. `docs/reference/differences.md` lists
-//! them.
+//! replace an empty string and the strategy resets a field.
 
 mod admission;
 mod network;

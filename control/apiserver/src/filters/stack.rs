@@ -1,6 +1,6 @@
 //! The handler chain that every request passes through. [`run`] lists the filters in order.
 //!
-//! No filter may hold a request past its deadline. Upstream: apiserver/pkg/server/config.go
+//! No filter may hold a request without a time limit. Upstream: apiserver/pkg/server/config.go
 //! (`DefaultBuildHandlerChain`).
 
 use crate::authentication::sign_in;
