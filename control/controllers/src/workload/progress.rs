@@ -109,7 +109,7 @@ fn calculate(rollout: &Rollout<'_>, context: &ReconcileContext<'_>) -> Deploymen
             .sets
             .iter()
             .map(|set| field(&set.object))
-            .sum::<i32>()
+            .fold(0, i32::saturating_add)
     };
     let available = sum(&scaling::available);
     let ready = sum(&|set| {
