@@ -1,4 +1,8 @@
-//! The [`Enforcer`], which stops pods at their deadlines even if the daemon is dead or frozen.
+//! The [`Enforcer`] trait. A *fenced* pod has opted in to run only while its node keeps renewing
+//! its Lease. Each renewal moves the pod's deadline. The enforcer stops the pod if that deadline
+//! passes, even if the node's daemon is dead or frozen.
+//!
+//! An enforcer can also use a watchdog device, which resets the machine if a pod cannot be stopped.
 
 #[cfg(feature = "test-hooks")]
 pub(crate) mod fake;
@@ -29,7 +33,8 @@ pub trait Enforcer: Send + Sync {
     /// a watchdog.
     async fn ensure(&self) -> Result<Duration, EnforcerError>;
 
-    /// Returns a warning if the armed watchdog lacks a guarantee.
+    /// Returns a warning if the watchdog is armed, but would not reset the machine when the
+    /// enforcer is killed.
     fn warning(&self) -> Option<String> {
         None
     }

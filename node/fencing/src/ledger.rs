@@ -1,9 +1,17 @@
-//! The fenced pods of this node. Each pod's *actor* (the task that runs its containers) reads its
-//! [`Permit`] here, and the Lease's renewer extends the deadlines.
+//! The ledger, which tracks the fenced pods of this node. A *fenced* pod has opted in to run only
+//! while its node keeps renewing its Lease.
+//!
+//! Each renewal *lists* the fenced pods in an annotation of the Lease, and moves their deadlines.
+//! If a deadline passes, an *enforcer*, which is a process outside the daemon, kills the pod. A
+//! pod's *term* is the state of its deadline: valid, expired, or stopped by an enforcer. Each pod's
+//! *actor* (the task that runs its containers) reads its [`Permit`] here.
 //!
 //! A pod gets a deadline and a record on disk before any renewal lists it. It keeps both until it
-//! has released its volumes, or a renewal has unlisted it. No reboot, stale cache or lost response
-//! can therefore let a listed pod run without a deadline.
+//! has released its volumes, or until it has opted out and a renewal no longer lists it. No reboot,
+//! stale cache or lost response can therefore let a listed pod run without a deadline.
+//!
+//! After a renewal, a new or stopped pod is read from the API server, to confirm that it still
+//! belongs to this node. A pod's permit changes as follows:
 //!
 //! ```text
 //! the pod opts in                               Unconfirmed
@@ -42,10 +50,14 @@ pub enum Permit {
     #[default]
     NotFenced,
     Granted,
-    /// Running containers may continue, but none may start.
+    /// The pod is not yet confirmed to belong to this node. Running containers may continue, but
+    /// none may start.
     Unconfirmed,
-    /// An enforcer is stopping the pod. Unmounting its volumes now would flush their writes.
+    /// The deadline has passed, and an enforcer is stopping the pod. Its volumes must not be
+    /// unmounted yet, because that would flush pending writes to a volume that another node may be
+    /// using.
     Expired,
+    /// An enforcer has killed the pod, and has discarded its pending writes.
     Stopped,
 }
 
@@ -69,17 +81,21 @@ struct Entry {
 enum Actor {
     Absent,
     Active,
-    /// The actor has seen that the pod is stopped, and has no earlier container start in flight.
+    /// The actor has seen that the pod is stopped, and no container start is still in progress.
+    /// Only then may the pod get a new deadline.
     Waiting,
 }
 
 pub struct Ledger {
     settings: Settings,
+    /// The directory of the pods' records.
     records: PathBuf,
     deadlines: Deadlines,
+    /// The fenced pods, by UID.
     entries: Mutex<BTreeMap<String, Entry>>,
     /// Updated after each renewal attempt, with the error if it failed.
     attempts: watch::Sender<Option<String>>,
+    /// Notified when a pod cannot start until the next renewal, so that the Lease is renewed early.
     urgent: Notify,
 }
 
@@ -98,7 +114,8 @@ impl Ledger {
             .filter(|file| !files::is_temporary(file.file_name()))
         {
             let uid = file.file_name().to_string_lossy().into_owned();
-            // If the record is damaged, the pod's actor supplies the name.
+            // If the record is damaged, a placeholder name is used until the pod's actor calls
+            // `follow`.
             let text = std::fs::read_to_string(file.path()).unwrap_or_default();
             let (namespace, name) = text.split_once('/').unwrap_or(("default", &uid));
             if deadlines.term(&uid).is_none() {
@@ -152,6 +169,7 @@ impl Ledger {
         Ok(())
     }
 
+    /// Gives the pod its first deadline, and then writes its record.
     fn record(&self, uid: &str, name: &ObjectName) -> io::Result<()> {
         self.deadlines.grant(uid, self.settings.deadline(now()))?;
         std::fs::create_dir_all(&self.records)
@@ -160,8 +178,8 @@ impl Ledger {
             .inspect_err(|_| _ = self.deadlines.remove(uid))
     }
 
-    /// Returns the pod's permit. `runs` is whether its actor knows of a running or starting
-    /// container.
+    /// Returns the pod's permit. It is called by the pod's actor, and also records the actor's
+    /// state. `runs` is whether the actor knows of a running or starting container.
     pub fn permit(&self, uid: &str, runs: bool) -> Permit {
         let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(uid) else {

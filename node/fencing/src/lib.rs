@@ -1,9 +1,11 @@
-//! The node's half of fencing: a pod that opts in runs only while the node renews its Lease (ADR 90).
+//! The node's half of fencing. A *fenced* pod has opted in to run only while its node keeps
+//! renewing its Lease. If the node becomes unreachable, the pod is therefore known to have stopped,
+//! and can safely run on another node (ADR 90).
 //!
-//! The daemon's [`Ledger`] turns each renewal into a *deadline* for each fenced pod. A pod's *term*
-//! is valid until its deadline. An [`Enforcer`] outside the daemon then stops the pod. The leader
-//! waits longer than that before it *revokes* the pod, which frees its volumes for another node.
-//! With the default settings:
+//! The daemon's [`Ledger`] turns each renewal into a *deadline* for each fenced pod. If the
+//! deadline passes, an [`Enforcer`] outside the daemon stops the pod. The control plane's leader
+//! waits longer than that before it *revokes* the pod, which deletes it and frees its volumes for
+//! another node. With the default settings:
 //!
 //! ```text
 //!  0.0 s   the node sends its last successful renewal

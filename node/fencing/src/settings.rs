@@ -1,4 +1,8 @@
 //! A node's fencing settings, and the durations that are derived from them.
+//!
+//! A *fenced* pod has opted in to run only while its node keeps renewing its Lease. Each renewal
+//! gives it a *deadline*, at which an *enforcer* process kills it. The control plane's leader waits
+//! longer than that before it lets the pod run elsewhere.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,10 +13,12 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
 pub struct Settings {
+    /// How long fenced pods may run after a renewal.
     pub lease: Duration,
     /// The time allowed for killing processes and aborting mounts. It is also the timeout that is
     /// requested from the watchdog.
     pub margin: Duration,
+    /// The watchdog device, which resets the machine if a pod cannot be killed.
     pub watchdog: Option<PathBuf>,
 }
 
@@ -32,9 +38,10 @@ impl Settings {
         self.lease / 8
     }
 
-    /// The timeout of a renewal after `failures` consecutive failures. The first is short, to move
-    /// on from a dead server, and later ones allow for a slow server. If no time is `left` on any
-    /// deadline, only the node's heartbeat is at stake, and the usual timeout applies.
+    /// The timeout of a renewal after `failures` consecutive failures. The first attempt's timeout
+    /// is short, to move on from a dead server, and later ones allow for a slow server. `left` is
+    /// the time until the latest deadline of any pod. If it is zero, no running pod depends on this
+    /// renewal, and the usual request timeout applies.
     pub fn timeout(&self, failures: u32, left: Duration) -> Duration {
         if left.is_zero() {
             return MAX_TIMEOUT;
@@ -42,12 +49,14 @@ impl Settings {
         MAX_TIMEOUT.min(self.lease / if failures == 0 { 5 } else { 3 })
     }
 
+    /// The deadline that results from a renewal that is sent at `sent_after` or later.
     pub(crate) fn deadline(&self, sent_after: Duration) -> Duration {
         sent_after + self.lease.saturating_sub(LEAD)
     }
 
-    /// The seconds that the leader must wait. `left` is the longest remaining term, which may have
-    /// been granted with a longer lease before a restart.
+    /// The seconds that the leader must wait after a renewal. `left` is the time until the latest
+    /// deadline of any pod. It can exceed `lease` if the daemon was restarted with a shorter
+    /// setting. `watchdog` is the watchdog's timeout.
     pub(crate) fn wait(&self, left: Duration, watchdog: Duration) -> u32 {
         let wait = self.lease.max(left + LEAD) + self.margin + watchdog;
         u32::try_from(wait.as_millis().div_ceil(1000)).unwrap_or(u32::MAX)
@@ -59,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_hurried_only_while_a_term_runs() {
+    fn the_timeout_is_short_only_while_a_deadline_is_pending() {
         for (failures, left, expected) in [(0, 12, 3), (1, 9, 5), (4, 0, 10)] {
             let timeout = Settings::default().timeout(failures, Duration::from_secs(left));
             assert_eq!(timeout.as_secs(), expected);
@@ -67,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_waits_for_the_longest_term_the_margin_and_the_watchdog() {
+    fn the_leader_waits_for_the_latest_deadline_the_margin_and_the_watchdog() {
         let seconds = Duration::from_secs;
         for (left, watchdog, expected) in [(0, 0, 20), (14, 0, 20), (14, 5, 25), (50, 0, 56)] {
             let wait = Settings::default().wait(seconds(left), seconds(watchdog));

@@ -1,5 +1,8 @@
-//! An enforcer for the fake runtime. It runs no task, so its owner must call `enforce`.
-//! `deploy/caravel/tests/runtime_suite.rs` runs the same tests on it and on the real one.
+//! A fake enforcer, for tests with the fake container runtime. An enforcer kills a *fenced* pod,
+//! which is one that may run only while its node renews its Lease, when the pod's deadline passes.
+//!
+//! The fake runs no task, so the test must call `enforce`. `deploy/caravel/tests/runtime_suite.rs`
+//! runs the same tests on it and on the real enforcer.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -48,21 +51,26 @@ impl FakeEnforcer {
         due.min()
     }
 
+    /// Kills the pods whose deadline has passed.
     pub fn enforce(&self) {
         for (uid, term) in self.terms() {
             if let Term::Expired(deadline) = term {
                 self.runtime.kill_pod(&uid);
-                // The next call tries again.
+                // Cut the pod off from its network file systems, and then record that it has
+                // stopped. If either fails, the next call tries again.
                 _ = caravel_volumes::shared::abort(&self.pods_dir.join(&uid), &*self.mounter)
                     .and_then(|()| self.deadlines.confirm_stop(&uid, deadline));
             }
         }
     }
 
+    /// Simulates a reboot of the machine, which stops the enforcer.
     pub fn reboot(&self) {
         self.dismiss();
     }
 
+    /// Returns the UID of each fenced pod with the state of its deadline, or nothing while the
+    /// enforcer is not running.
     fn terms(&self) -> Vec<(String, Term)> {
         if !self.is_running.load(Relaxed) {
             return Vec::new();

@@ -1,5 +1,10 @@
-//! Keeps two enforcer processes running, so that deadlines are still enforced while one is dead,
-//! frozen or being upgraded. Only the first feeds the watchdog.
+//! Keeps two enforcer processes running. An *enforcer* is a process outside the daemon that kills a
+//! fenced pod at its deadline, if the node has not renewed its Lease by then. With two, deadlines
+//! are still enforced while one is dead, frozen or being upgraded. Only the first feeds the
+//! watchdog device.
+//!
+//! Each process is configured by an *order* file, which the daemon writes, and exits when that file
+//! changes or is removed. It writes a status file as its heartbeat.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -56,19 +61,21 @@ impl Enforcer for Pair {
 
     fn dismiss(&self) {
         for order in self.orders() {
-            // The file usually does not exist.
+            // Removing the order makes its process exit. Errors are ignored, because the file
+            // usually does not exist.
             _ = std::fs::remove_file(order);
         }
     }
 }
 
 impl Pair {
+    /// The paths of the two processes' order files.
     fn orders(&self) -> [PathBuf; 2] {
         ["fencing/first.order", "fencing/second.order"].map(|name| self.node.run_dir.join(name))
     }
 
-    /// Makes sure that a healthy enforcer runs with the current order at `path`. Returns its
-    /// watchdog's timeout.
+    /// Makes sure that a healthy enforcer runs with an up-to-date order file at `path`. `device` is
+    /// the watchdog that it should arm. Returns that watchdog's timeout.
     async fn ensure_process(
         &self,
         path: &Path,
@@ -97,6 +104,7 @@ impl Pair {
         status.watchdog.map_err(EnforcerError::Watchdog)
     }
 
+    /// Writes a new order, waits for the `old` process to exit, and starts a new one.
     async fn replace(
         &self,
         path: &Path,

@@ -1,5 +1,10 @@
-//! `caravel fence-enforcer`: kills each pod at its deadline and aborts its shared volumes. It stops
-//! feeding the watchdog while a pod is *overdue*: expired, but not yet confirmed as stopped.
+//! `caravel fence-enforcer`, the process that stops *fenced* pods, which may run only while their
+//! node renews its Lease. When a pod's deadline passes, it kills the pod and *aborts* its mounts of
+//! network file systems, which discards their pending writes.
+//!
+//! A pod is *overdue* if its deadline has passed and it is not yet confirmed as stopped. While a
+//! pod is overdue, the process stops feeding the watchdog device, so the machine is reset if the
+//! pod cannot be stopped.
 //!
 //! The loop must never block, so it touches only the run directory and cgroups, and writes no log.
 //! Each expired pod is stopped by its own thread.
@@ -22,13 +27,14 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use super::protocol::{Node, Order, Status, cgroup, status_path, write};
 use super::watchdog::Watchdog;
 
-const ROUND: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Runs until the order file at `path` changes or is removed. On SIGTERM it stops all fenced pods,
-/// and exits. It forks, so call it before any thread starts.
+/// Runs until the *order* at `path`, the configuration file that the daemon wrote, changes or is
+/// removed. On SIGTERM it stops all fenced pods, and exits. It forks, so call it before any thread
+/// starts.
 pub fn main(path: &Path) -> io::Result<()> {
-    let ordered = std::fs::read(path)?;
-    let order: Order = serde_json::from_slice(&ordered)?;
+    let original_bytes = std::fs::read(path)?;
+    let order: Order = serde_json::from_slice(&original_bytes)?;
     nix::unistd::daemon(false, false)?;
     protect(&order.node);
     let terminate = SigSet::from(Signal::SIGTERM);
@@ -61,7 +67,7 @@ pub fn main(path: &Path) -> io::Result<()> {
             watchdog.feed();
         }
         let is_withdrawn = match std::fs::read(path) {
-            Ok(current) => current != ordered,
+            Ok(current) => current != original_bytes,
             Err(error) => error.kind() == ErrorKind::NotFound,
         };
         if is_safe
@@ -72,15 +78,16 @@ pub fn main(path: &Path) -> io::Result<()> {
         }
         if !is_withdrawn {
             status.at = now();
-            // If this write fails, the daemon takes the enforcer for frozen, which is safe.
+            // If this write fails, the daemon considers the enforcer frozen and replaces it, which
+            // is safe.
             _ = write(&status_path(path), &status);
         }
-        sleep(ROUND);
+        sleep(POLL_INTERVAL);
     }
 }
 
-/// Protects this process, as far as it is permitted to, from memory and CPU shortages and from
-/// signals sent to the daemon's name or cgroup.
+/// Protects this process from memory and CPU shortages, and from signals that are sent to the
+/// daemon's process name or cgroup. Each measure is best effort.
 fn protect(node: &Node) {
     let hierarchy = Hierarchy::detect();
     let group = cgroup(&node.cgroup_parent);
@@ -95,12 +102,13 @@ fn protect(node: &Node) {
     }
 }
 
-/// Starts to stop the expired pods, and returns true if none is overdue. Each gets its own thread,
-/// so that a hung mount delays no other.
+/// Starts to stop the pods whose deadline has passed, or all fenced pods if `expire_all` is true.
+/// Returns true if no pod is overdue. Each pod is stopped by its own thread in `stopping`, so that
+/// one hung mount does not delay the other pods.
 fn enforce(
     node: &Node,
     deadlines: &Deadlines,
-    expires_all: bool,
+    expire_all: bool,
     stopping: &mut BTreeMap<String, JoinHandle<()>>,
 ) -> bool {
     stopping.retain(|_, thread| !thread.is_finished());
@@ -111,7 +119,7 @@ fn enforce(
     for (uid, term) in terms {
         let deadline = match term {
             Term::Expired(deadline) => deadline,
-            Term::Valid(_) if expires_all => {
+            Term::Valid(_) if expire_all => {
                 _ = deadlines.set(&uid, Duration::ZERO);
                 Duration::ZERO
             }
@@ -125,7 +133,7 @@ fn enforce(
             let (node, uid) = (node.clone(), uid.clone());
             move || {
                 while !stop(&node, &uid, deadline) {
-                    sleep(ROUND / 5);
+                    sleep(POLL_INTERVAL / 5);
                 }
             }
         };
@@ -137,8 +145,8 @@ fn enforce(
     is_safe
 }
 
-/// Kills the pod and aborts its volumes. Returns true once it can no longer write and that is
-/// recorded.
+/// Kills the pod and aborts its mounts. Returns true once the pod can no longer write to any
+/// volume, and the stop is recorded for `deadline`.
 fn stop(node: &Node, uid: &str, deadline: Duration) -> bool {
     let hierarchy = Hierarchy::detect();
     let groups = [Qos::Guaranteed, Qos::Burstable, Qos::BestEffort]

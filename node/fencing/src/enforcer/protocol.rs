@@ -1,5 +1,9 @@
-//! The daemon and an enforcer process communicate through two JSON files: the daemon writes an
-//! [`Order`], and the enforcer writes its [`Status`].
+//! The files through which the daemon and an enforcer communicate. An *enforcer* is a process
+//! outside the daemon that kills a fenced pod at its deadline, if the node has not renewed its
+//! Lease by then.
+//!
+//! The daemon writes the enforcer's configuration, an [`Order`], and the enforcer writes its
+//! [`Status`]. Both are JSON.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,8 +16,8 @@ use serde::{Deserialize, Serialize};
 /// The name of the subcommand. Its argument is the path of an [`Order`].
 pub const COMMAND: &str = "fence-enforcer";
 
-/// Returns the enforcers' cgroup. If they shared the daemon's, they would be killed or frozen with
-/// it.
+/// Returns the enforcers' cgroup. They need their own, because in the daemon's cgroup they would be
+/// killed or frozen together with the daemon.
 pub fn cgroup(parent: &str) -> String {
     format!("{}/fencing", parent.trim_end_matches('/'))
 }
@@ -37,7 +41,7 @@ pub(super) struct Order {
     pub watchdog: Option<(PathBuf, Duration)>,
 }
 
-/// An enforcer's heartbeat, which it writes in every round.
+/// An enforcer's heartbeat, which it writes on every pass of its loop.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Status {
     pub id: u64,

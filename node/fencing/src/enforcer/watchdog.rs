@@ -1,7 +1,9 @@
-//! A watchdog device, which resets the machine unless it is written to in time. With magic close, it stays armed when its process is killed.
+//! A watchdog device, which resets the machine unless it is written to in time. A driver with the
+//! feature *magic close* is disarmed only if `V` is written before the device is closed, so it
+//! stays armed when its process is killed.
 //!
-//! Follows the kernel's `Documentation/watchdog/watchdog-api.rst`. A named pipe can replace the
-//! device for a trial without resets.
+//! Follows the kernel's `Documentation/watchdog/watchdog-api.rst`. A named pipe can stand in for
+//! the device, to try the feature without resetting the machine.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -54,11 +56,11 @@ impl Watchdog {
         }
         let mut seconds = c_int::try_from(timeout.as_secs()).unwrap_or(c_int::MAX);
         // SAFETY: both requests take a pointer to one int.
-        let known = unsafe {
+        let timeout_read = unsafe {
             _ = set_timeout(watchdog.device.as_raw_fd(), &raw mut seconds);
             get_timeout(watchdog.device.as_raw_fd(), &raw mut seconds)
         };
-        if known.is_err() {
+        if timeout_read.is_err() {
             watchdog.disarm();
             return Err(unsuitable());
         }
@@ -72,8 +74,8 @@ impl Watchdog {
         _ = self.device.write(b".");
     }
 
-    /// Returns false for a driver with `nowayout`, which must be fed for as long as the machine
-    /// runs.
+    /// Disarms the watchdog. Returns false for a driver with the option `nowayout`, which cannot be
+    /// disarmed and must be fed for as long as the machine runs.
     pub fn disarm(&mut self) -> bool {
         let mut options = DISABLE_CARD;
         // SAFETY: the request takes a pointer to one int.

@@ -1,9 +1,19 @@
-//! Turns a renewal of the Lease into deadlines. The renewer calls `begin`, writes the Lease, calls
-//! `extend`, reads and `confirm`s each pod that `extend` returns, and calls `finish`.
+//! Turns a renewal of the node's Lease into new deadlines for its fenced pods. A *fenced* pod has
+//! opted in to run only while its node keeps renewing its Lease.
 //!
-//! A term that is still valid is simply extended. A new or stopped pod also needs a read that
-//! begins after the renewal, because the leader may meanwhile have revoked it, deleted it, and
-//! removed the revocation again.
+//! - A pod's *term* is the state of its deadline: `Valid` before it, `Expired` after it, and
+//!   `Stopped` once the pod has been killed.
+//! - If the node stays silent, the control plane's leader *revokes* its fenced pods: it records
+//!   their UIDs in the Lease, and deletes them so that they can run elsewhere.
+//! - A pod's *actor* is the task that runs it, like the kubelet's pod worker.
+//! - To *release* a pod is to stop fencing it, which deletes its deadline and its record.
+//!
+//! To renew, the caller calls `begin`, writes the Lease, and calls `extend`. It then reads each pod
+//! that `extend` returns from the API server, passes it to `confirm`, and calls `finish`.
+//!
+//! A deadline that has not passed is simply moved. A new or stopped pod may start only if a read
+//! that began after the renewal finds it. The Lease alone is not enough, because the leader may
+//! meanwhile have revoked the pod, deleted it, and removed the revocation from the Lease again.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,12 +27,15 @@ use super::{Actor, Ledger};
 
 /// The content of a renewal, fixed before it is sent.
 pub struct Renewal {
-    /// The UIDs of the pods to list in the Lease.
+    /// The UIDs of the fenced pods, which the renewal lists in an annotation of the Lease.
     pub listed: BTreeSet<String>,
-    /// How long the leader must wait before it may treat those pods as stopped.
+    /// The seconds that the leader must wait after this renewal before it may treat the listed pods
+    /// as stopped.
     pub seconds: u32,
-    /// The pods whose annotation was removed.
+    /// The UIDs of the pods that have opted out, by removing their `caravel.io/fencing` annotation.
+    /// The renewal no longer lists them, and they are released once it has succeeded.
     unlisted: BTreeSet<String>,
+    /// The pods' new deadline if the renewal succeeds. It counts from before the request was sent.
     deadline: Duration,
 }
 
@@ -46,8 +59,8 @@ impl Ledger {
         self.urgent.notified().await;
     }
 
-    /// Prepares a renewal. Call it before the request is sent, with the result of
-    /// [`crate::Enforcer::ensure`].
+    /// Prepares a renewal. Call it before the request is sent. `watchdog` is the timeout of the
+    /// machine's watchdog device, as [`crate::Enforcer::ensure`] returns it.
     pub fn begin(&self, watchdog: Duration) -> Renewal {
         let entries = self.entries.lock();
         let (listed, unlisted) = entries
@@ -63,8 +76,9 @@ impl Ledger {
         }
     }
 
-    /// Extends the deadlines after the Lease was written. `revoked` are the pods that the stored
-    /// Lease revokes. Returns the pods that the caller must read and [`Self::confirm`].
+    /// Extends the deadlines after the Lease was written. `revoked` has the UIDs of the revoked
+    /// pods, from the API server's response. Returns the pods that the caller must read and
+    /// [`Self::confirm`].
     pub fn extend(
         &self,
         renewal: &Renewal,
@@ -77,8 +91,8 @@ impl Ledger {
                 continue;
             };
             let needs_read = match (self.term(uid), revoked.contains(uid)) {
-                // The pod was revoked before its deadline, so this machine's clock must have stood
-                // still.
+                // The leader revokes a pod only after its deadline. If the deadline has not passed
+                // on this machine's clock, that clock must have stood still, so expire the pod now.
                 (Term::Valid(_), true) => {
                     self.deadlines.set(uid, Duration::ZERO)?;
                     false
@@ -95,11 +109,12 @@ impl Ledger {
         Ok(unconfirmed)
     }
 
-    /// Lets the pod run if it still belongs to this node. `read` is the pod of its name, from a
-    /// consistent read after [`Self::extend`].
-    pub fn confirm(&self, renewal: &Renewal, uid: &str, read: Option<&Pod>) -> io::Result<()> {
-        let pod = read.filter(|pod| pod.metadata.uid() == uid);
-        // The leader deletes a revoked pod without a grace period, and a finalizer may keep it.
+    /// Lets the pod run if it still belongs to this node. `current` is the Pod that the API server
+    /// has under this pod's name, if any, from a consistent read after [`Self::extend`].
+    pub fn confirm(&self, renewal: &Renewal, uid: &str, current: Option<&Pod>) -> io::Result<()> {
+        let pod = current.filter(|pod| pod.metadata.uid() == uid);
+        // The leader deletes a revoked pod with a grace period of zero. A finalizer can keep that
+        // object in the API, but the pod no longer belongs to this node.
         let is_own = pod.is_some_and(|pod| pod.metadata.deletion_grace_period_seconds != Some(0));
         let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(uid) else {
@@ -112,7 +127,8 @@ impl Ledger {
                 entry.actor = Actor::Active;
                 tracing::info!(pod = %entry.name, "a fenced pod is still this node's, and may run again");
             }
-            // The pod is deleted and has no actor, so nothing else would release it.
+            // Normally a pod's actor releases it during cleanup. This pod was deleted and has no
+            // actor, so it is released here.
             (Term::Stopped, Actor::Absent) if pod.is_none() => {
                 drop(entries);
                 return self.release(uid);
@@ -127,7 +143,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Completes a renewal attempt, and wakes the pods' actors.
+    /// Completes a renewal attempt, and notifies the pods' actors. `problem` is the error if the
+    /// attempt failed.
     pub fn finish(&self, problem: Option<String>) {
         self.attempts.send_replace(problem);
     }

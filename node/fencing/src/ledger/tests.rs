@@ -1,4 +1,6 @@
-//! Sequences of events for one pod, and the permit that results from each.
+//! Tests of the ledger, which tracks fenced pods. A *fenced* pod has opted in to run only while its
+//! node keeps renewing its Lease. Each case is a sequence of events for one pod, and the resulting
+//! `Permit`, which says whether the pod may run.
 
 use std::collections::BTreeSet;
 
@@ -20,11 +22,23 @@ fn open(root: &Path) -> Ledger {
     Ledger::open(settings, root, &root.join("run")).unwrap()
 }
 
-fn play(story: &str) -> Permit {
+/// Applies the space-separated events to a new ledger, and returns the pod's permit.
+///
+/// - `opt-in`, `opt-out`: the pod gains or loses its fencing annotation.
+/// - `renew`: the Lease is renewed, and the API server still has the pod.
+/// - `revoked`: the Lease is renewed, but it shows that the control plane has given the pod up.
+/// - `deleted`, `replaced`, `finalizing`: the Lease is renewed, but the pod is missing, has another
+///   UID, or was force-deleted and is kept only by a finalizer.
+/// - `expire`, `stop`: the pod's deadline passes, or the pod is confirmed as killed.
+/// - `idle`, `starting`: the pod's worker asks for the permit, without or with a container start in
+///   progress.
+/// - `release`: the pod has been cleaned up.
+/// - `restart`, `reboot`: the daemon or the whole machine restarts.
+fn permit_after(events: &str) -> Permit {
     let root = tempfile::tempdir().unwrap();
     let mut ledger = open(root.path());
     let own = pod("u", "lease", None);
-    for event in story.split(' ') {
+    for event in events.split(' ') {
         let renew = |revoked: &[String], read: Option<&Pod>| {
             let renewal = ledger.begin(Duration::ZERO);
             for (uid, name) in ledger
@@ -59,9 +73,9 @@ fn play(story: &str) -> Permit {
 }
 
 #[test]
-fn a_pod_starts_only_while_it_is_provably_this_nodes() {
+fn a_pod_starts_only_while_it_provably_belongs_to_this_node() {
     use Permit::{Expired, Granted, NotFenced, Stopped, Unconfirmed};
-    for (story, expected) in [
+    for (events, expected) in [
         ("opt-out renew", NotFenced),
         ("opt-in", Unconfirmed),
         ("opt-in deleted", Unconfirmed),
@@ -84,7 +98,7 @@ fn a_pod_starts_only_while_it_is_provably_this_nodes() {
         ("opt-in renew opt-out expire stop idle revoked", Stopped),
         ("opt-in renew release reboot", NotFenced),
     ] {
-        assert_eq!(play(story), expected, "{story}");
+        assert_eq!(permit_after(events), expected, "{events}");
     }
 }
 
@@ -100,7 +114,7 @@ fn a_deadline_counts_from_before_the_request() {
 }
 
 #[test]
-fn the_stored_record_of_a_release_is_read() {
+fn a_record_written_by_an_earlier_version_is_read() {
     let run = tempfile::tempdir().unwrap();
     let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/upgrade");
     let ledger = Ledger::open(Settings::default(), &data, run.path()).unwrap();
