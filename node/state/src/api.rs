@@ -1,4 +1,5 @@
-//! The node's API client, which fails over to another server when its own stops responding. Every request has a deadline.
+//! The node's API client, which fails over to another server when the current one stops responding.
+//! Every request has a deadline.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,8 +14,9 @@ pub use crate::connector::{Connector, Transport};
 use crate::metrics::{self, METRICS};
 
 const DEADLINE: Duration = Duration::from_secs(10);
-/// The deadline for `LONG_FOR` after a request has exceeded the normal one. That happens if an admission webhook hangs until the server
-/// ignores it.
+/// After a request has exceeded `DEADLINE`, requests get this deadline for the next `LONG_FOR`. The
+/// cause may be an admission webhook that hangs, in which case a write succeeds only after the
+/// server has timed out and ignored the webhook.
 const LONG_DEADLINE: Duration = Duration::from_secs(65);
 const LONG_FOR: Duration = Duration::from_secs(300);
 /// The minimum time between two attempts to connect.
@@ -28,6 +30,7 @@ struct Inner {
     transport: Transport,
     client: RwLock<Client>,
     last_reconnect: tokio::sync::Mutex<Option<Instant>>,
+    /// When a request last took `DEADLINE` or longer.
     last_slow: RwLock<Option<Instant>>,
 }
 
@@ -80,8 +83,8 @@ impl Api {
         result
     }
 
-    /// Like [`Self::request`], but always with the short deadline. No webhook delays a Lease renewal, and it must detect a dead server
-    /// quickly.
+    /// Like [`Self::request`], but always with the short deadline. It is for Lease renewals, which
+    /// no webhook delays, and which must detect a dead server quickly.
     pub async fn heartbeat<T>(
         &self,
         request: impl Future<Output = kube::Result<T>>,
@@ -125,9 +128,10 @@ impl Api {
         }
     }
 
-    /// Decides whether to keep polling a watcher after an error, which resumes it from its last resource version. That is the case if the
-    /// connection failed or the server is busy, and there is no other server to try. Otherwise the caller must start a new watcher, which
-    /// lists everything again.
+    /// Decides whether the caller should keep polling a watcher after an error, which resumes the
+    /// watch from its last resource version. Returns true if the connection failed or the server is
+    /// busy, and there is no other server to try. Otherwise it fails over if necessary and returns
+    /// false. The caller must then start a new watcher, which lists everything again.
     pub async fn resumes(&self, error: &watcher::Error) -> bool {
         if !self.0.connector.has_several_servers() && is_transient(error) {
             return true;

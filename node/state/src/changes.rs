@@ -7,12 +7,14 @@ use kube::runtime::reflector::Lookup;
 use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 
-/// Beyond this many names, comparing all objects costs little more.
+/// The most changed objects that are tracked by name. With more, it costs the consumer little more
+/// to compare all objects.
 const MAX_NAMES: usize = 10_000;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub enum Changed {
-    /// Any object may have changed. This is the state at first, after a list, and beyond `MAX_NAMES`.
+    /// Any object may have changed. This is the initial state, and also the state after a relist or
+    /// after more than `MAX_NAMES` changes.
     #[default]
     All,
     Only(HashSet<ObjectName>),
@@ -62,7 +64,7 @@ mod tests {
     use k8s_openapi::api::core::v1::Node;
 
     #[test]
-    fn an_event_names_its_object_and_a_list_changes_all() {
+    fn an_event_marks_one_object_as_changed_and_a_list_marks_all() {
         let changes = Changes::default();
         let mut node = Node::default();
         node.metadata.name = Some("a".into());

@@ -25,7 +25,8 @@ impl Connectivity {
         self.standalone.send_replace(is_standalone);
     }
 
-    /// Whether the node is offline: its API client talks to the node's read-only offline cache.
+    /// Whether the node is offline: its API client talks to a local, read-only cache of API objects
+    /// instead of an API server.
     pub fn is_offline(&self) -> bool {
         self.is_offline
     }

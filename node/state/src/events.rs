@@ -16,12 +16,13 @@ use tokio::time::Instant;
 
 use crate::api::{Api, code};
 
-const QUEUE: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 /// The number of Events that are remembered in order to count their repetitions.
 const REMEMBERED: usize = 4096;
 /// The maximum length of a message, in bytes.
-const MESSAGE: usize = 1024;
-/// The rate limit for Events of one type about one object: a burst of this many, and then one in each `PERIOD`.
+const MAX_MESSAGE_BYTES: usize = 1024;
+/// The rate limit for Events of one type about one object: a burst of `BURST` Events, and then one
+/// in each `PERIOD`.
 const BURST: u32 = 25;
 const PERIOD: Duration = Duration::from_secs(300);
 
@@ -47,7 +48,7 @@ pub struct Events(mpsc::Sender<QueuedEvent>);
 
 impl Events {
     pub fn new() -> (Self, mpsc::Receiver<QueuedEvent>) {
-        let (sender, receiver) = mpsc::channel(QUEUE);
+        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         (Self(sender), receiver)
     }
 
@@ -69,13 +70,13 @@ impl Events {
             .iter()
             .flat_map(|spec| spec.init_containers.iter().flatten())
             .any(|listed| listed.name == container);
-        let mut added = pod
+        let mut ephemeral = pod
             .spec
             .iter()
             .flat_map(|spec| spec.ephemeral_containers.iter().flatten());
         let list = if init {
             "initContainers"
-        } else if added.any(|listed| listed.name == container) {
+        } else if ephemeral.any(|listed| listed.name == container) {
             "ephemeralContainers"
         } else {
             "containers"
@@ -111,8 +112,8 @@ impl Events {
     }
 
     fn emit(&self, about: ObjectReference, kind: Kind, reason: &str, mut message: String) {
-        if message.len() > MESSAGE {
-            let end = (0..=MESSAGE)
+        if message.len() > MAX_MESSAGE_BYTES {
+            let end = (0..=MAX_MESSAGE_BYTES)
                 .rev()
                 .find(|at| message.is_char_boundary(*at))
                 .unwrap_or(0);
@@ -165,7 +166,8 @@ impl EventWriter {
         let mut queue = self.queue.lock().await;
         let mut recorder = Recorder::default();
         while let Some(event) = queue.recv().await {
-            let _round = caravel_supervisor::busy();
+            // The supervisor reports a stall if this guard is held for too long.
+            let _stall_guard = caravel_supervisor::busy();
             recorder.record(&self.api, &self.node, event).await;
         }
     }
@@ -180,7 +182,9 @@ struct Recorder {
 }
 
 impl Recorder {
-    fn allows(&mut self, uid: &str, kind: Kind, now: Instant) -> bool {
+    /// Applies the rate limit to one Event. Returns true, and counts the Event, if it may be
+    /// written.
+    fn try_acquire(&mut self, uid: &str, kind: Kind, now: Instant) -> bool {
         if self.refilled.len() >= REMEMBERED {
             self.refilled.clear();
         }
@@ -208,7 +212,7 @@ impl Recorder {
             reason.clone(),
             message.clone(),
         );
-        if !self.allows(&key.0, kind, Instant::now()) {
+        if !self.try_acquire(&key.0, kind, Instant::now()) {
             // A suppressed Event is still counted, so that the next one that is written has the true count.
             self.known
                 .entry(key)
@@ -283,11 +287,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_and_then_one_in_each_period() {
+    fn the_rate_limit_allows_a_burst_and_then_one_event_in_each_period() {
         let (mut recorder, now) = (Recorder::default(), Instant::now());
         let mut written = |uid, at| {
             (0..100)
-                .filter(|_| recorder.allows(uid, Kind::Normal, at))
+                .filter(|_| recorder.try_acquire(uid, Kind::Normal, at))
                 .count()
         };
         assert_eq!(
@@ -298,6 +302,6 @@ mod tests {
             ],
             [25, 1, 25]
         );
-        assert!(recorder.allows("a", Kind::Warning, now));
+        assert!(recorder.try_acquire("a", Kind::Warning, now));
     }
 }

@@ -1,8 +1,9 @@
 //! Fills the stores of Services, EndpointSlices and Nodes from the node feed (ADR 87), or from watches if the server has no feed.
 //!
-//! The *node feed* is one stream from the API server that replaces those three watches. It delivers a snapshot and then *batches* of
-//! changes, which are applied to a *table* of all the objects. The objects have only the fields that `caravel_feed::project` keeps.
-//! *Relays* pass the table on to the node's DNS server and Ingress proxy.
+//! The *node feed* is one stream from the API server that replaces those three watches. It delivers
+//! a snapshot and then *batches* of changes, which are applied to a *table* of all the objects. The
+//! objects have only the fields that routing needs. *Relays* pass the table on to the node's DNS
+//! server and Ingress proxy, which are separate processes.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -38,7 +39,8 @@ pub struct NodeFeed {
     pub slices: Reflector<EndpointSlice>,
     pub nodes: Reflector<Node>,
     api: Api,
-    /// The offline cache serves only lists and watches.
+    /// Whether the client talks to the node's local cache of API objects instead of a server. That
+    /// cache serves lists and watches, but no feed.
     is_offline: bool,
     state: watch::Sender<FeedState>,
 }
@@ -68,7 +70,8 @@ impl NodeFeed {
         Component::restarting("node-feed", self.clone(), Self::run)
     }
 
-    /// The relays' component. It is auxiliary, because without it, DNS and the proxy watch the API themselves.
+    /// Returns the supervised task that runs the relays. It is auxiliary, which means that the node
+    /// stays Ready if it fails, because DNS and the proxy then watch the API themselves.
     pub fn relay_component(&self, run_dir: &Path) -> Component {
         let relay = |directory: &str, kinds: &'static [Kind]| Relay {
             directory: run_dir.join(directory),
@@ -93,7 +96,8 @@ impl NodeFeed {
                 tracing::info!(%error, "the node feed is unavailable: watching Services, EndpointSlices and Nodes");
             }
             self.state.send_replace(FeedState::Unavailable);
-            // The watches stop before the feed is resumed, so its first table is not older than their last event.
+            // The watches stop before the feed is resumed, so that the feed's first table is not
+            // older than the last event of a watch.
             tokio::select! {
                 biased;
                 table = Box::pin(self.probe()), if !self.is_offline => probed = Some(table),
@@ -120,6 +124,8 @@ impl NodeFeed {
     /// which the stores do not have yet.
     async fn follow(&self, mut table: Option<Table>) -> FeedError {
         let mut follower = Follower::since(table.as_ref().map_or(0, |table| table.revision));
+        // The table that the stores have now. It differs from the server's `table` while `grace`
+        // keeps endpoints ready after an outage.
         let mut stored = None;
         let mut grace = Grace::default();
         let mut outage = Outage::default();
@@ -158,6 +164,7 @@ impl NodeFeed {
         }
     }
 
+    /// Publishes `table` to the relays, and applies its differences from `earlier` to the stores.
     fn store(&self, earlier: Option<&Table>, table: &Table) {
         self.state.send_replace(FeedState::Synced(table.clone()));
         for kind in Kind::ALL {

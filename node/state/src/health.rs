@@ -11,15 +11,19 @@ pub const NO_POD_RANGE: &str = "container runtime network not ready: NetworkRead
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Part {
     Shutdown,
+    /// The node's IP address is not on any network interface.
     Address,
     Certificate,
     Runtime,
     Network,
     Cni,
+    /// The nftables rules of Services cannot be applied.
     Rules,
+    /// A helper process of the node, such as its DNS server, keeps exiting.
     Residents,
+    /// Pods cannot reach DNS, the API or other pods.
     Reachability,
-    /// A component of the daemon is down or stalled.
+    /// One of the daemon's supervised tasks is down or stalled.
     Components,
 }
 

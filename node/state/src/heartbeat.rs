@@ -1,4 +1,6 @@
-//! Derives from the node's Lease renewals how fit it is to announce load balancer addresses. Pure.
+//! Derives the node's *fitness* from its Lease renewals. Pure. Fitness decides which node announces
+//! a load balancer's address on the local network: a `Good` node takes the address from a `Poor`
+//! one, and a `Fair` node neither takes nor loses it.
 //!
 //! Nodes notice the start and the end of an API outage some seconds apart. So after each change, a node is `Fair` for `MARGIN` before it
 //! becomes `Poor` or `Good`. That keeps an outage that affects all nodes from moving addresses between them.
@@ -7,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use caravel_network::announce::Fitness;
 
-/// This is longer than the time between two renewals.
+/// How long a node is `Fair` after its renewals begin to fail or to succeed. It is longer than the
+/// time between two renewals.
 const MARGIN: Duration = Duration::from_secs(25);
 
 /// Whether the last renewal succeeded, and since when renewals have had that result. It is `None` until one has failed.
@@ -38,14 +41,16 @@ mod tests {
     fn fitness_changes_only_after_a_while() {
         use Fitness::{Fair, Good, Poor};
         let (start, mut heartbeat) = (Instant::now(), Heartbeat::default());
-        let story = [
+        // Each row has the time in seconds, whether the renewal succeeded, and the resulting
+        // fitness.
+        let renewals = [
             (0, true, Good),
             (10, false, Fair),
             (40, false, Poor),
             (50, true, Fair),
             (80, true, Good),
         ];
-        for (second, succeeded, expected) in story {
+        for (second, succeeded, expected) in renewals {
             let now = start + Duration::from_secs(second);
             heartbeat.record(succeeded, now);
             assert_eq!(heartbeat.fitness(now), expected, "at {second} s");

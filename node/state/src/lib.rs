@@ -1,4 +1,5 @@
-//! The state that a node's components share, as small cloneable handles. A component takes only those that it uses.
+//! The state that the components of a node's daemon share, as small cloneable handles. A
+//! *component* is one of the daemon's long-running tasks, and takes only the handles that it uses.
 
 pub mod annotations;
 pub mod api;

@@ -38,7 +38,8 @@ pub trait MachineInfo: Send + Sync {
     /// A text file of the system, such as /etc/hosts, resolv.conf or /proc/sys/kernel/hostname.
     fn system_file(&self, path: &Path) -> Option<String>;
 
-    /// A summary of [`Self::space`].
+    /// The size and the free bytes and inodes from [`Self::space`], or `None` if they cannot be
+    /// read.
     fn disk(&self, directory: &Path) -> Option<Disk> {
         let space = self.space(directory).ok()?;
         let signed = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
@@ -109,6 +110,7 @@ pub struct Machine {
     pub in_user_namespace: bool,
     /// The size in bytes of the file system that holds pods.
     pub storage: i64,
+    /// The most processes and threads that the kernel allows.
     pub pids: i64,
 }
 
@@ -213,7 +215,7 @@ pub struct Disk {
     /// The total size in bytes. `free` is in bytes too.
     pub total: i64,
     pub free: i64,
-    /// Zero where the file system allocates inodes dynamically.
+    /// The total number of inodes. It is zero if the file system allocates inodes dynamically.
     pub inodes: u64,
     pub inodes_free: u64,
 }

@@ -18,6 +18,7 @@ use k8s_openapi::api::core::v1::{Pod, Volume};
 const SLOW: &[f64] = &[
     0.1, 0.25, 0.5, 1.0, 2.0, 3.0, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0, 1800.0,
 ];
+/// The reason why creating a metric cannot fail, for `expect`.
 const VALID: &str = "the names, labels and buckets are constants";
 
 pub static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
@@ -255,7 +256,7 @@ pub fn container_type(pod: &Pod, name: &str) -> &'static str {
     }
 }
 
-/// The name of the kubelet's volume plugin. All claims share one name.
+/// The name of the kubelet's volume plugin. All PersistentVolumeClaims share one name.
 pub fn plugin(volume: &Volume) -> &'static str {
     let sources = [
         (volume.empty_dir.is_some(), "kubernetes.io/empty-dir"),

@@ -1,6 +1,7 @@
 //! The node's pod table, which the components that serve logs, exec and statistics read.
 //!
-//! Each pod's actor publishes a [`PodView`] here. A view is an immutable snapshot, so a reader that holds one never blocks the actor.
+//! Each pod's *actor*, the task that runs it, publishes a [`PodView`] here. A view is an immutable
+//! snapshot, so a reader that holds one never blocks the actor.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,7 +16,8 @@ use tokio::time::Instant;
 /// The length of a static pod's UID.
 pub const STATIC_UID_DIGITS: usize = 32;
 
-/// Whether the UID is a static pod's. UIDs from the API have dashes.
+/// Whether the UID belongs to a static pod. Such a UID has only hexadecimal digits, whereas UIDs
+/// from the API have dashes.
 pub fn is_static(uid: &str) -> bool {
     uid.len() == STATIC_UID_DIGITS && uid.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
@@ -35,11 +37,11 @@ pub struct PodView {
     pub containers: BTreeMap<String, ContainerView>,
     /// The paths of its volumes, by name.
     pub volumes: BTreeMap<String, PathBuf>,
-    /// A container is running or starting.
+    /// Whether any of the pod's containers is running or starting.
     pub runs: bool,
-    /// The API server has the status that `pod` shows.
+    /// Whether the API server has the status that `pod` shows.
     pub reported: bool,
-    /// Its containers, address and volumes are released.
+    /// Whether the pod's containers, IP address and volumes have been released.
     pub cleaned: bool,
 }
 
@@ -70,10 +72,10 @@ impl PodView {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ContainerView {
-    /// The runtime's ID of the newest attempt. It is absent once the container was removed.
+    /// The runtime's ID of the container's latest run. It is absent once the container was removed.
     pub id: Option<String>,
     pub running: bool,
-    /// CRI log of the newest attempt, and of the one before.
+    /// The log file of the latest run. `previous_log` is that of the run before.
     pub log: Option<PathBuf>,
     pub previous_log: Option<PathBuf>,
 }
@@ -81,12 +83,15 @@ pub struct ContainerView {
 /// Every pod of this node. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Pods {
+    /// The pods, by UID.
     views: Arc<RwLock<BTreeMap<String, Arc<PodView>>>>,
     are_known: Arc<AtomicBool>,
+    /// How often each probe result has occurred, by pod UID.
     probes: Arc<RwLock<BTreeMap<String, BTreeMap<ProbeResult, u64>>>>,
-    /// The usage that CSI drivers and the storage monitor report, by the volume's path.
+    /// The usage that CSI drivers report or that the node measures, by the volume's path.
     usage: Arc<RwLock<BTreeMap<PathBuf, VolumeUsage>>>,
-    /// When each pod's last pause for a backup ended, or will end at the latest.
+    /// A backup can freeze a pod while it copies a volume. This is when each pod's last such pause
+    /// ended, or will end at the latest, by UID.
     pauses: Arc<RwLock<BTreeMap<String, Instant>>>,
 }
 
@@ -97,7 +102,8 @@ pub type VolumeUsage = [Option<[u64; 3]>; 2];
 pub type ProbeResult = (String, &'static str, bool);
 
 impl Pods {
-    /// Whether the table has all the pods from before this daemon started.
+    /// Whether the table is complete. After a restart of the daemon, it is not until the existing
+    /// pods have been recovered.
     pub fn are_known(&self) -> bool {
         self.are_known.load(Ordering::Acquire)
     }
@@ -106,12 +112,13 @@ impl Pods {
         self.are_known.store(true, Ordering::Release);
     }
 
-    /// `None` until the pods that ran before this daemon started are known.
+    /// Returns all pods, or `None` until the table is complete.
     pub fn all(&self) -> Option<Vec<Arc<PodView>>> {
         self.are_known().then(|| self.list())
     }
 
-    /// The pods with their current status. Returns `None` until all pods are known and have a status.
+    /// The pods with their current status. Returns `None` until the table is complete and every pod
+    /// has a status.
     pub fn with_status(&self) -> Option<Vec<Arc<Pod>>> {
         let views = self.all()?;
         let pod = |view: &Arc<PodView>| view.pod.status.is_some().then(|| view.pod.clone());
@@ -138,7 +145,7 @@ impl Pods {
         });
         let first = found.next()?.clone();
         match found.find(|view| view.pod.metadata.deletion_timestamp.is_none()) {
-            Some(living) if first.pod.metadata.deletion_timestamp.is_some() => Some(living.clone()),
+            Some(active) if first.pod.metadata.deletion_timestamp.is_some() => Some(active.clone()),
             _ => Some(first),
         }
     }
@@ -161,7 +168,7 @@ impl Pods {
         self.pauses.write().remove(uid);
     }
 
-    /// Records that a backup keeps the pod frozen.
+    /// Records that a backup keeps the pod frozen until `end`.
     pub fn pause_until(&self, uid: &str, end: Instant) {
         if self.views.read().contains_key(uid) {
             self.pauses.write().insert(uid.to_owned(), end);

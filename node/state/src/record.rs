@@ -25,8 +25,9 @@ pub struct Record<T> {
 }
 
 impl<T: Serialize + DeserializeOwned + Default> Record<T> {
-    /// Loads the value, or its default if there is no file. A damaged file is an error, because without the record, a volume in use could
-    /// be detached or a device assigned twice.
+    /// Loads the value, or its default if there is no file. A damaged file is an error, because
+    /// these files record which volumes and devices are in use. Starting with an empty value could
+    /// detach a mounted volume, or assign a device twice.
     pub fn open(path: PathBuf) -> Result<Self, RecordError> {
         let value = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),

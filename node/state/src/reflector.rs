@@ -18,7 +18,8 @@ use crate::changes::Changes;
 
 /// The delay before a watch is resumed. It is short, because resuming costs a server little.
 pub const RESUME_DELAY: Duration = Duration::from_millis(500);
-/// The maximum is far below client-go's 30 s, because Services are stale until the list succeeds.
+/// The back-off between lists. Its maximum is far below client-go's 30 s, because the node routes
+/// by stale Services until a list succeeds.
 const RELIST: Backoff = Backoff::new(Duration::from_millis(800), Duration::from_secs(3)).jittered();
 /// A watch that lasted this long resets the back-off.
 const STABLE_AFTER: Duration = Duration::from_secs(30);
@@ -107,6 +108,7 @@ where
         self.subscribers.lock().push(changed.clone());
     }
 
+    /// Returns the reflector as a supervised task of the daemon, which is restarted if it fails.
     pub fn component(&self, name: &'static str) -> Component {
         Component::restarting(name, self.clone(), Self::run)
     }
@@ -167,6 +169,8 @@ mod tests {
     #[test]
     fn relists_back_off_until_a_watch_is_stable() {
         let mut relists = Relists::default();
+        // Each step has the seconds that the watch lasted, and the longest delay before the next
+        // list.
         for (watched_for, max_millis) in [(0, 800), (0, 1600), (29, 3000), (0, 3000), (30, 800)] {
             let delay = relists.next_delay(Duration::from_secs(watched_for));
             assert!(

@@ -3,6 +3,10 @@
 //! During a partition, the control plane marks the pods of unreachable nodes as not ready. When it heals, the first node to reconnect would
 //! stop routing to the other nodes' pods, which were serving all along, until those nodes have reported them again. So an EndpointSlice
 //! that lost all its ready endpoints during the outage keeps them for up to `PERIOD`.
+//!
+//! The node receives its Services and EndpointSlices as a stream of *batches* of changes, and a
+//! *table* is the set of all those objects after a batch. Even an idle stream has a batch every
+//! `HEARTBEAT`, so a longer gap means an outage.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,12 +25,14 @@ pub(super) struct Grace {
     last_batch: Option<Instant>,
     /// When the last outage ended, and the table that the node routed by during it.
     outage: Option<(Instant, Table)>,
-    /// The slices that have had no ready endpoint since the outage. A pod that fails later gets no grace period.
+    /// The keys of the slices whose old endpoints are being kept. They have had no ready endpoint
+    /// since the outage. A slice that loses its endpoints later gets no grace period.
     held: BTreeSet<String>,
 }
 
 impl Grace {
-    /// Returns the table to route by after a batch. `routed` is the one in use so far, and `table` is the server's.
+    /// Returns the table to route by after a batch. `routed` is the table in use so far, and
+    /// `table` is the one from the server.
     pub fn amend(&mut self, routed: Option<&Table>, table: &Table, now: Instant) -> Table {
         if self
             .last_batch
@@ -59,7 +65,9 @@ impl Grace {
     }
 }
 
-/// If the `new` slice has no ready endpoint, returns it with those marked ready that were ready in `old` and are not terminating.
+/// If the `new` slice has no ready endpoint, returns a copy in which the endpoints that were ready
+/// in `old` are ready again, unless they are terminating. Returns `None` if there is nothing to
+/// restore.
 fn restore(old: &[u8], new: &[u8]) -> Option<String> {
     let is_ready = |endpoint: &Value| endpoint["conditions"]["ready"] != false;
     let mut slice: Value = serde_json::from_slice(new).ok()?;

@@ -1,7 +1,9 @@
-//! Decides when a node falls back from a failing feed to watches, which it does only if the server keeps serving lists.
+//! Decides when a node falls back from a failing node feed to ordinary watches. The *node feed* is
+//! one stream from the API server with the Services, EndpointSlices and Nodes. The node falls back
+//! only if the server keeps serving list requests while the feed fails.
 //!
-//! After an outage of the servers themselves, all nodes must resume the feed, because their lists would overload the first server to
-//! return.
+//! If the servers themselves are down, the node keeps retrying the feed. Watches begin with a full
+//! list, and the lists of all nodes would overload the first server to return.
 
 use tokio::time::Instant;
 
@@ -14,6 +16,7 @@ const CHECKS: u32 = 3;
 #[derive(Default)]
 pub(super) struct Outage {
     next_check: Option<Instant>,
+    /// The number of consecutive list requests that have succeeded.
     passed: u32,
 }
 

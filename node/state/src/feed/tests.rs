@@ -1,4 +1,9 @@
-//! Tests the agent's feed against a mock server that is upgraded, restored and downgraded.
+//! Tests the client of the node feed against a mock server that is upgraded, restored and
+//! downgraded.
+//!
+//! The *node feed* is one stream with the Services, EndpointSlices and Nodes, and a *table* is the
+//! set of those objects at one revision. If the server has no feed, the client lists and watches
+//! instead. The mock's lists return one object with the name `listed`.
 
 use std::sync::Arc;
 
@@ -10,12 +15,14 @@ use serde_json::json;
 use super::*;
 use crate::api::{Connector, Transport};
 
-/// A mock server. Without a table, it acts as a release that has no feed. Each stream closes after its first batch.
+/// A mock server. Without a table, it acts as a release that has no feed. Each stream closes after
+/// it has delivered the current table.
 #[derive(Clone, Default)]
 struct Server {
     table: Arc<Mutex<Option<Table>>>,
     /// Requests below this path get 503.
     failing: Arc<Mutex<Option<&'static str>>>,
+    /// The number of requests for a full snapshot of the feed.
     snapshots: Arc<Mutex<usize>>,
 }
 
@@ -65,6 +72,8 @@ impl Connector for Server {
     }
 }
 
+/// Builds a table at `revision`. It has the Service `name`, last written at the revision
+/// `written_at`, and one Service that cannot be decoded.
 fn table(revision: u64, name: &str, written_at: u64) -> Table {
     let mut table = Table::default();
     table.revision = revision;
@@ -76,11 +85,13 @@ fn table(revision: u64, name: &str, written_at: u64) -> Table {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_stores_follow_any_release_and_a_restore() {
+async fn the_stores_stay_current_across_an_upgrade_a_restore_and_a_downgrade() {
     let server = Server::default();
     let api = Api::connect(Arc::new(server.clone()), Transport::Multiplexed).await;
     let feed = NodeFeed::new(api, false);
     let running = caravel_host::spawn(feed.clone().run());
+    // Each step has the server's table, the seconds to wait, and the Service that the store then
+    // has.
     for (table, seconds, expected) in [
         (None, 1, "listed"),
         (Some(table(5, "upgraded", 5)), 61, "upgraded"),
@@ -113,6 +124,8 @@ async fn watches_replace_a_failing_feed_unless_the_server_fails_too() {
     let api = Api::connect(Arc::new(server.clone()), Transport::Multiplexed).await;
     let feed = NodeFeed::new(api, false);
     let running = caravel_host::spawn(feed.clone().run());
+    // Each step has the path that fails, the seconds to wait, the Service that the store then has,
+    // and the total number of snapshot requests.
     for (failing, seconds, expected, snapshots) in [
         (None, 1, "fed", 1),
         (Some("/"), 600, "fed", 1),
@@ -137,6 +150,8 @@ async fn an_endpoint_that_became_unready_during_an_outage_has_a_grace_period() {
     let api = Api::connect(Arc::new(server.clone()), Transport::Multiplexed).await;
     let feed = NodeFeed::new(api, false);
     let running = caravel_host::spawn(feed.clone().run());
+    // The server reports the endpoint as ready only at revision 1. Each step has the revision, the
+    // path that fails, the seconds to wait, and whether the node then treats the endpoint as ready.
     for (revision, failing, seconds, expected) in [
         (1, None, 1, true),
         (2, Some("/"), 50, true),

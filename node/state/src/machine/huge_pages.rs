@@ -6,7 +6,7 @@ use caravel_api::Quantity;
 use k8s_openapi::api::core::v1::NodeStatus;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
-/// The reserved bytes for each page size, which is also in bytes.
+/// Maps each page size, in bytes, to the bytes that are reserved in pages of that size.
 pub type Reserved = BTreeMap<i64, i64>;
 
 pub(super) fn read() -> Reserved {
@@ -74,7 +74,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn reserved_pages_are_not_memory_for_pods() {
+    fn reserved_pages_are_subtracted_from_allocatable_memory() {
         let mut status = serde_json::from_value(json!({"allocatable": {"memory": "1Gi"}})).unwrap();
         advertise(
             &Reserved::from([(64 << 10, 0), (2 << 20, 6 << 20)]),

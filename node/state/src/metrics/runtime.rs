@@ -18,6 +18,7 @@ use tokio::sync::broadcast;
 
 use super::{METRICS, count, observe};
 
+/// The wrapped runtime, and the channel on which its events are published.
 pub struct Measured(pub Arc<dyn Runtime>, pub Feed);
 
 async fn measure<T>(
@@ -33,7 +34,8 @@ async fn measure<T>(
     result
 }
 
-async fn cgroup<T>(operation: &str, call: impl Future<Output = T>) -> T {
+/// Times a call that creates, updates or destroys a pod's cgroup.
+async fn time_cgroup<T>(operation: &str, call: impl Future<Output = T>) -> T {
     let began = Instant::now();
     let result = call.await;
     observe(&METRICS.cgroup_duration, &[operation], began);
@@ -43,7 +45,7 @@ async fn cgroup<T>(operation: &str, call: impl Future<Output = T>) -> T {
 #[async_trait]
 impl Runtime for Measured {
     async fn create_sandbox(&self, spec: SandboxSpec) -> Result<Sandbox, RuntimeError> {
-        let create = cgroup("create", self.0.create_sandbox(spec));
+        let create = time_cgroup("create", self.0.create_sandbox(spec));
         let sandbox = measure("run_podsandbox", create).await?;
         let pod = &sandbox.spec.pod_uid;
         (self.1).publish(|| Transition::SandboxCreated { pod: pod.clone() });
@@ -51,7 +53,7 @@ impl Runtime for Measured {
     }
 
     async fn remove_sandbox(&self, pod_uid: &str) -> Result<(), RuntimeError> {
-        let remove = cgroup("destroy", self.0.remove_sandbox(pod_uid));
+        let remove = time_cgroup("destroy", self.0.remove_sandbox(pod_uid));
         measure("remove_podsandbox", remove).await?;
         self.1.publish(|| Transition::SandboxRemoved {
             pod: pod_uid.into(),
@@ -66,7 +68,7 @@ impl Runtime for Measured {
     ) -> Result<(), RuntimeError> {
         measure(
             "update_podsandbox_resources",
-            cgroup("update", self.0.update_sandbox(pod_uid, resources)),
+            time_cgroup("update", self.0.update_sandbox(pod_uid, resources)),
         )
         .await
     }
