@@ -1,8 +1,10 @@
 //! The lifecycle of one pod on this node, from its binding to its deletion.
 //!
-//! Each pod has an `actor`, which records what it sees in `observed`. From that, `plan` decides the next steps and `status` computes the
-//! pod's status; both are pure. The modules in `steps` carry out the steps. After a restart of the daemon, `recovery` rebuilds `Observed`
-//! from the runtime, and `checkpoint` adds the hooks and stops that were unfinished.
+//! Each pod has an `actor`, the task that runs it, which records what it sees in an `Observed`
+//! value. From that, `plan` decides the next steps and `status` computes the pod's status; both are
+//! pure. The modules in `steps` carry out the steps. After a restart of the daemon, `recovery`
+//! rebuilds `Observed` from the runtime, and `checkpoint` adds the hooks and stops that were
+//! unfinished.
 
 pub(crate) mod actor;
 pub(crate) mod backoff;

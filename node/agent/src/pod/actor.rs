@@ -1,8 +1,9 @@
 //! The actor of one pod, which corresponds to the kubelet's pod worker. In a loop, it inspects the pod's containers, reports the status,
 //! plans the next steps, starts them, and waits for a change.
 //!
-//! Each pod has one task, which owns the tasks of its steps. Every wake-up syncs the whole pod. `dispatch` starts the steps, and
-//! `outcomes` records their results.
+//! A *step* is one action on a pod, such as pulling an image or starting a container. Each step
+//! runs in its own task, which the actor owns. Every wake-up syncs the whole pod. `dispatch` starts
+//! the steps, and `outcomes` records their results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -69,7 +70,7 @@ const REFRESH: Duration = Duration::from_secs(60);
 /// The actor syncs at least this often, in case a notification was lost.
 const RESYNC: Duration = Duration::from_secs(60);
 
-/// The latest state of a pod from its source.
+/// The latest state of a pod from its source, which is the API server or a static manifest.
 #[derive(Clone, Debug)]
 pub(crate) struct PodUpdate {
     pub pod: Arc<Pod>,
@@ -94,7 +95,7 @@ pub(crate) struct InitialState {
     pub refused: Option<Refusal>,
 }
 
-/// The executors that carry out steps, shared by all pods. Only the actor uses them together.
+/// The executors that carry out steps, shared by all pods.
 pub(crate) struct Executors {
     pub images: ImagePuller,
     pub volumes: Volumes,
@@ -103,6 +104,7 @@ pub(crate) struct Executors {
     pub containers: Containers,
     pub storage: StorageMonitor,
     pub logs: PodLogs,
+    /// The deadlines of the pods that may run only while the node renews its Lease.
     pub fencing: Arc<Ledger>,
     pub status: StatusWriter,
 }
@@ -114,7 +116,8 @@ pub(crate) struct NodeHandles {
     pub pods: Pods,
     pub events: Events,
     pub health: watch::Receiver<Health>,
-    /// The pods that the node wants stopped, by UID. An actor removes its entry when it exits.
+    /// The pods that the node wants stopped for an eviction or a shutdown, by UID. An actor removes
+    /// its entry when it exits.
     pub demands: watch::Sender<BTreeMap<String, Demand>>,
 }
 
@@ -125,14 +128,18 @@ enum StepResult {
     /// The container's name, the image in its spec when the step began, and the result.
     Image(String, String, Result<(), NoImage>),
     Started(Box<Start>, Result<Running, StartError>),
+    /// The container's name, its ID, and the result of its postStart hook.
     Hooked(String, String, Result<(), StepError<ActionError>>),
+    /// The container's ID, and the result.
     Stopped(String, Result<(), StepError<RuntimeError>>),
     CleanedUp,
     Deleted,
+    /// The status that was sent, and the API server's response.
     Wrote(Box<PodStatus>, Result<Box<Pod>, StepError<kube::Error>>),
     /// The message of each volume that could not be updated.
     Refreshed(Vec<String>),
     Resized(Box<Change>, Result<(), StepError<ResizeError>>),
+    /// The pod has exceeded a storage limit. The text is the eviction message.
     OverLimit(String),
     /// The step has nothing to record.
     Finished,
@@ -145,11 +152,13 @@ pub(crate) struct Actor {
     executors: Arc<Executors>,
     node: NodeHandles,
     pod: Arc<Pod>,
+    /// The pod's observed state, from which the plan and the status are computed.
     seen: Observed,
     netns: Option<PathBuf>,
     volumes: BTreeMap<String, PathBuf>,
     /// The status that was computed last.
     last: Option<PodStatus>,
+    /// Tracks whether the API server has the current status.
     reported: Reported,
     /// A status write is in progress.
     writing: bool,
@@ -163,9 +172,13 @@ pub(crate) struct Actor {
     /// The SIGKILL deadline of each container that is being stopped, by ID.
     deadlines: BTreeMap<String, watch::Sender<Instant>>,
     probes: BTreeMap<String, Probing>,
+    /// The channel on which probes report that their result has changed.
     verdicts: (mpsc::Sender<Verdict>, mpsc::Receiver<Verdict>),
+    /// The channel that reports containers whose mount of a network volume has gone stale.
     lost_mounts: (mpsc::Sender<LostMount>, mpsc::Receiver<LostMount>),
+    /// The back-offs for which an Event has been emitted, so that each gets only one.
     reported_backoffs: BTreeSet<String>,
+    /// Consecutive failures to get each container's image, by container name.
     image_failures: BTreeMap<String, u32>,
     /// Consecutive failures to set up the sandbox or the volumes.
     setup_failures: u32,
@@ -330,7 +343,7 @@ impl Actor {
             }
             self.refresh_volumes();
             metrics::observe(&METRICS.pod_worker, &["sync"], began);
-            let wake = self.wake(again, now);
+            let next_sync = self.next_sync_time(again, now);
             tokio::select! {
                 changed = updates.changed() => {
                     if changed.is_err() { return }
@@ -355,7 +368,7 @@ impl Actor {
                 Ok(()) = network.changed() => {}
                 () = connectivity.until_standalone_ends(), if is_standalone => {}
                 Ok(()) = devices.changed(), if !self.seen.devices.is_empty() => {}
-                () = tokio::time::sleep_until(wake) => {}
+                () = tokio::time::sleep_until(next_sync) => {}
             }
         }
         let logs = self.executors.logs.clone();
@@ -363,7 +376,8 @@ impl Actor {
         spawn_blocking(move || logs.retire(&pod)).await;
         caravel_host::blocking(|| marker::remove(self.node.paths.data_dir(), &uid));
         self.node.pods.remove(self.uid());
-        // Returning false avoids waking the other actors.
+        // Remove this pod's entry. The closure returns false, so that the other pods' actors are
+        // not woken.
         self.node.demands.send_if_modified(|all| {
             all.remove(&uid);
             false
@@ -375,27 +389,27 @@ impl Actor {
     }
 
     /// Returns when to sync next if nothing else happens. `again` is the earliest time that the plan or the status has requested.
-    fn wake(&self, again: Option<Timestamp>, now: Timestamp) -> Instant {
+    fn next_sync_time(&self, again: Option<Timestamp>, now: Timestamp) -> Instant {
         let base = Instant::now();
-        let mut wake = base + RESYNC;
+        let mut next_sync = base + RESYNC;
         if let Some(at) = again {
             let wait = Duration::try_from(at.duration_since(now)).unwrap_or_default();
-            wake = wake.min(base + wait + Duration::from_millis(5));
+            next_sync = next_sync.min(base + wait + Duration::from_millis(5));
         }
         if let Some(at) = self.refresh_at.filter(|at| *at > base) {
-            wake = wake.min(at);
+            next_sync = next_sync.min(at);
         }
         if let Some(at) = self.reported.trusted_at().filter(|at| *at > base) {
-            wake = wake.min(at);
+            next_sync = next_sync.min(at);
         }
         if !self.seen.written
             && !self.seen.gone
             && !self.writing
             && self.executors.status.connectivity().can_report()
         {
-            wake = wake.min(self.token_at + WRITE_EVERY);
+            next_sync = next_sync.min(self.token_at + WRITE_EVERY);
         }
-        wake.max(base + Duration::from_millis(1))
+        next_sync.max(base + Duration::from_millis(1))
     }
 
     fn container(&self, name: &str) -> Option<Container> {
@@ -405,7 +419,8 @@ impl Actor {
             .or_else(|| order::ephemeral(spec).find(|container| container.name == name))
     }
 
-    /// Computes the status, and writes it if it has changed. Returns the time at which it will change without any event.
+    /// Computes the status, and writes it if it has changed. Returns when to compute it again, if
+    /// the passing of time alone will change it.
     fn report_status(&mut self, now: Timestamp) -> Option<Timestamp> {
         let new = status(&self.pod, &self.seen, self.last.as_ref(), now);
         let elapsed = self.token_at.elapsed();
@@ -495,9 +510,11 @@ impl Actor {
 
     fn apply_update(&mut self, new: PodUpdate) {
         self.seen.gone |= new.gone;
-        let downward = self.pod.metadata.labels != new.pod.metadata.labels
+        let metadata_changed = self.pod.metadata.labels != new.pod.metadata.labels
             || self.pod.metadata.annotations != new.pod.metadata.annotations;
-        if downward || self.pod.metadata.owner_references != new.pod.metadata.owner_references {
+        if metadata_changed
+            || self.pod.metadata.owner_references != new.pod.metadata.owner_references
+        {
             caravel_host::blocking(|| self.executors.logs.track(&new.pod));
         }
         self.seen.resize.pending = new.pending;
@@ -511,7 +528,7 @@ impl Actor {
                 "Pod resize started",
             );
         }
-        if downward || resized {
+        if metadata_changed || resized {
             self.relabelled = true;
         }
         if let Some((old, new)) = specs {
@@ -528,8 +545,8 @@ impl Actor {
         if old.metadata.annotations != self.pod.metadata.annotations {
             self.check_fencing_value();
         }
-        // A datastore restore can bring back an earlier phase. A finished pod must stay finished, although its containers' records are
-        // gone.
+        // A datastore restore can bring back an earlier phase. A finished pod must stay finished,
+        // although the runtime no longer has its containers to show that.
         if caravel_pod::status::is_terminal(&old) && !caravel_pod::status::is_terminal(&self.pod) {
             Arc::make_mut(&mut self.pod)
                 .status

@@ -1,7 +1,8 @@
 //! The back-off before a container is restarted (CrashLoopBackOff) or an image is pulled again (ImagePullBackOff). Pure.
 //!
-//! A *streak* counts a container's consecutive restarts. As in the kubelet (client-go's flowcontrol.Backoff), the first restart is
-//! immediate, the next waits 10 s, and the delay then doubles up to 5 min. A run of over 10 min resets the streak.
+//! An *attempt* is one run of a container. A *streak* counts a container's consecutive restarts. As
+//! in the kubelet (client-go's flowcontrol.Backoff), the first restart is immediate, the next waits
+//! 10 s, and the delay then doubles up to 5 min. A run of over 10 min resets the streak.
 //!
 //! ```text
 //! streak of the attempt that exited   0    1     2     3     4     5      6 or more
@@ -17,7 +18,9 @@ use k8s_openapi::api::core::v1::{Container, PodSpec};
 use super::observed::{Attempt, ImageState, Observed};
 use super::order::image;
 
+/// The first delay, in seconds.
 pub(crate) const FIRST: i64 = 10;
+/// The longest delay, in seconds.
 pub(crate) const LONGEST: i64 = 300;
 const BACKOFF: Backoff = Backoff::new(
     Duration::from_secs(FIRST.unsigned_abs()),
@@ -41,8 +44,9 @@ pub(crate) struct Next {
 }
 
 impl Next {
-    /// Whether the back-off is still in effect. It is not if the clock was set far back since the exit, as after a boot without a real-time
-    /// clock, because the wait could then take years.
+    /// Whether the back-off is still in effect. If the clock was set far back since the exit, as
+    /// after a boot without a real-time clock, the wait could take years. The back-off then counts
+    /// as over.
     pub fn waits(&self, now: Timestamp) -> bool {
         let left = self.at.duration_since(now);
         self.delay > 0 && left.is_positive() && left.as_secs() <= self.delay + LONGEST
@@ -53,12 +57,14 @@ impl Next {
 /// `GetBackoffKey`.
 pub(crate) fn after(container: &Container, last: &Attempt) -> Option<Next> {
     let exit = last.exit()?;
-    let is_same = last.asked == image(container);
-    let streak = if is_same { last.streak } else { 0 };
+    let has_same_image = last.asked == image(container);
+    let streak = if has_same_image { last.streak } else { 0 };
     Some(next(streak, exit.started_at, exit.finished_at))
 }
 
-/// Forgets the failures that a new image or new resources may have repaired. Returns the containers with a new image.
+/// Resets the back-offs in the pod's observed state, `seen`, for containers whose image or
+/// resources have changed, since the change may have fixed them. Returns the names of the
+/// containers with a new image.
 pub(crate) fn forget_repaired(old: &PodSpec, new: &PodSpec, seen: &mut Observed) -> Vec<String> {
     let mut replaced = Vec::new();
     let pairs = caravel_pod::spec::containers(old).zip(caravel_pod::spec::containers(new));
@@ -83,8 +89,8 @@ pub(crate) fn forget_repaired(old: &PodSpec, new: &PodSpec, seen: &mut Observed)
 }
 
 fn next(streak: u32, started: Timestamp, finished: Timestamp) -> Next {
-    let ran = finished.duration_since(started);
-    if streak == 0 || ran > SignedDuration::from_secs(2 * LONGEST) {
+    let ran_for = finished.duration_since(started);
+    if streak == 0 || ran_for > SignedDuration::from_secs(2 * LONGEST) {
         return Next {
             at: finished,
             delay: 0,
@@ -124,9 +130,9 @@ mod tests {
     }
 
     #[test]
-    fn doubles_to_five_minutes_and_forgets_after_a_long_run() {
+    fn the_delay_doubles_up_to_five_minutes_and_resets_after_a_long_run() {
         let at = |seconds: i64| Timestamp::from_second(1_000_000 + seconds).unwrap();
-        for (streak, ran, delay, then) in [
+        for (streak, ran_for, delay, next_streak) in [
             (0, 1, 0, 1),
             (1, 1, 10, 2),
             (2, 1, 20, 3),
@@ -136,10 +142,10 @@ mod tests {
             (60, 1, 300, 61),
             (5, 601, 0, 1),
         ] {
-            let next = next(streak, at(0), at(ran));
+            let next = next(streak, at(0), at(ran_for));
             assert_eq!(
                 (next.delay, next.streak, next.at),
-                (delay, then, at(ran + delay)),
+                (delay, next_streak, at(ran_for + delay)),
                 "streak {streak}"
             );
         }

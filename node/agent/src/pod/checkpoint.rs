@@ -1,7 +1,9 @@
 //! Records a postStart hook or a stop that is in progress, so that the daemon can finish it after a restart.
 //!
-//! The records are the files `ID.post-start` and `ID.stop` in `containers/NAME` of the pod's directory. Without them, a container counts as
-//! past its hook and not stopping, as in releases that did not write them. Writes are best effort. Format: `docs/adr/013-*`.
+//! The records are the files `ID.post-start` and `ID.stop` in `containers/NAME` of the pod's
+//! directory, where `ID` is the container ID. If a file is missing, the hook counts as finished, or
+//! the container as not stopping. That is also right for containers from releases that did not
+//! write these files. Writes are best effort. The format is described in `docs/adr/013-*`.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -38,7 +40,7 @@ impl Stopping {
     }
 }
 
-/// The files of one attempt. All methods block.
+/// The files of one run of a container. All methods block.
 pub(super) struct Checkpoint {
     directory: PathBuf,
     id: String,
@@ -76,7 +78,9 @@ impl Checkpoint {
         let mut file = File::create(self.path(STOP))?;
         file.write_all(&serde_json::to_vec(stopping)?)?;
         if stopping.restarts {
-            // The exit code survives a power cut, so the reason to disregard it must too.
+            // The container may exit with 0 on the stop signal, and that exit code is stored on
+            // disk. Sync this file too, or after a power failure the container would count as
+            // completed and would not restart.
             file.sync_all()?;
             File::open(&self.directory)?.sync_all()?;
         }
@@ -93,7 +97,8 @@ impl Checkpoint {
     }
 }
 
-/// Adds what the previous daemon left unfinished to what `recovery` found. Blocks.
+/// Adds the hooks and stops that the previous daemon left unfinished to the pod's observed state,
+/// `seen`. A container whose stop was unfinished is marked to be killed. This function blocks.
 pub(super) fn restore(pod_directory: &Path, seen: &mut Observed, now: Timestamp) {
     for (name, attempts) in &mut seen.attempts {
         let Some(last) = attempts.last_mut() else {

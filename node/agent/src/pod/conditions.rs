@@ -16,10 +16,13 @@ pub(crate) struct Facts {
     pub sandbox: bool,
     /// The names of the init containers that have not completed.
     pub incomplete: Vec<String>,
+    /// The names of the main containers and sidecars that are not ready.
     pub unready: Vec<String>,
-    /// Why the node stops the pod, if the pod is not at fault.
+    /// The message of `DisruptionTarget`, if the node stops the pod for a reason that is not the
+    /// pod's fault.
     pub disruption: Option<String>,
-    /// Whether all containers are being restarted, if the pod has a rule for that.
+    /// Whether all containers are being restarted. It is `None` unless the pod has a
+    /// `RestartAllContainers` rule.
     pub restarting: Option<bool>,
     pub resize_pending: Option<Pending>,
     pub is_resizing: bool,
@@ -46,14 +49,14 @@ struct Verdict {
     message: Option<String>,
 }
 
-const YES: Verdict = Verdict {
+const TRUE: Verdict = Verdict {
     status: true,
     reason: None,
     message: None,
 };
 
 /// A false condition with its reason.
-fn no(reason: &'static str, message: String) -> Verdict {
+fn false_because(reason: &'static str, message: String) -> Verdict {
     Verdict {
         status: false,
         reason: Some(reason),
@@ -68,10 +71,10 @@ pub(crate) fn conditions(
     now: Timestamp,
 ) -> Vec<PodCondition> {
     let containers = match facts.phase {
-        Phase::Succeeded => no("PodCompleted", String::new()),
-        Phase::Failed => no("PodFailed", String::new()),
-        _ if facts.unready.is_empty() => YES,
-        _ => no(
+        Phase::Succeeded => false_because("PodCompleted", String::new()),
+        Phase::Failed => false_because("PodFailed", String::new()),
+        _ if facts.unready.is_empty() => TRUE,
+        _ => false_because(
             "ContainersNotReady",
             format!(
                 "containers with unready status: [{}]",
@@ -79,22 +82,23 @@ pub(crate) fn conditions(
             ),
         ),
     };
+    // These are in the order of `OWN`.
     let verdicts = [
         if facts.sandbox {
-            YES
+            TRUE
         } else {
             Verdict {
                 status: false,
-                ..YES
+                ..TRUE
             }
         },
         match facts.phase {
             Phase::Succeeded => Verdict {
                 reason: Some("PodCompleted"),
-                ..YES
+                ..TRUE
             },
-            _ if facts.incomplete.is_empty() => YES,
-            _ => no(
+            _ if facts.incomplete.is_empty() => TRUE,
+            _ => false_because(
                 "ContainersNotInitialized",
                 format!(
                     "containers with incomplete status: [{}]",
@@ -104,7 +108,7 @@ pub(crate) fn conditions(
         },
         ready(pod, &containers),
         containers,
-        YES,
+        TRUE,
     ];
     // Controllers set `DisruptionTarget` too, so it is written only while the node has a reason of its own.
     let disruption = facts.disruption.clone().map(|message| Verdict {
@@ -150,7 +154,7 @@ fn ready(pod: &Pod, containers: &Verdict) -> Verdict {
         .status
         .as_ref()
         .and_then(|status| status.conditions.as_ref());
-    let mut closed = Vec::new();
+    let mut unmet_gates = Vec::new();
     for gate in pod
         .spec
         .iter()
@@ -161,21 +165,21 @@ fn ready(pod: &Pod, containers: &Verdict) -> Verdict {
             .flatten()
             .find(|condition| condition.type_ == gate.condition_type)
         {
-            None => closed.push(format!(
+            None => unmet_gates.push(format!(
                 "corresponding condition of pod readiness gate \"{}\" does not exist.",
                 gate.condition_type
             )),
-            Some(c) if c.status != "True" => closed.push(format!(
+            Some(c) if c.status != "True" => unmet_gates.push(format!(
                 "the status of pod readiness gate \"{}\" is not \"True\", but {}",
                 gate.condition_type, c.status
             )),
             Some(_) => {}
         }
     }
-    if closed.is_empty() {
-        YES
+    if unmet_gates.is_empty() {
+        TRUE
     } else {
-        no("ReadinessGatesNotReady", closed.join(", "))
+        false_because("ReadinessGatesNotReady", unmet_gates.join(", "))
     }
 }
 

@@ -1,6 +1,11 @@
-//! Why the node kills a container of a pod that is not terminating, and whether it restarts afterwards. Pure.
+//! Decides why the node kills a container of a pod that is not terminating, and whether the
+//! container restarts afterwards. Pure.
 //!
-//! The reason decides, not the exit code: a hung process may exit with 0 on SIGTERM. Follows computePodActions of pkg/kubelet.
+//! Whether it restarts depends on the reason for the kill and not on the exit code, because a hung
+//! process may exit with 0 on SIGTERM. Follows computePodActions of pkg/kubelet.
+//!
+//! `seen` is the pod's observed state, in which a *condemned* container already has a pending kill,
+//! for example for a failed probe. An *attempt* is one run of a container.
 
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 
@@ -58,7 +63,8 @@ pub(super) fn for_probe(spec: &PodSpec, container: &Container, which: ProbeType)
     }
 }
 
-/// The kill for a container that has lost its mount of a shared volume. A container that would not restart is left running.
+/// The kill for a container that has a stale mount of a network volume. A container that would not
+/// restart is left running.
 pub(super) fn for_volume(
     spec: &PodSpec,
     container: &Container,
@@ -72,8 +78,8 @@ pub(super) fn for_volume(
     })
 }
 
-/// The kill for a failed postStart hook. As upstream, the exit code decides about a restart, because a hook also fails if its container has
-/// simply finished.
+/// The kill for a failed postStart hook. As upstream, the exit code and the restart policy decide
+/// whether it restarts, because a hook also fails if its container has simply finished.
 pub(super) fn for_hook() -> KillRequest {
     KillRequest {
         message: "FailedPostStartHook".into(),
@@ -88,7 +94,8 @@ pub(super) fn interrupts_work(spec: &PodSpec, name: &str) -> bool {
     let found = containers(spec).find(|(container, _)| container.name == name);
     found.is_some_and(|(container, role)| match role {
         Role::Main => policy(spec, container) == Some("OnFailure"),
-        // The sandbox survives if the daemon restarts and the machine does not.
+        // A new sandbox runs its init containers again anyway. But if only the daemon restarts, the
+        // old sandbox survives, and the interrupted init container would count as complete.
         Role::Init => policy(spec, container) != Some("Never"),
         Role::Sidecar | Role::Ephemeral => false,
     })
@@ -105,6 +112,8 @@ mod tests {
 
     #[test]
     fn a_lost_mount_kills_only_a_container_that_may_restart() {
+        // Each row has the pod's restart policy, the container's, and `Some(true)` if the container
+        // is killed and restarted.
         for (of_pod, own, expected) in [
             ("Always", None, Some(true)),
             ("OnFailure", None, Some(true)),

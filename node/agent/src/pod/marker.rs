@@ -1,9 +1,12 @@
-//! One symlink per pod in the node's data directory, from the pod's UID to its log directory.
+//! Maintains a *marker* for each pod: a symlink in the node's data directory, which is named by the
+//! pod's UID and points to its log directory.
 //!
 //! The marker tells a later daemon which pod and log directories are Caravel's. That daemon can then clean up after pods that were deleted
 //! while the node was down, without touching the directories of another kubelet.
 //!
-//! A second file, `UID.termination`, records why the node terminates the pod, because that may reach the API only after the next boot.
+//! A second file, `UID.termination`, records why the node terminates the pod. The machine may shut
+//! down before that reason is written to the pod's status, and it is then reported after the next
+//! boot.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -69,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn only_markers_name_pods() {
+    fn files_that_are_not_markers_are_ignored() {
         let data = tempfile::tempdir().unwrap();
         create(
             data.path(),

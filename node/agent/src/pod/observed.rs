@@ -1,4 +1,5 @@
-//! What an actor knows about its pod: the state of containers, images, volumes and probes, and the steps that are in progress.
+//! What a pod's *actor*, the task that runs it, knows about the pod: the state of containers,
+//! images, volumes and probes, and the steps that are in progress.
 //!
 //! These are plain values. Together with the Pod, they are the only input of `plan` and `status`.
 //!
@@ -25,9 +26,11 @@ pub(crate) struct Observed {
     pub termination: Option<Termination>,
     /// If set, no container may run for now, and running ones have at most this many seconds to stop.
     pub suspended: Option<i64>,
-    /// Whether the node's Lease lets a fenced pod run.
+    /// Whether the pod may run, if it is *fenced*: it has opted in to run only while the node keeps
+    /// renewing its Lease.
     pub permit: caravel_fencing::Permit,
-    /// The node's Lease expired before the pod began to terminate, and the pod has not resumed since.
+    /// Whether the pod was stopped because the Lease was not renewed in time, and has not resumed
+    /// since. The value no longer changes once the pod is terminating.
     pub is_fenced: bool,
     /// The error, if any, that keeps `permit` from allowing starts.
     pub lease_problem: Option<String>,
@@ -51,7 +54,8 @@ pub(crate) struct Observed {
     pub users: BTreeMap<String, Option<ContainerUser>>,
     /// The health of the devices that plugins gave to each container, by container name.
     pub devices: BTreeMap<String, Vec<ResourceStatus>>,
-    /// Why a container could not be created, by container name. The entry is removed once it has been.
+    /// Why a container could not be created, by container name. The entry is removed once the
+    /// container has been created.
     pub failures: BTreeMap<String, StartFailure>,
     /// The probe results, by container ID.
     pub probes: BTreeMap<String, Probes>,
@@ -69,14 +73,18 @@ pub(crate) struct Observed {
     pub written_phase: Option<String>,
     /// When the pod began to terminate. All its containers share one grace period from then.
     pub ending: Option<Timestamp>,
-    /// This flag and the next three track the teardown steps that are in progress or done.
+    /// Whether the step that unprepares the pod's ResourceClaims has started.
     pub unpreparing: bool,
+    /// Whether the step that releases the pod's containers, network and volumes has started.
     pub cleaning: bool,
+    /// Whether that cleanup has finished.
     pub cleaned: bool,
+    /// Whether the step that deletes the Pod object has started.
     pub deleting: bool,
     /// The API server has the current status, which must be the case before the pod is deleted.
     pub written: bool,
-    /// The Pod object does not exist in the API: it was deleted, or this is an orphan that was found in the runtime.
+    /// The Pod object does not exist in the API: it was deleted, or the pod is known only from
+    /// containers that were found in the runtime.
     pub gone: bool,
 }
 
@@ -113,6 +121,7 @@ impl Observed {
 /// The progress of an in-place resize: which resources the cgroups currently enforce.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Resize {
+    /// Why the node has not admitted the requested resize, if it has not.
     pub pending: Option<Pending>,
     /// What the pod's cgroup enforces, once it has one.
     pub pod: Option<Resources>,
@@ -120,11 +129,13 @@ pub(crate) struct Resize {
     pub pod_level: Option<ResourceRequirements>,
     /// What each container's cgroup enforces, by container ID.
     pub containers: BTreeMap<String, ResourceRequirements>,
-    /// The previous daemon may have written cgroups and not the status, so all are written again.
+    /// Whether the cgroups' actual values are unknown, so that all must be written again. That is
+    /// so after a failed resize, and after a restart of the daemon, which may have written the
+    /// cgroups without updating the status.
     pub is_uncertain: bool,
     /// The state of the resize step. It is never `Ready`, and returns to `Absent` after a success.
     pub stage: Stage<()>,
-    /// Why the last attempt failed, until one succeeds.
+    /// Why the last resize failed. It is cleared when one succeeds.
     pub error: Option<String>,
 }
 
@@ -133,6 +144,7 @@ pub(crate) struct Resize {
 pub(crate) enum Stage<T> {
     #[default]
     Absent,
+    /// The step is in progress.
     Making,
     Ready(T),
     /// The step failed, and is retried at `again`.
@@ -148,20 +160,23 @@ impl<T> Stage<T> {
     }
 }
 
-/// One run of a container. `restart` is its restart count, and `asked` is the image as the pod spec named it.
+/// One run of a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Attempt {
     pub id: String,
+    /// The container's restart count.
     pub restart: u32,
     /// The number of consecutive restarts that led to this attempt.
     pub streak: u32,
     pub image: String,
     pub image_id: String,
+    /// The image exactly as the pod spec named it. `image` is the normalized name.
     pub asked: String,
     pub state: ContainerState,
     /// The termination message, once the attempt has exited.
     pub message: Option<String>,
-    /// When the attempt was first seen not running. This serves as the exit time of a lost container, which has none.
+    /// When the attempt was first seen not running. This serves as the exit time of a *lost*
+    /// container, which is one whose exit the runtime has not recorded.
     pub seen: Timestamp,
     /// The container was created but failed to start. `message` has the cause.
     pub start_failed: bool,

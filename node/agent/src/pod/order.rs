@@ -1,6 +1,10 @@
 //! The order of a pod's containers. Init containers run one by one, sidecars among them keep running, and then the main containers start.
 //!
 //! Pure. Follows pkg/kubelet/kuberuntime's computePodActions.
+//!
+//! `seen` is the pod's observed state. An *attempt* is one run of a container. It is *stale* if it
+//! ran in an earlier sandbox, as before a reboot, and *superseded* if a `RestartAllContainers` rule
+//! has fired since it began.
 
 pub(crate) use caravel_pod::spec::is_sidecar;
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod, PodSpec};
@@ -64,14 +68,16 @@ pub(crate) fn incomplete(pod: &Pod, seen: &Observed) -> Vec<String> {
     let Some(spec) = &pod.spec else {
         return Vec::new();
     };
-    // If a main container has started, the init containers were complete, even if their records are gone.
+    // If a main container has started, the init containers were complete, even if the runtime no
+    // longer has them.
     if spec.containers.iter().any(|container| {
         seen.last(&container.name)
             .is_some_and(|last| counts(spec, last))
     }) {
         return Vec::new();
     }
-    // The same holds for those before an init container that has started. So a sidecar that exits later blocks nothing.
+    // Likewise, if an init container has started, all init containers before it were complete. So
+    // an earlier sidecar that exits afterwards does not block the initialization.
     let init = spec.init_containers.as_deref().unwrap_or_default();
     let has_begun = |container: &Container| {
         seen.last(&container.name)
@@ -79,18 +85,20 @@ pub(crate) fn incomplete(pod: &Pod, seen: &Observed) -> Vec<String> {
     };
     init.iter()
         .skip(init.iter().rposition(has_begun).unwrap_or(0))
-        .filter(|container| !done(spec, container, seen))
+        .filter(|container| !is_complete(spec, container, seen))
         .map(|container| container.name.clone())
         .collect()
 }
 
-/// Whether an attempt counts towards initialization. A new sandbox is initialized again, except under `restartPolicy: Never`.
+/// Whether an attempt counts towards initialization. A stale one does not, because the init
+/// containers run again in a new sandbox. The exception is `restartPolicy: Never`, under which they
+/// never run again.
 pub(crate) fn counts(spec: &PodSpec, attempt: &Attempt) -> bool {
     !attempt.superseded && (!attempt.stale || spec.restart_policy.as_deref() == Some("Never"))
 }
 
 /// Whether this init container is complete.
-fn done(spec: &PodSpec, container: &Container, seen: &Observed) -> bool {
+fn is_complete(spec: &PodSpec, container: &Container, seen: &Observed) -> bool {
     let Some(last) = seen.last(&container.name).filter(|last| counts(spec, last)) else {
         return false;
     };

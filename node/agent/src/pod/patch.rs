@@ -37,15 +37,15 @@ pub(crate) fn patch(pod: &Pod, status: &PodStatus) -> Value {
         }
         // Address lists merge by address, so an old one would stay beside the new one unless the list is replaced.
         let known = pod.status.as_ref();
-        let other_pod = known.is_some_and(|known| {
+        let pod_ips_changed = known.is_some_and(|known| {
             known.pod_ip.is_some()
                 && (&known.pod_ip, &known.pod_ips) != (&status.pod_ip, &status.pod_ips)
         });
-        let other_host = known.is_some_and(|known| {
+        let host_ips_changed = known.is_some_and(|known| {
             known.host_ip.is_some()
                 && (&known.host_ip, &known.host_ips) != (&status.host_ip, &status.host_ips)
         });
-        for (list, changed) in [("podIPs", other_pod), ("hostIPs", other_host)] {
+        for (list, changed) in [("podIPs", pod_ips_changed), ("hostIPs", host_ips_changed)] {
             if changed && let Some(Value::Array(entries)) = fields.get_mut(list) {
                 entries.push(json!({"$patch": "replace"}));
             }

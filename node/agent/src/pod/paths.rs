@@ -66,6 +66,7 @@ impl PodPaths {
         self.pod_logs.with_file_name("containers")
     }
 
+    /// The termination message file of the container's run with this restart count.
     pub fn message_path(&self, pod: &Pod, container: &str, restart: u32) -> PathBuf {
         self.directory(pod)
             .join("containers")

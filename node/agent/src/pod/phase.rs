@@ -2,6 +2,9 @@
 //!
 //! The *outcome* is the phase that the pod is heading for, which can be Succeeded or Failed while containers still run. The reported phase
 //! becomes final only after the last container has exited, because controllers replace a pod as soon as they see a final phase.
+//!
+//! `seen` is the pod's observed state. An *attempt* is one run of a container, and it is *stale* if
+//! it ran in an earlier sandbox, as before a reboot.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
@@ -83,7 +86,8 @@ pub(crate) fn deadline(pod: &Pod, seen: &Observed) -> Option<Timestamp> {
     Some(start.saturating_add(seconds).unwrap_or(Timestamp::MAX))
 }
 
-/// Whether the pod has exceeded its deadline. A pod that finished in time has not, however late this is checked.
+/// Whether the pod has exceeded its `activeDeadlineSeconds`. A pod whose containers finished before
+/// the deadline has not, even if this is checked after it.
 pub(crate) fn is_past_deadline(pod: &Pod, seen: &Observed, now: Timestamp) -> bool {
     let Some(deadline) = deadline(pod, seen).filter(|deadline| *deadline <= now) else {
         return false;
@@ -100,10 +104,11 @@ fn of_containers(pod: &Pod, seen: &Observed) -> Phase {
     let Some(spec) = &pod.spec else {
         return Phase::Pending;
     };
-    // No container will be started any more, and a Job may be waiting for the pod to reach a final phase.
-    let is_closed = pod.metadata.deletion_timestamp.is_some()
+    // If no container will be started any more, the pod must reach a final phase once nothing runs,
+    // because a Job may be waiting for that.
+    let starts_nothing_more = pod.metadata.deletion_timestamp.is_some()
         || seen.termination.is_some()
-        || is_abandoned(spec, seen);
+        || has_lost_sandbox_for_good(spec, seen);
     let has_failed = |(container, role): (&Container, Role)| {
         let last = seen.last(&container.name).filter(|_| role == Role::Init);
         last.is_some_and(|last| {
@@ -118,7 +123,7 @@ fn of_containers(pod: &Pod, seen: &Observed) -> Phase {
     let (mut running, mut will_restart, mut failed) = (false, false, false);
     for container in &spec.containers {
         let Some(last) = seen.last(&container.name) else {
-            return match is_closed && !seen.runs() {
+            return match starts_nothing_more && !seen.runs() {
                 true => Phase::Failed,
                 false => Phase::Pending,
             };
@@ -131,16 +136,16 @@ fn of_containers(pod: &Pod, seen: &Observed) -> Phase {
             }
         }
     }
-    match (running || will_restart && !is_closed, failed) {
+    match (running || will_restart && !starts_nothing_more, failed) {
         (true, _) => Phase::Running,
         (false, true) => Phase::Failed,
         (false, false) => Phase::Succeeded,
     }
 }
 
-/// Whether a pod with `restartPolicy: Never` has lost its sandbox after it started. It gets no new one, unless a container's own rules
-/// restart it.
-fn is_abandoned(spec: &PodSpec, seen: &Observed) -> bool {
+/// Whether a pod with `restartPolicy: Never` has lost its sandbox after it started. Such a pod gets
+/// no new sandbox, unless a container's own restart policy or rules restart it.
+fn has_lost_sandbox_for_good(spec: &PodSpec, seen: &Observed) -> bool {
     let ran = || {
         let all = order::containers(spec).filter(|(_, role)| *role != Role::Sidecar);
         all.filter_map(|(container, role)| Some((container, role, seen.last(&container.name)?)))
@@ -157,6 +162,8 @@ pub(crate) fn restarts(spec: &PodSpec, container: &Container, role: Role, last: 
     match role {
         Role::Sidecar => true,
         Role::Ephemeral => false,
+        // The node killed this attempt in order to restart it, or a `RestartAllContainers` rule has
+        // fired.
         _ if last.superseded || last.must_restart => true,
         // An init container that succeeded runs again only if a restart rule matches.
         Role::Init if code == 0 => caravel_pod::restart::has_rule(container, code),

@@ -1,4 +1,9 @@
-//! Decides the next steps for a pod, from the Pod, its observed state and the time. Pure.
+//! Decides the next steps for a pod, from the Pod, its observed state (`seen`) and the time. Pure.
+//!
+//! A *step* is one action on a pod, such as pulling an image or starting a container. An *attempt*
+//! is one run of a container, and a *streak* is the number of consecutive restarts, which
+//! determines the back-off. A *suspended* pod has its containers stopped for now, as for a reboot,
+//! and runs again later.
 //!
 //! Follows computePodActions and syncPod of pkg/kubelet. A step that is in progress is visible in `Observed` and is not planned again, so
 //! `plan` can be called at any time. A new pod goes through these plans:
@@ -97,6 +102,8 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
     if seen.suspended.is_some() || seen.restarting {
         return stop_all(pod, spec, seen, now);
     }
+    // A pod that has opted in to fencing starts nothing while the node's Lease is not confirmed as
+    // renewed.
     if !seen.permit.allows_starts() {
         return Vec::new();
     }
@@ -116,7 +123,7 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
     let mut earlier_hook = false;
     for (container, role) in order::containers(spec) {
         let is_done = !incomplete.contains(&container.name);
-        // A completed init container is not run again, even if its record is gone.
+        // A completed init container is not run again, even if the runtime no longer has it.
         let is_past = role == Role::Init && is_done;
         if earlier_done && !is_past {
             let first = steps.len();
@@ -168,7 +175,8 @@ pub(crate) fn is_ending(pod: &Pod, seen: &Observed, now: Timestamp) -> bool {
 
 /// Whether the container's postStart hook is running or about to run, which delays the containers after it.
 ///
-/// As upstream, a container that is backing off or cannot be created delays nothing. `planned` are the container's own steps.
+/// As upstream, a container that is backing off or cannot be created does not delay the others.
+/// `planned` has the steps that were just planned for this container.
 fn is_hook_due(container: &Container, seen: &Observed, planned: &[Step]) -> bool {
     let name = &container.name;
     if order::post_start(container).is_none() {
@@ -284,12 +292,12 @@ pub(crate) fn grace_limit(seen: &Observed) -> i64 {
 
 /// Stops every container within one grace period. All preStop hooks run concurrently, and sidecars get their signal last.
 fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<Step> {
-    let used = seen
+    let elapsed = seen
         .ending
         .map_or(0, |since| now.duration_since(since).as_secs().max(0));
     // As upstream, a container that had to wait for others still gets at least two seconds.
-    let least = grace(pod).min(2);
-    let grace = (grace(pod).min(grace_limit(seen)) - used).max(least);
+    let min_grace = grace(pod).min(2);
+    let grace = (grace(pod).min(grace_limit(seen)) - elapsed).max(min_grace);
     let grace = if seen.restarting { 0 } else { grace };
     let resumes = seen.suspended.is_some() && !is_ending(pod, seen, now);
     let mut steps = Vec::new();
@@ -309,14 +317,16 @@ fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<S
         if grace == 0 && !after.is_empty() {
             continue;
         }
-        let left = seen
+        // A container that was already marked to be killed, as after a failed probe, may have a
+        // shorter grace period.
+        let kill_grace = seen
             .condemned
             .get(&attempt.id)
             .and_then(|request| request.grace);
         steps.push(Step::Stop(Stop {
             container: container.clone(),
             id: attempt.id.clone(),
-            grace: left.map_or(grace, |left| left.min(grace)),
+            grace: kill_grace.map_or(grace, |kill_grace| kill_grace.min(grace)),
             message: format!("Stopping container {container}"),
             restarts: resumes && kill::interrupts_work(spec, container),
             after,
@@ -329,13 +339,17 @@ fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<S
 fn end(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<Step> {
     let mut steps = stop_all(pod, spec, seen, now);
     let stages = [&seen.sandbox, &seen.volumes, &seen.resize.stage];
+    // Clean up only when nothing runs and no step is in progress. If the pod's fencing deadline has
+    // expired, also wait until it is confirmed as killed, because unmounting its volumes could
+    // flush stale writes.
     if seen.runs() || stages.contains(&&Stage::Making) || seen.permit == Permit::Expired {
         return steps;
     }
 
     if !seen.cleaned {
-        // The final container statuses are written before the cleanup removes the containers. An eviction does not wait for that write,
-        // because a server on the same full disk would not accept it.
+        // The final container statuses are written before the cleanup removes the containers. An
+        // eviction does not wait for that write. The API server may run on this machine's full
+        // disk, and could not accept the write until the cleanup has freed space.
         let evicted = (seen.termination.as_ref())
             .is_some_and(|termination| termination.cause != Cause::Shutdown);
         if seen.holds_claims && !seen.gone && !evicted {
@@ -379,7 +393,8 @@ impl PullPolicy {
     }
 }
 
-/// The API accepts any 64-bit number of seconds, which would overflow a deadline.
+/// The cap on grace periods, in seconds. The API accepts any 64-bit number, which would overflow
+/// when a deadline is computed.
 pub(crate) const LONGEST_GRACE: i64 = i32::MAX as i64;
 
 /// Seconds between SIGTERM and SIGKILL.

@@ -1,7 +1,9 @@
 //! Rebuilds a pod's `Observed` state after the daemon has restarted. Pure.
 //!
-//! The runtime's records are the primary source. The pod's status in the API fills in the rest: runs whose record is lost, runs that failed
-//! to start, and runs under a kubelet or under a release that did not keep records yet.
+//! An *attempt* is one run of a container. The runtime's records of containers are the primary
+//! source. The pod's status in the API fills in the attempts that have no record: those whose
+//! record is lost, those that failed to start, and those that ran under a kubelet or under a
+//! release that kept no records.
 
 use std::net::IpAddr;
 
@@ -15,6 +17,7 @@ use crate::container::label;
 use crate::container::qos::inherited;
 use crate::pod::termination::Termination;
 
+/// Builds the observed state. `found` and `sandbox` are what the runtime has for this pod.
 pub(super) fn recover(
     pod: &Pod,
     found: &[RuntimeContainer],
@@ -61,7 +64,7 @@ pub(super) fn recover(
         let Some(name) = container.labels().get(label::CONTAINER) else {
             continue;
         };
-        let attempt = recorded(container, now);
+        let attempt = attempt_from_runtime(container, now);
         let status = statuses(pod).find(|status| id_of(&status.container_id) == Some(&attempt.id));
         let mut all = pod.spec.iter().flat_map(caravel_pod::spec::containers);
         let spec = all.find(|declared| declared.name == *name);
@@ -91,7 +94,8 @@ pub(super) fn recover(
     // A finished pod's status is left as it is, unless the runtime still has records from which to compute it.
     let is_final = caravel_pod::status::is_terminal(pod) && seen.attempts.is_empty();
     for status in statuses(pod).filter(|_| !is_final) {
-        for attempt in reported(status, sandbox.map(|sandbox| sandbox.created_at), now) {
+        for attempt in attempts_from_status(status, sandbox.map(|sandbox| sandbox.created_at), now)
+        {
             let known = seen.attempts.entry(status.name.clone()).or_default();
             if !known
                 .iter()
@@ -107,7 +111,8 @@ pub(super) fn recover(
     seen
 }
 
-/// Whether a container that had not passed this startup probe would have been killed after `seconds`.
+/// Whether a container that has run for `seconds` must have passed this startup probe, because it
+/// would otherwise have been killed by now.
 fn has_outlived(probe: &Probe, seconds: i64) -> bool {
     let field = |value: Option<i32>, default| i64::from(value.unwrap_or(default));
     let period = field(probe.period_seconds, 10).max(field(probe.timeout_seconds, 1));
@@ -133,7 +138,7 @@ fn id_of(container_id: &Option<String>) -> Option<&str> {
 }
 
 /// Builds an attempt from the runtime's record of a container.
-fn recorded(found: &RuntimeContainer, now: Timestamp) -> Attempt {
+fn attempt_from_runtime(found: &RuntimeContainer, now: Timestamp) -> Attempt {
     let text = |name: &str| found.labels().get(name).cloned().unwrap_or_default();
     let mut attempt = Attempt {
         id: found.id().to_owned(),
@@ -161,8 +166,10 @@ fn recorded(found: &RuntimeContainer, now: Timestamp) -> Attempt {
     attempt
 }
 
-/// Builds the last two attempts of a container from its status. One that the status shows as running counts as interrupted.
-fn reported(
+/// Builds the last two attempts of a container from its status. An attempt that the status shows as
+/// running counts as interrupted. `sandbox_since` is when the current sandbox was created, and an
+/// attempt from before then is marked as stale.
+fn attempts_from_status(
     status: &ContainerStatus,
     sandbox_since: Option<Timestamp>,
     now: Timestamp,

@@ -1,7 +1,11 @@
 //! In-place resize: updates a running pod's cgroups to the resources that the node has allocated to it.
 //!
-//! Containers whose resize policy demands it are stopped first, then `apply` writes the cgroups, then containers may start again.
-//! Follows `doPodResizeAction` of pkg/kubelet/kuberuntime.
+//! First, the containers whose resize policy requires a restart are stopped. Then `apply` writes
+//! the cgroups, and then containers may start again. Follows `doPodResizeAction` of
+//! pkg/kubelet/kuberuntime.
+//!
+//! `spec` always has the allocated resources. `seen` is the pod's observed state, which has the
+//! values that the cgroups currently enforce.
 
 use caravel_pod::resize::changed;
 use caravel_pod::spec::containers;
@@ -101,8 +105,9 @@ pub(super) fn is_due(spec: &PodSpec, seen: &Observed) -> bool {
             .any(|(container, last)| needs_restart(spec, container, &last.id, seen))
 }
 
-/// Whether containers must wait with their start. Their limits may not exceed the pod's, so the pod's cgroup is written first. A resize
-/// that has failed, for example because memory cannot shrink, blocks nothing.
+/// Whether containers must wait before they start. A container's limits may not exceed the pod's,
+/// so the pod's cgroup is written first. A resize that has failed, for example because memory
+/// cannot shrink, does not block starts.
 pub(super) fn holds_starts(spec: &PodSpec, seen: &Observed) -> bool {
     match seen.resize.stage {
         Stage::Making => true,
@@ -135,7 +140,9 @@ pub(crate) enum ResizeError {
     },
 }
 
-/// Writes the cgroups. The pod's grows before the containers' and shrinks after them. No memory limit is set below current usage.
+/// Writes the cgroups. The pod's limits are raised before the containers' limits change, and
+/// lowered afterwards, so that a container's limit never exceeds the pod's. No memory limit is set
+/// below current usage.
 pub(crate) async fn apply(
     runtime: &dyn Runtime,
     uid: &str,

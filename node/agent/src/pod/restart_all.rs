@@ -1,6 +1,9 @@
 //! The restart action `RestartAllContainers`: every container is killed, and the pod initializes again in the same sandbox. Pure.
 //!
-//! The state is derived from the attempts' timestamps, so a restarted daemon continues where the previous one stopped.
+//! `seen` is the pod's observed state. An *attempt* is one run of a container. When a container
+//! exits with a code that triggers the action, all attempts that began before that exit are
+//! *superseded*: they are killed, and their containers run again. This is derived from the
+//! attempts' timestamps alone, so a restarted daemon continues where the previous one stopped.
 
 use caravel_pod::restart::{may_restart_all, restarts_all};
 use caravel_runtime::ContainerState;
@@ -10,7 +13,7 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use super::observed::{Attempt, Observed};
 use super::{order, phase};
 
-/// The reason of a container that is waiting for such a restart.
+/// The waiting reason of a container during such a restart.
 pub(crate) const REASON: &str = "RestartingAllContainers";
 
 /// Marks the attempts that began before the triggering exit as superseded. `seen.restarting` stays true until none of them runs.
@@ -22,22 +25,23 @@ pub(crate) fn observe(pod: &Pod, seen: &mut Observed, now: Timestamp) {
         seen.restarting = false;
         return;
     }
-    let latest = trigger(pod, spec, seen, now);
+    let triggered_at = trigger(pod, spec, seen, now);
     let mut must_wait = false;
     for (container, _) in order::containers(spec) {
         for attempt in seen.attempts.get_mut(&container.name).into_iter().flatten() {
             // An attempt that was still starting at the time of the exit is superseded too.
             attempt.superseded |=
-                seen.restarting || started(attempt).is_some_and(|at| Some(at) <= latest);
+                seen.restarting || started(attempt).is_some_and(|at| Some(at) <= triggered_at);
             must_wait |= attempt.superseded && attempt.running();
         }
         must_wait |=
-            (seen.restarting || latest.is_some()) && seen.starting.contains(&container.name);
+            (seen.restarting || triggered_at.is_some()) && seen.starting.contains(&container.name);
     }
     seen.restarting = must_wait;
 }
 
-/// The time of the latest exit that triggers the action and has not been handled yet.
+/// The time of the latest exit that triggers the action and has not been handled yet. Exits in an
+/// earlier sandbox (`stale`) do not count.
 fn trigger(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Option<Timestamp> {
     // Sidecars that are stopped because the pod has finished do not trigger a restart.
     let finished = phase::outcome(pod, seen, now).is_final().then(|| {

@@ -1,4 +1,7 @@
-//! Computes a pod's status from its observed state. Pure.
+//! Computes a pod's status from its observed state, `seen`. Pure.
+//!
+//! An *attempt* is one run of a container. The pod's *outcome* is the phase that it is heading for,
+//! which can be Succeeded or Failed while containers still run.
 //!
 //! Phases, reasons and messages follow pkg/kubelet (getPhase, convertToAPIContainerStatuses) and
 //! pkg/kubelet/status/generate.go. Conditions that others own (readiness gates) are never touched.
@@ -354,8 +357,9 @@ fn states(
     }
 }
 
-/// Returns the stored status of an init container that has completed, if it must be kept. Unless the pod's policy is Always, the API
-/// rejects a status that shows such a container running again after a reboot.
+/// Returns the stored status of an init container that has completed, if that status must be kept.
+/// Init containers run again after a reboot. But unless the pod's restart policy is Always, the API
+/// rejects a status that shows a completed one running again.
 fn completed_for_good<'a>(
     pod: &'a Pod,
     spec: &Container,
@@ -470,16 +474,17 @@ mod tests {
     }
 
     #[test]
-    fn the_status_shows_what_a_container_was_given() {
+    fn the_status_shows_a_containers_resources_and_mounts() {
         let status = status(&pod(), &Observed::default(), None, at(0));
-        let told = serde_json::to_value(&status.container_statuses.unwrap()[0]).unwrap();
+        let container_status =
+            serde_json::to_value(&status.container_statuses.unwrap()[0]).unwrap();
         assert_eq!(
-            told["resources"],
+            container_status["resources"],
             json!({"requests": {"cpu": "1"}, "limits": {"memory": "1Gi"}})
         );
-        assert_eq!(told["allocatedResources"], json!({"cpu": "1"}));
+        assert_eq!(container_status["allocatedResources"], json!({"cpu": "1"}));
         assert_eq!(
-            told["volumeMounts"],
+            container_status["volumeMounts"],
             json!([
                 {"name": "a", "mountPath": "/a"},
                 {"name": "b", "mountPath": "/b", "readOnly": true, "recursiveReadOnly": "Disabled"},
@@ -499,12 +504,12 @@ mod tests {
             ..Observed::default()
         };
         let first = status(&pod, &seen, None, at(0));
-        let told = |s: &PodStatus| {
+        let summary = |status: &PodStatus| {
             (
-                s.phase.clone(),
-                s.reason.clone(),
-                s.message.clone(),
-                s.container_statuses.is_none(),
+                status.phase.clone(),
+                status.reason.clone(),
+                status.message.clone(),
+                status.container_statuses.is_none(),
             )
         };
         let expected = (
@@ -513,16 +518,16 @@ mod tests {
             Some("Pod was rejected: too much".into()),
             true,
         );
-        assert_eq!(told(&first), expected);
+        assert_eq!(summary(&first), expected);
         assert_eq!(
             crate::pod::plan::plan(&pod, &seen, at(0)),
             [],
-            "its failure is told first, and nothing is made for it"
+            "no step is planned until the rejection has been reported"
         );
         // A restarted daemon learns of the rejection only from the API.
         pod.status = Some(first);
         assert_eq!(
-            told(&status(&pod, &Observed::default(), None, at(9))),
+            summary(&status(&pod, &Observed::default(), None, at(9))),
             expected
         );
     }

@@ -1,7 +1,10 @@
-//! The executors of a pod's steps, one for each job. They decide nothing about the pod's lifecycle, and only return results.
+//! The *executors*, which carry out the steps that are planned for a pod. A *step* is one action on
+//! a pod, such as pulling an image or starting a container. Executors decide nothing about the
+//! pod's lifecycle, and only return results.
 //!
-//! A step may be dropped at any await and started again. It reaches the kernel through `Runtime`, `Images`, `Attacher`, `Mounter` and
-//! `MachineInfo`, which have fakes. CNI plugins and `apparmor_parser` are the exceptions.
+//! A step may be dropped at any await and started again. It reaches the kernel through `Runtime`,
+//! `Images`, `Attacher`, `Mounter` and `MachineInfo`, which have fakes. Only CNI plugins and
+//! `apparmor_parser` are run directly.
 
 pub(crate) mod cni;
 pub(crate) mod container_spec;

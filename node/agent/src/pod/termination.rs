@@ -3,9 +3,11 @@
 use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
 
-/// The grace period, in seconds, when the resource that a pod holds is needed immediately.
+/// The grace period, in seconds, of an eviction that must free a resource immediately.
 pub(crate) const IMMEDIATE: i64 = 2;
 pub(crate) const DISRUPTION_REASON: &str = "TerminationByKubelet";
+/// The message for a pod that opted in to run only while its node renews its Lease, and was stopped
+/// for that reason.
 pub(crate) const FENCED: &str = "The node's lease expired, so the pod was stopped";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,7 +33,8 @@ impl Cause {
     }
 }
 
-/// The node's decision to terminate a pod. It is stored beside the pod's marker, so fields may only be added, and need a default.
+/// The node's decision to terminate a pod. It is stored on disk and read by later releases, so
+/// fields may only be added, and need a default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Termination {
     pub cause: Cause,
@@ -60,7 +63,7 @@ impl Termination {
     }
 }
 
-/// What the node demands of one pod.
+/// The node's request to stop a pod, for an eviction or a shutdown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Demand {
     /// Stop the containers, and move the pod to a final phase.

@@ -1,10 +1,14 @@
 //! Table tests of `plan` and `status`: an observed state, and the steps and status that follow from it. Times are in seconds.
+//!
+//! `seen` is the observed state. An *attempt* is one run of a container, and its *streak* is the
+//! number of consecutive restarts, which determines the back-off.
 
 mod actions;
 mod ending;
 mod reboot;
 mod resize;
 mod restarts;
+mod statuses;
 
 use caravel_runtime::{ContainerState, Exit, Started};
 use jiff::Timestamp;
@@ -26,6 +30,7 @@ fn pod(spec: serde_json::Value) -> Pod {
     .unwrap()
 }
 
+/// Builds a pod with this restart policy and one container, `main`.
 fn one(policy: &str) -> Pod {
     pod(json!({"restartPolicy": policy, "containers": [{"name": "main", "image": "a:1"}]}))
 }
@@ -66,6 +71,7 @@ fn running(restart: u32) -> Attempt {
     )
 }
 
+/// Builds an attempt that ran from the time `from` until `to`, and exited with `code`.
 fn ended(restart: u32, streak: u32, code: i32, from: i64, to: i64) -> Attempt {
     attempt(
         restart,
@@ -95,6 +101,7 @@ fn ready() -> Observed {
     seen
 }
 
+/// Sets the attempts of the container `name`. Running ones have passed their probes.
 fn with(mut seen: Observed, name: &str, attempts: Vec<Attempt>) -> Observed {
     for attempt in attempts.iter().filter(|a| a.running()) {
         seen.probes.insert(
@@ -110,8 +117,9 @@ fn with(mut seen: Observed, name: &str, attempts: Vec<Attempt>) -> Observed {
     seen
 }
 
+/// Formats the steps. A start is `start CONTAINER RESTART_COUNT/STREAK`.
 fn shown(steps: &[Step]) -> String {
-    let one = |step: &Step| match step {
+    let describe = |step: &Step| match step {
         Step::CreateSandbox => "sandbox".into(),
         Step::SetUpVolumes => "volumes".into(),
         Step::Resize => "resize".into(),
@@ -132,7 +140,7 @@ fn shown(steps: &[Step]) -> String {
         Step::DeleteObject => "delete".into(),
         Step::Again(when) => format!("again at {}", when.duration_since(at(0)).as_secs()),
     };
-    steps.iter().map(one).collect::<Vec<_>>().join(", ")
+    steps.iter().map(describe).collect::<Vec<_>>().join(", ")
 }
 
 #[test]
@@ -216,7 +224,7 @@ fn plans() {
             "sandbox, volumes, image main IfNotPresent",
         ),
         (
-            "all under way",
+            "setup is in progress",
             one("Always"),
             Observed {
                 sandbox: Stage::Making,
@@ -227,7 +235,13 @@ fn plans() {
             0,
             "",
         ),
-        ("all there", one("Always"), ready(), 0, "start main 0/0"),
+        (
+            "setup is complete",
+            one("Always"),
+            ready(),
+            0,
+            "start main 0/0",
+        ),
         (
             "starting",
             one("Always"),
@@ -246,28 +260,28 @@ fn plans() {
             "",
         ),
         (
-            "the first restart is at once",
+            "the first restart is immediate",
             one("Always"),
             with(ready(), "main", vec![ended(0, 0, 1, 0, 1)]),
             1,
             "start main 1/1",
         ),
         (
-            "the second waits",
+            "the second restart backs off",
             one("Always"),
             with(ready(), "main", vec![ended(1, 1, 1, 0, 1)]),
             5,
             "backing off main, again at 11",
         ),
         (
-            "and comes",
+            "the back-off has expired",
             one("Always"),
             with(ready(), "main", vec![ended(1, 1, 1, 0, 1)]),
             11,
             "start main 2/2",
         ),
         (
-            "a long run is forgiven",
+            "a long run resets the back-off",
             one("Always"),
             with(ready(), "main", vec![ended(7, 7, 1, 0, 700)]),
             700,
@@ -295,7 +309,7 @@ fn plans() {
             "clean up",
         ),
         (
-            "the end is told first",
+            "cleanup waits for the final status write",
             one("Never"),
             Observed {
                 written: false,
@@ -305,7 +319,7 @@ fn plans() {
             "",
         ),
         (
-            "old attempts go",
+            "old attempts are removed",
             one("Always"),
             with(
                 ready(),
@@ -316,21 +330,21 @@ fn plans() {
             "remove id0",
         ),
         (
-            "a pull waits",
+            "a failed pull backs off",
             one("Always"),
             failed_pull(10),
             5,
             "again at 10",
         ),
         (
-            "and is tried again",
+            "a failed pull is retried",
             one("Always"),
             failed_pull(10),
             10,
             "image main IfNotPresent",
         ),
         (
-            "a missing configmap waits",
+            "a missing ConfigMap backs off",
             one("Always"),
             misconfigured,
             5,
@@ -366,7 +380,7 @@ fn plans() {
             "clean up",
         ),
         (
-            "a sidecar stays",
+            "a running sidecar does not block the main container",
             sidecar(),
             with(ready(), "side", vec![running(0)]),
             1,
@@ -395,14 +409,14 @@ fn plans() {
             "stop id0 12s (Stopping container main)",
         ),
         (
-            "deleted and ended",
+            "deleted and exited",
             deleted(one("Always"), 12),
             with(ready(), "main", vec![ended(0, 0, 0, 0, 1)]),
             2,
             "clean up",
         ),
         (
-            "deleted and clean",
+            "deleted and cleaned up",
             deleted(one("Always"), 12),
             Observed {
                 cleaning: true,
@@ -413,7 +427,7 @@ fn plans() {
             "delete",
         ),
         (
-            "deleted before it began",
+            "deleted before it started",
             deleted(one("Always"), 0),
             Observed {
                 written: true,
@@ -423,7 +437,7 @@ fn plans() {
             "clean up",
         ),
         (
-            "gone without a word",
+            "force-deleted from the API",
             one("Always"),
             Observed {
                 gone: true,
@@ -451,8 +465,9 @@ fn plans() {
     }
 }
 
-/// `phase | state of each container | last state | restarts | ready | conditions that are not true`
-fn told(pod: &Pod, seen: &Observed, now: i64) -> String {
+/// Formats the status as `PHASE | CONTAINERS | CONDITIONS THAT ARE NOT TRUE`. A container is `NAME
+/// STATE last LAST_STATE xRESTARTS`, followed by `ready` if it is.
+fn status_summary(pod: &Pod, seen: &Observed, now: i64) -> String {
     let status = status(pod, seen, None, at(now));
     let container = |s: &k8s_openapi::api::core::v1::ContainerStatus| {
         let of = |state: &Option<k8s_openapi::api::core::v1::ContainerState>| match state {
@@ -511,84 +526,4 @@ fn told(pod: &Pod, seen: &Observed, now: i64) -> String {
         containers.join("; "),
         conditions.join("; ")
     )
-}
-
-#[test]
-fn statuses() {
-    let init = || {
-        pod(
-            json!({"initContainers": [{"name": "init", "image": "a:1"}], "containers": [{"name": "main", "image": "a:1"}]}),
-        )
-    };
-    let failed_pull = {
-        let mut seen = ready();
-        seen.images.insert(
-            "main".into(),
-            ImageState::Failed {
-                image: "volume:1".into(),
-                reason: "ErrImagePull",
-                message: "refused".into(),
-                failures: 1,
-                again: at(10),
-            },
-        );
-        seen
-    };
-    let unready = {
-        let mut seen = with(ready(), "main", vec![running(0)]);
-        seen.probes.insert(
-            "id0".into(),
-            Probes {
-                hooked: true,
-                started: true,
-                ready: false,
-            },
-        );
-        seen
-    };
-    let not = "Ready ContainersNotReady containers with unready status: [main]; ContainersReady ContainersNotReady containers with unready status: [main]";
-    for (story, pod, seen, now, want) in [
-        ("new", one("Always"), Observed::default(), 0, format!("Pending | main ContainerCreating last - x0 | PodReadyToStartContainers; {not}")),
-        ("without its volumes", one("Always"), Observed { volumes: Stage::Making, ..ready() }, 0, format!("Pending | main ContainerCreating last - x0 | PodReadyToStartContainers; {not}")),
-        ("running", one("Always"), with(ready(), "main", vec![running(0)]), 0, "Running | main Running last - x0 ready | ".into()),
-        ("unready", one("Always"), unready, 0, format!("Running | main Running last - x0 | {not}")),
-        ("waiting for init", init(), with(ready(), "init", vec![running(0)]), 0, format!("Pending | init Running last - x0; main PodInitializing last - x0 | Initialized ContainersNotInitialized containers with incomplete status: [init]; {not}")),
-        ("after init", init(), with(with(ready(), "init", vec![ended(0, 0, 0, 0, 1)]), "main", vec![running(0)]), 2, "Running | init Completed:0 last - x0 ready; main Running last - x0 ready | ".into()),
-        ("a failed pull", one("Always"), failed_pull.clone(), 1, format!("Pending | main ErrImagePull(refused) last - x0 | {not}")),
-        ("later", one("Always"), failed_pull, 4, format!("Pending | main ImagePullBackOff(Back-off pulling image \"volume:1\": ErrImagePull: refused) last - x0 | {not}")),
-        ("crashed once", one("Always"), with(ready(), "main", vec![ended(0, 0, 5, 0, 1)]), 1, format!("Running | main Error:5 last - x0 | {not}")),
-        ("backing off", one("Always"), with(ready(), "main", vec![ended(0, 0, 5, 0, 1), ended(1, 1, 5, 2, 3)]), 4, format!("Running | main CrashLoopBackOff(back-off 10s restarting failed container=main pod=p_n(u)) last Error:5 x1 | {not}")),
-        ("restarted", one("Always"), with(ready(), "main", vec![ended(0, 0, 137, 0, 1), running(1)]), 4, "Running | main Running last OOMKilled:137 x1 ready | ".into()),
-        ("succeeded", one("Never"), with(ready(), "main", vec![ended(0, 0, 0, 0, 1)]), 4, "Succeeded | main Completed:0 last - x0 | Ready PodCompleted; ContainersReady PodCompleted".into()),
-        ("failed", one("Never"), with(ready(), "main", vec![ended(0, 0, 3, 0, 1)]), 4, "Failed | main Error:3 last - x0 | Ready PodFailed; ContainersReady PodFailed".into()),
-    ] {
-        assert_eq!(told(&pod, &seen, now), want, "{story}");
-    }
-}
-
-#[test]
-fn times_of_transitions_are_kept() {
-    let pod = one("Always");
-    let first = status(&pod, &Observed::default(), None, at(0));
-    let second = status(
-        &pod,
-        &with(ready(), "main", vec![running(0)]),
-        Some(&first),
-        at(5),
-    );
-    let time = |status: &k8s_openapi::api::core::v1::PodStatus, kind: &str| {
-        status
-            .conditions
-            .iter()
-            .flatten()
-            .find(|c| c.type_ == kind)
-            .unwrap()
-            .last_transition_time
-            .clone()
-            .unwrap()
-            .0
-    };
-    assert_eq!(time(&second, "Initialized"), at(0));
-    assert_eq!(time(&second, "Ready"), at(5));
-    assert_eq!(second.start_time, first.start_time);
 }

@@ -1,4 +1,6 @@
-//! Catches a step's panic, so that the actor does not wait for the step forever, and the pod's other steps continue.
+//! Catches a panic in a step. A *step* is one action on a pod, such as pulling an image or starting
+//! a container. Without this, the task that runs the pod would never get the step's result. With
+//! it, the step fails or restarts, and the pod's other steps continue.
 
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;

@@ -1,4 +1,6 @@
 //! Releases everything that a terminated pod holds, in order, and retries until that succeeds.
+//!
+//! A pod's *actor* is the task that runs it, like the kubelet's pod worker.
 
 use std::error::Error;
 use std::time::Duration;
@@ -30,6 +32,7 @@ enum CleanupError {
 }
 
 impl Actor {
+    /// Has the DRA drivers unprepare the pod's ResourceClaims.
     pub(super) fn unprepare(&mut self) {
         self.seen.unpreparing = true;
         self.spawn(move |executors, pod| async move {
@@ -38,6 +41,8 @@ impl Actor {
         });
     }
 
+    /// Removes all of the pod's containers, including those of earlier runs, and then releases its
+    /// network, sandbox and volumes.
     pub(super) fn clean_up(&mut self) {
         self.seen.cleaning = true;
         let attempts = self.seen.attempts.values().flatten();

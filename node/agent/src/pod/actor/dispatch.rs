@@ -1,4 +1,9 @@
-//! Starts the steps of a plan, each with the executor that carries it out.
+//! Starts the steps that were planned for a pod. A *step* is one action on a pod, such as pulling
+//! an image or starting a container.
+//!
+//! The pod's *actor*, the task that runs it, marks each step as in progress in its observed state,
+//! `seen`. It then spawns a task in which an *executor* does the work. `unwind` catches that task's
+//! panics. An *attempt* is one run of a container, with its own container ID.
 
 use caravel_host::spawn_blocking;
 use caravel_node_state::events::Kind;

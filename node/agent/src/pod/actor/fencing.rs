@@ -1,5 +1,10 @@
-//! Tracks whether the node's Lease permits a fenced pod to run (ADR 90). When the permit expires, the enforcer outside the daemon stops the
-//! containers. The actor only refrains from starting new ones.
+//! Tracks whether a fenced pod may run. A *fenced* pod has opted in to run only while its node
+//! keeps renewing its Lease. The node's *ledger* has each such pod's deadline, and derives the
+//! pod's *permit* from it (ADR 90).
+//!
+//! When the deadline passes, a process outside the daemon kills the containers. The pod's *actor*,
+//! the task that runs it, only refrains from starting new ones. `seen` is the actor's observed
+//! state of the pod.
 
 use caravel_fencing::Permit;
 use caravel_node_state::events::Kind;
@@ -12,7 +17,8 @@ use crate::pod::plan;
 use crate::pod::termination::FENCED;
 
 impl Actor {
-    /// Warns about an invalid value of the fencing annotation. A typo would otherwise be noticed only when the machine dies.
+    /// Warns about an invalid value of the fencing annotation. With a typo the pod is not fenced,
+    /// which would otherwise be noticed only when its machine fails.
     pub(super) fn check_fencing_value(&self) {
         let annotations = self.pod.metadata.annotations.as_ref();
         if annotations
@@ -30,18 +36,18 @@ impl Actor {
     /// Updates the pod's permit from the ledger. `problem` is the error of the last renewal, if it failed.
     pub(super) fn follow_lease(&mut self, mut problem: Option<String>, now: Timestamp) {
         let ledger = &self.executors.fencing;
-        let mut followed = Ok(());
+        let mut recorded = Ok(());
         if !is_static(self.uid()) && !plan::is_ending(&self.pod, &self.seen, now) {
-            followed = ledger.follow(&self.pod);
+            recorded = ledger.follow(&self.pod);
         }
         let mut permit = ledger.permit(self.uid(), self.seen.runs());
-        if let Err(error) = followed {
+        if let Err(error) = recorded {
             permit = Permit::Unconfirmed;
             problem = Some(format!("record the pod: {error}"));
         }
-        let is_over = |permit| matches!(permit, Permit::Expired | Permit::Stopped);
-        if is_over(permit) {
-            if !is_over(self.seen.permit) && !self.seen.attempts.is_empty() {
+        let has_expired = |permit| matches!(permit, Permit::Expired | Permit::Stopped);
+        if has_expired(permit) {
+            if !has_expired(self.seen.permit) && !self.seen.attempts.is_empty() {
                 tracing::warn!(
                     pod = self.pod.metadata.name,
                     namespace = self.pod.metadata.namespace,
@@ -51,13 +57,14 @@ impl Actor {
                     .events
                     .pod(&self.pod, Kind::Warning, "Fenced", FENCED);
             }
-            // The containers did not fail, so they restart without a back-off.
+            // The containers did not fail, so reset their count of consecutive restarts. They then
+            // restart without a back-off.
             for attempt in self.seen.attempts.values_mut().flatten() {
                 attempt.streak = 0;
             }
         }
         if self.seen.ending.is_none() && !caravel_pod::status::is_terminal(&self.pod) {
-            self.seen.is_fenced = is_over(permit);
+            self.seen.is_fenced = has_expired(permit);
         }
         self.seen.permit = permit;
         self.seen.lease_problem = problem.filter(|_| !permit.allows_starts());

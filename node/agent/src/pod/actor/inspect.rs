@@ -1,4 +1,7 @@
 //! Reads the state of a pod's containers from the runtime, and updates their metrics.
+//!
+//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. `seen` is its observed
+//! state of the pod. An *attempt* is one run of a container, with its own container ID.
 
 use std::time::Instant;
 
@@ -36,7 +39,8 @@ impl Actor {
                         matches!(&state, ContainerState::Exited(e) if e.code == 0),
                     ));
                 }
-                // A container that exited before this daemon started is first seen as Creating, and is not counted.
+                // Recovery enters a container that exited while the daemon was down as `Creating`.
+                // Such an exit is not counted, because the previous daemon may have counted it.
                 let was_running = matches!(attempt.state, ContainerState::Running(_));
                 attempt.state = state;
                 if was_running {
@@ -50,7 +54,9 @@ impl Actor {
         }
         self.read_users().await;
         self.seen.devices = self.executors.sandboxes.devices().health(self.uid());
-        // With a shared PID namespace, its PID 1 may have died too, so the sandbox is checked again before anything starts in it.
+        // If the containers share a PID namespace, the sandbox's PID 1 may have died together with
+        // them. Marking the sandbox as absent makes the actor check it again before anything starts
+        // in it.
         let shared = self
             .pod
             .spec
@@ -101,7 +107,7 @@ impl Actor {
                     .runtime()
                     .user(&attempt.id)
                     .await
-                    .map(reported),
+                    .map(container_user),
             };
             users.insert(attempt.id.clone(), user);
         }
@@ -126,7 +132,7 @@ impl Actor {
     }
 }
 
-fn reported(user: caravel_runtime::User) -> ContainerUser {
+fn container_user(user: caravel_runtime::User) -> ContainerUser {
     let groups = user.additional_gids.into_iter().map(i64::from);
     ContainerUser {
         linux: Some(LinuxContainerUser {

@@ -1,4 +1,9 @@
-//! Stops a pod's containers on the node's initiative: for an eviction, a shutdown, or a new pod CIDR. Also recovers its address.
+//! Stops a pod's containers on the node's initiative: for an eviction, a shutdown, or a new pod
+//! CIDR. It also recovers the pod's IP address after a restart of the daemon.
+//!
+//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. `seen` is its observed
+//! state of the pod. A *demand* is the node's request to the actor. It either *terminates* the pod
+//! for good, or *suspends* it, which stops its containers but lets them run again later.
 
 use std::time::Duration;
 
@@ -13,7 +18,8 @@ use crate::pod::termination::{Cause, Demand};
 use crate::pod::{marker, phase, plan};
 
 impl Actor {
-    /// Applies the node's demand to terminate or suspend the pod. This is idempotent.
+    /// Applies the node's demand to terminate or suspend the pod. This is idempotent. A pod whose
+    /// final phase is already decided is only suspended, so that it keeps that phase.
     pub(super) fn follow(&mut self, demand: Demand, now: Timestamp) {
         let grace = demand.grace();
         let before = plan::grace_limit(&self.seen);
@@ -42,17 +48,21 @@ impl Actor {
 
     /// Shortens the grace period of the containers that are already stopping to at most `seconds` from now.
     pub(super) fn stop_within(&self, seconds: i64) {
-        let Some(nearer) = Instant::now().checked_add(Duration::from_secs(seconds.unsigned_abs()))
+        let Some(new_deadline) =
+            Instant::now().checked_add(Duration::from_secs(seconds.unsigned_abs()))
         else {
             return;
         };
         for deadline in self.deadlines.values() {
-            deadline.send_if_modified(|at| std::mem::replace(at, nearer.min(*at)) > nearer);
+            deadline
+                .send_if_modified(|at| std::mem::replace(at, new_deadline.min(*at)) > new_deadline);
         }
     }
 
-    /// Takes a running pod's IP address from the node's own records. The status lacks it if the pod got it without an API server, and the
-    /// probes need it now. The sandbox is marked as absent, so that the step that creates it recovers the rest.
+    /// Takes a running pod's IP address from the node's address allocations on disk. The pod's
+    /// status lacks the address if it was assigned without an API server, and the probes need it
+    /// now. The sandbox is marked as absent, so that it is set up again. That finds the existing
+    /// sandbox, and recovers the second address too.
     pub(super) fn adopt_address(&mut self) {
         if self.netns.is_none() || !self.seen.runs() {
             return;
@@ -64,15 +74,16 @@ impl Actor {
     }
 
     /// Whether the pod's IP address belongs to a former pod CIDR or network mode of the node.
-    fn is_misplaced(&self) -> bool {
+    fn has_outdated_address(&self) -> bool {
         let (Some(ip), Some(_)) = (self.seen.ip, &self.netns) else {
             return false;
         };
         self.executors.network.is_outdated(self.uid(), ip)
     }
 
-    /// Restarts the pod with a new IP address if its address is outside the node's pod CIDR, or is from the node's former `pod-network`.
-    /// Such a pod is unreachable, and another node may assign the same address.
+    /// Restarts the pod with a new IP address if its address is outside the node's pod CIDR, or was
+    /// assigned before the node's `pod-network` setting changed. Such a pod is unreachable, and
+    /// another node may assign the same address.
     pub(super) fn follow_pod_range(&mut self, now: Timestamp) {
         // Once the network is ready, a pod that was waiting for it skips the rest of its back-off.
         if self.awaits_network
@@ -81,7 +92,7 @@ impl Actor {
         {
             self.seen.sandbox = Stage::Absent;
         }
-        if !self.is_misplaced() || plan::is_ending(&self.pod, &self.seen, now) {
+        if !self.has_outdated_address() || plan::is_ending(&self.pod, &self.seen, now) {
             return;
         }
         if self.seen.suspended.is_none() {
@@ -89,6 +100,7 @@ impl Actor {
             self.node
                 .events
                 .pod(&self.pod, Kind::Normal, "SandboxChanged", message);
+            // Suspend the pod without shortening its grace period.
             self.seen.suspended = Some(i64::MAX);
         }
         if !self.seen.runs() && !self.node.health.borrow().is_shutting_down() {

@@ -1,4 +1,10 @@
-//! Starts and stops containers, and records the results of all steps in `Observed`. `plan` decides what follows.
+//! Starts and stops a pod's containers, and records the results of all steps in its observed state,
+//! `seen`.
+//!
+//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. A *step* is one action
+//! on a pod, such as pulling an image or starting a container. An *attempt* is one run of a
+//! container, with its own container ID. A *streak* is the number of consecutive restarts, which
+//! determines the back-off.
 
 use std::time::Duration;
 
@@ -27,7 +33,7 @@ use crate::pod::termination::{Cause, Demand, IMMEDIATE, Termination};
 use crate::pod::unwind::{self, StepError};
 use crate::pod::{backoff, kill, order, plan};
 
-/// Applies to failures of the sandbox and of the volumes.
+/// The back-off after a failure to set up the sandbox or the volumes.
 const SETUP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(16));
 /// Container IDs are random. Log collectors and security agents recognize them by their 64 hexadecimal digits.
 const ID_BYTES: usize = 32;
@@ -123,6 +129,8 @@ impl Actor {
         });
     }
 
+    /// Returns the files that record an unfinished hook or stop of this attempt, for a restarted
+    /// daemon.
     pub(super) fn checkpoint(&self, name: &str, id: &str) -> Checkpoint {
         Checkpoint::new(&self.node.paths.directory(&self.pod), name, id)
     }
@@ -136,7 +144,8 @@ impl Actor {
         });
     }
 
-    /// Marks a running container to be restarted because it has lost its mount of a shared volume.
+    /// Marks a running container to be restarted because its mount of a network volume has gone
+    /// stale. `holder` identifies the container.
     pub(super) fn restart_for_mount(&mut self, LostMount { holder, volume }: &LostMount) {
         let last = self.seen.last(&holder.name);
         if last.is_some_and(|last| last.id == holder.id && last.running())
@@ -430,7 +439,8 @@ impl Actor {
         if is_blocked || !self.seen.volumes.is_ready() {
             return;
         }
-        // A token stays due while its request fails, so after a failure only the retry timer counts. A changed object never waits for it.
+        // A token stays due while its request fails, so after a failure only the retry timer
+        // counts. A changed ConfigMap or Secret is applied at once, without waiting for that timer.
         let is_timer_due = match self.refresh_at {
             Some(at) => at <= Instant::now(),
             None => self.executors.volumes.need_renewal(self.uid()),

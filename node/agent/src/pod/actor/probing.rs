@@ -1,4 +1,8 @@
 //! Runs the postStart hook and the probes of a pod's containers, and records their results.
+//!
+//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. `seen` is its observed
+//! state of the pod, in which a *condemned* container is one that must be killed. An *attempt* is
+//! one run of a container, with its own container ID.
 
 use std::time::Duration;
 
@@ -31,6 +35,8 @@ impl Actor {
         let Some(mut hook) = order::post_start(&container).cloned() else {
             return self.hooked(&name, &id, Ok(()));
         };
+        // A hook that is run again after a restart of the daemon sleeps only for the remaining
+        // time.
         if let Some(sleep) = &mut hook.sleep {
             let slept = i64::try_from(self.age(&name).as_secs()).unwrap_or(0);
             sleep.seconds = sleep.seconds.saturating_sub(slept);
@@ -59,7 +65,9 @@ impl Actor {
                 if let Some(probes) = self.seen.probes.get_mut(id) {
                     probes.hooked = true;
                 }
-                // A sleep hook can outlast its container, and nothing would stop probes that began after the exit.
+                // A sleep hook can finish after its container has exited. Probes are stopped only
+                // when the exit is noticed, so probes that were started after that would run
+                // forever.
                 if self
                     .seen
                     .last(name)
@@ -160,6 +168,7 @@ impl Actor {
         }
     }
 
+    /// Records that a probe has reached its success or failure threshold.
     pub(super) fn record_verdict(&mut self, verdict: &Verdict) {
         let Some((name, _)) = self.seen.attempts.iter().find(|(_, list)| {
             list.iter()

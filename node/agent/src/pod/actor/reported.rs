@@ -1,7 +1,9 @@
-//! Decides whether the API server has a pod's current status, by comparing the last write with the watched copy of the pod. Pure.
+//! Decides whether the API server has a pod's current status, by comparing the last write with the
+//! *watched copy*, which is the pod as the node's watch last delivered it. Pure.
 //!
-//! The watched copy is compared with the response to that write, not with what was sent, so the node does not fight a mutating webhook.
-//! Each watched copy causes at most one write. Upstream: `needsReconcile` in pkg/kubelet/status.
+//! The watched copy is compared with the response to that write, not with what was sent. Otherwise,
+//! if a mutating webhook changed the status, the node would write it again forever. Each watched
+//! copy causes at most one write. Upstream: `needsReconcile` in pkg/kubelet/status.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,7 +84,8 @@ impl Reported {
         };
         let [mut watched, mut stored] = [&watched.status, &self.stored]
             .map(|status| status.as_ref().map(owned).unwrap_or_default());
-        // A running static pod does not take over its mirror's phase, so its copy may have none.
+        // For a static pod, the watched copy is derived from the mirror pod, and its phase is
+        // removed while the pod runs. The phase cannot be compared then.
         if watched.phase.is_none() {
             stored.phase = None;
         }
@@ -138,28 +141,29 @@ mod tests {
     }
 
     #[test]
-    fn a_status_is_written_again_if_the_api_has_another() {
+    fn a_status_is_written_again_if_the_api_has_a_different_one() {
         let unready = json!([{"type": "Ready", "status": "False"}]);
         let gated =
             json!([{"type": "Gate", "status": "True"}, {"type": "Ready", "status": "True"}]);
-        // The watched copy, its age in seconds, whether the node is Ready, and whether the status is current.
+        // The last write returned revision 5. Each case has a label, the watched copy, its age in
+        // seconds, whether the node is Ready, and whether the status counts as current.
         #[rustfmt::skip]
         let cases = [
-            ("as a webhook changed it", pod(5, "phase", json!("Running")), 0, true, true),
+            ("a webhook changed the write", pod(5, "phase", json!("Running")), 0, true, true),
             ("a lagging watch", pod(4, "phase", json!("Pending")), 9, true, true),
-            ("a restore", pod(4, "phase", json!("Pending")), 10, true, false),
+            ("a datastore restore", pod(4, "phase", json!("Pending")), 10, true, false),
             ("another writer", pod(6, "podIP", json!("10.0.0.2")), 0, false, false),
-            ("another's condition", pod(6, "conditions", gated), 0, true, true),
+            ("another client's condition", pod(6, "conditions", gated), 0, true, true),
             ("marked unready", pod(6, "conditions", unready.clone()), 0, true, false),
-            ("rightly marked unready", pod(6, "conditions", unready), 0, false, true),
-            ("a mirror", pod(5, "phase", Value::Null), 0, true, true),
+            ("marked unready on a NotReady node", pod(6, "conditions", unready), 0, false, true),
+            ("a static pod without a phase", pod(5, "phase", Value::Null), 0, true, true),
         ];
         let sent = pod(0, "hostIP", json!("10.0.0.1")).status.unwrap();
         let write = |reported: &mut Reported| {
             reported.begin_write();
             reported.finish_write(sent.clone(), pod(5, "phase", json!("Running")));
         };
-        for (story, watched, age, is_node_ready, expected) in cases {
+        for (case, watched, age, is_node_ready, expected) in cases {
             let mut reported = Reported::default();
             let arrived = Instant::now();
             let now = arrived + Duration::from_secs(age);
@@ -168,10 +172,10 @@ mod tests {
             assert_eq!(
                 reported.is_current(&sent, is_node_ready, now),
                 expected,
-                "{story}"
+                "{case}"
             );
             write(&mut reported);
-            assert!(reported.is_current(&sent, is_node_ready, now), "{story}");
+            assert!(reported.is_current(&sent, is_node_ready, now), "{case}");
         }
     }
 }

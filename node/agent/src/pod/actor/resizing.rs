@@ -1,4 +1,7 @@
-//! Begins the step that resizes a pod's cgroups, and records its outcome.
+//! Starts an in-place resize of a pod's cgroups, and records its result.
+//!
+//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. `seen` is its observed
+//! state of the pod.
 
 use caravel_node_state::events::Kind;
 use jiff::{SignedDuration, Timestamp};
@@ -22,7 +25,8 @@ impl Actor {
         });
     }
 
-    /// Clears the back-off of a container that is stopped for a resize, so that it restarts immediately.
+    /// Resets the count of consecutive restarts (`streak`) of a container that is stopped for a
+    /// resize, so that it restarts immediately.
     pub(super) fn note_resize_restart(&mut self, name: &str, id: &str) {
         let container = self.pod.spec.as_ref().zip(self.container(name));
         if container
@@ -37,6 +41,7 @@ impl Actor {
         }
     }
 
+    /// Records the result of a resize.
     pub(super) fn resized(
         &mut self,
         change: Change,
@@ -54,12 +59,14 @@ impl Actor {
                     format!("Pod resize error: {message}"),
                 );
             }
-            // Some cgroups may have been written.
+            // The resize may have failed halfway, so the cgroups' values are unknown until all have
+            // been written again.
             (state.error, state.is_uncertain) = (Some(message.clone()), true);
             let again = now.saturating_add(RETRY).unwrap_or(now);
             state.stage = Stage::Failed { message, again };
             return;
         }
+        // If the cgroups were written only because their values were unknown, no Event is emitted.
         let was_resized = !std::mem::take(&mut state.is_uncertain);
         if state.error.take().is_some() || was_resized {
             events.pod(

@@ -1,4 +1,8 @@
 //! Publishes an actor's view of its pod to the node's pod table, which serves logs, exec and statistics.
+//!
+//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. `seen` is its observed
+//! state of the pod, and `last` is the status that it computed last. An *attempt* is one run of a
+//! container, with its own container ID.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +12,9 @@ use caravel_node_state::pods::{ContainerView, PodView};
 use super::Actor;
 
 impl Actor {
-    /// Publishes a recovered pod before its actor runs, so that its host ports do not close in the meantime.
+    /// After a restart of the daemon, publishes a running pod before its actor has started. The
+    /// rules for host ports are built from the pod table, so the pod's host ports would otherwise
+    /// close in the meantime.
     pub fn show_if_running(&self) {
         if self.seen.ip.is_some() {
             self.publish(false);
@@ -16,7 +22,8 @@ impl Actor {
         }
     }
 
-    /// Publishes the pod. `will_start` counts it as running, because a shutdown must also wait for a container that is about to start.
+    /// Publishes the pod. If `will_start` is true, the pod counts as running, because a shutdown
+    /// must also wait for a container that is about to start.
     pub(super) fn publish(&self, will_start: bool) {
         let mut pod = (*self.pod).clone();
         pod.status.clone_from(&self.last);

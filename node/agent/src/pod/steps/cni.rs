@@ -1,4 +1,8 @@
 //! Connects a pod's sandbox through CNI plugins, with the arguments that containerd gives them.
+//!
+//! The node's `pod-network` setting has three modes. In `builtin`, no plugin runs. In `chained`,
+//! Caravel's built-in network connects the pod, and plugins run after it. In `cni`, plugins alone
+//! connect the pod.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -137,7 +141,7 @@ impl CniPlugins {
         };
         let attached: Result<Attached, CniError> = attached.await;
         if attached.is_err() {
-            self.start_over(pod, None).await;
+            self.discard_sandbox(pod, None).await;
         }
         attached
     }
@@ -158,7 +162,7 @@ impl CniPlugins {
         };
         let added = self.add(pod, sandbox, Some(link)).await;
         if added.is_err() {
-            self.start_over(pod, Some(network)).await;
+            self.discard_sandbox(pod, Some(network)).await;
         }
         added.map(drop)
     }
@@ -173,18 +177,20 @@ impl CniPlugins {
         }
     }
 
-    /// Disconnects the pod from the node's former CNI network. If a plugin fails, its links may remain, so the sandbox is replaced.
+    /// Disconnects a pod that plugins connected before the node switched to the built-in network.
+    /// If a plugin fails, its network interfaces may remain, so the sandbox is replaced.
     pub async fn leave(&self, pod: &Pod) -> Result<(), CniError> {
         let Err(error) = self.cni.attachments().delete(pod.metadata.uid()).await else {
             return Ok(());
         };
-        self.start_over(pod, None).await;
+        self.discard_sandbox(pod, None).await;
         Err(CniError::Leave(error))
     }
 
-    /// Removes the sandbox unless containers run in it, so that the next ADD gets a new network namespace, as in containerd. A plugin that
-    /// failed may have left links in this one.
-    async fn start_over(&self, pod: &Pod, builtin: Option<&dyn Attacher>) {
+    /// Removes the sandbox unless containers run in it, so that the next ADD gets a new network
+    /// namespace, as in containerd. A plugin that failed may have left interfaces in the current
+    /// one.
+    async fn discard_sandbox(&self, pod: &Pod, builtin: Option<&dyn Attacher>) {
         let uid = pod.metadata.uid();
         if self.pods.by_uid(uid).is_some_and(|view| view.runs) {
             return;
@@ -202,6 +208,8 @@ impl CniPlugins {
         }
     }
 
+    /// Runs CNI ADD, and returns the pod's addresses. `builtin` is the pod's interface on the
+    /// built-in network, in the mode `chained`.
     async fn add(
         &self,
         pod: &Pod,
@@ -244,6 +252,7 @@ impl CniPlugins {
     }
 }
 
+/// Builds the CNI capability arguments, which plugins receive as `runtimeConfig`.
 fn capabilities(
     pod: &Pod,
     ranges: Option<Cidrs>,
@@ -335,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn capabilities_have_the_form_of_the_conventions() {
+    fn capability_arguments_follow_the_cni_conventions() {
         let ports = json!([{"containerPort": 80}, {"containerPort": 53, "hostPort": 5353, "protocol": "UDP"}]);
         let pod = json!({"metadata": {"annotations": {"a": "b"}}, "spec": {"containers": [{"name": "c", "ports": ports}]}});
         let ranges = "10.42.1.0/24,fd00:42::/64".parse().ok();

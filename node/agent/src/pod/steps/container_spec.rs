@@ -29,9 +29,12 @@ pub(crate) struct Start {
     pub pod: Arc<Pod>,
     pub container: Container,
     pub id: String,
+    /// The container's restart count.
     pub restart: u32,
+    /// The number of consecutive restarts, which determines the CrashLoopBackOff delay.
     pub streak: u32,
     pub ips: Vec<IpAddr>,
+    /// The host paths of the pod's volumes, by name.
     pub volumes: BTreeMap<String, PathBuf>,
     /// For an ephemeral container with a target, the ID of the container whose PID namespace it joins.
     pub target: Option<Result<String, TargetNotRunning>>,
@@ -41,7 +44,8 @@ pub(crate) struct Start {
 #[error("the target container {0} is not running")]
 pub(crate) struct TargetNotRunning(pub String);
 
-/// The managed files with their paths in the container, and the termination message file.
+/// The host path and the container path of each file that the node manages, such as `/etc/hosts`,
+/// and then the host path of the termination message file.
 type Files = (Vec<(PathBuf, &'static str)>, PathBuf);
 
 #[derive(Clone)]
@@ -88,12 +92,14 @@ impl SpecBuilder {
             .map_err(SpecError::config)?;
         unsupported::admit_ephemeral(pod, container, apparmor::is_enabled(self.node.machine()))
             .map_err(SpecError::config)?;
+        // Remount the pod's network volumes if their mounts are broken.
         let repaired = self
             .volumes
             .claims()
             .repair_shares(pod, &container.name)
             .await;
         repaired.map_err(SpecError::config)?;
+        // Set up any volume that only this container uses, which can happen if it is ephemeral.
         let mut volumes = request.volumes.clone();
         let completed = self.volumes.complete(pod, &container.name, &mut volumes);
         completed.await.map_err(SpecError::config)?;
@@ -138,11 +144,13 @@ impl SpecBuilder {
             seccomp_root: self.paths.seccomp_root(),
         };
         let mut spec = spec::container(pod, container, parts)?;
-        let of_pod = pod
+        // Without a pod-level limit for a huge page size, the container may use only what its own
+        // limit allows, which defaults to 0.
+        let page_sizes = pod
             .spec
             .iter()
             .flat_map(|spec| qos::closed_page_sizes(spec, &self.node.capacity().huge_pages));
-        for size in of_pod {
+        for size in page_sizes {
             spec.resources.hugepages.entry(size).or_default();
         }
         let profile = apparmor::profile(self.node.machine(), &self.events, pod, container).await;
@@ -156,6 +164,7 @@ impl SpecBuilder {
                 ..Default::default()
             });
         }
+        // Add the devices, mounts and variables from device plugins and DRA drivers.
         edits.apply(&mut spec, |name| {
             own_variables.iter().any(|own| own == name)
         });

@@ -32,7 +32,8 @@ pub(crate) struct Environments {
     node: NodeInfo,
     objects: Arc<ObjectCache>,
     services: Store<Service>,
-    /// Until this is true, a container would miss the variables of Services.
+    /// Whether the Services have been listed. A container that started before then would lack their
+    /// environment variables.
     services_known: watch::Receiver<bool>,
     connectivity: Connectivity,
 }
@@ -61,6 +62,8 @@ impl Environments {
         ips: &[IpAddr],
         volumes: &BTreeMap<String, PathBuf>,
     ) -> Result<Environment, EnvironmentError> {
+        // A standalone node runs static pods without an API server, so it cannot wait for the
+        // Services.
         if !self.connectivity.is_standalone() {
             let mut known = self.services_known.clone();
             let listed = tokio::time::timeout(SERVICES_TIMEOUT, known.wait_for(|known| *known));

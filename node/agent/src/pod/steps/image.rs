@@ -1,6 +1,9 @@
 //! Ensures that a container's image is on the node and that its pod may use it, with the kubelet's events (pkg/kubelet/images).
 //!
 //! A private image for which the pod has no credentials counts as absent, so the pod cannot even learn that the node has it.
+//!
+//! An image is *verified* for a pod once it is known that the pod may use it. *Peers* are other
+//! nodes that share their images.
 
 use std::sync::Arc;
 
@@ -87,7 +90,8 @@ impl ImagePuller {
         }
     }
 
-    /// Lets the pod keep using the images of the containers that it ran under an earlier daemon.
+    /// After a restart of the daemon, marks the images of the pod's existing containers as
+    /// verified.
     pub fn adopt(&self, pod: &Pod, containers: &[caravel_runtime::Container]) {
         self.verified.adopt(
             pod,
@@ -153,13 +157,15 @@ impl ImagePuller {
             let _ = self.imported.clone().wait_for(|done| *done).await;
             found = self.find(image, &[]).await;
         }
-        // A node that cannot reach its API servers can rarely reach its registry, so offline even `Always` uses the local image.
+        // A node that cannot reach its API servers can rarely reach its registry, so while it is
+        // offline, even the policy `Always` uses the local image.
         let may_reuse = !matches!(policy, PullPolicy::Always) || self.connectivity.is_offline();
         if may_reuse && let Some(found) = found.map_err(uninspected)? {
             return present(found);
         }
-        // A restart must not depend on the API server, or on a Secret that was deleted. So credentials are checked again only if the tag
-        // now refers to another image.
+        // A container's restart must not depend on the API server, or on a pull secret that has
+        // since been deleted. So credentials are checked again only if the tag now refers to
+        // another image.
         let store = self.images.clone();
         let tag = image.to_owned();
         let lookup = self.lookup(pod, image);

@@ -11,8 +11,9 @@ use k8s_openapi::api::core::v1::Pod;
 
 use crate::pod::paths::PodPaths;
 
-/// The size limit of a termination message in bytes, followed by the limits on a log excerpt that replaces one. All are upstream's.
-const MESSAGE: u64 = 4096;
+/// The size limit of a termination message in bytes, as upstream.
+const MAX_MESSAGE_BYTES: u64 = 4096;
+/// The limits on the log excerpt that replaces an empty termination message, as upstream.
 const LOG_BYTES: usize = 2048;
 const LOG_LINES: usize = 80;
 /// The bytes to read from the end of a log: enough for the excerpt with its timestamps, and for the longest line before it.
@@ -35,7 +36,8 @@ impl PodLogs {
         self.kept_logs.track(pod);
     }
 
-    /// Moves the logs of one attempt to the kept logs, and removes its other files. Blocks.
+    /// Moves the logs of the container's run with this restart count to the kept logs, and removes
+    /// its other files. Blocks.
     pub fn remove_attempt(&self, pod: &Pod, container: &str, restart: u32) {
         let now = caravel_api::time::local();
         (self.kept_logs.archive).keep_run(pod.metadata.uid(), container, restart, now);
@@ -80,7 +82,7 @@ fn entries(directory: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
 
 /// Reads an exited container's termination message. If the file is empty and `fall_back` is true, the end of the log is used.
 pub(crate) fn termination_message(file: &Path, log: &Path, fall_back: bool) -> Option<String> {
-    let mut text = tail(file, MESSAGE).unwrap_or_default();
+    let mut text = tail(file, MAX_MESSAGE_BYTES).unwrap_or_default();
     if text.is_empty() && fall_back {
         let log = tail(log, LOG_READ).ok()?;
         let lines: Vec<&str> = log
@@ -108,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_is_kept_whatever_its_bytes() {
+    fn a_termination_message_is_the_tail_even_with_invalid_utf8() {
         let dir = tempfile::tempdir().unwrap();
         let (file, log) = (dir.path().join("file"), dir.path().join("log"));
         fs::write(&log, b"time stdout F caf\xe9 is closed\n").unwrap();

@@ -1,4 +1,5 @@
-//! Connects a pod's sandbox to the built-in network, through CNI plugins, or both, and waits until its NetworkPolicies are enforced.
+//! Connects a pod's sandbox to Caravel's built-in network, or through CNI plugins, or both. It then
+//! waits until its NetworkPolicies are enforced.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -30,6 +31,7 @@ pub(crate) enum AttachError {
 
 pub(crate) struct SandboxNetwork {
     settings: Arc<Settings>,
+    /// The built-in network, which is `None` until the node has set it up.
     builtin: OpenedNetwork,
     plugins: CniPlugins,
     policies: Policies,
@@ -72,6 +74,7 @@ impl SandboxNetwork {
         } else {
             self.attach_builtin(pod, netns, cgroup).await?
         };
+        // Wait until the NetworkPolicies apply to the new addresses.
         self.policies.cover(pod, attached).await?;
         Ok(attached)
     }
@@ -87,6 +90,7 @@ impl SandboxNetwork {
             .wait_for_builtin()
             .await
             .ok_or(AttachError::NoPodCidr)?;
+        // Plugins connected this pod before the node switched to the built-in network.
         if self.plugins.has_addresses(uid) {
             Box::pin(self.plugins.leave(pod)).await?;
         }
@@ -116,7 +120,8 @@ impl SandboxNetwork {
         let records = self.settings.address_dir();
         let has_address = caravel_host::blocking(|| records.join(uid).exists());
         if has_address && self.wait_for_builtin().await.is_none() {
-            // Remove the address record directly, or the network would later find it in use. The link is deleted with the sandbox.
+            // Delete the address allocation on disk directly. Otherwise the address would count as
+            // in use once the network is set up. The pod's veth is deleted with the sandbox.
             caravel_host::blocking(|| ipam::remove_stored(&records, uid))?;
         }
         let network = self.builtin.borrow().clone();

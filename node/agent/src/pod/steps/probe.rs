@@ -1,4 +1,5 @@
-//! Runs one probe of one container attempt periodically, and turns consecutive results into verdicts.
+//! Runs one probe of one running container periodically, and turns consecutive results into
+//! verdicts. A *verdict* is a success or a failure that has reached its threshold.
 //!
 //! `watch` runs the probe and reports changes, and `Tally` applies the success and failure thresholds. Follows pkg/kubelet/prober
 //! (worker.go), including its defaults.
@@ -35,8 +36,9 @@ enum ProbeError {
 /// Counts consecutive equal results against the probe's thresholds.
 #[derive(Debug)]
 pub(crate) struct Tally {
-    /// The success threshold, followed by the failure threshold.
+    /// The success threshold.
     success: u32,
+    /// The failure threshold.
     failure: u32,
     last: Option<bool>,
     /// How many times in a row the result has been `last`.
@@ -84,12 +86,13 @@ pub(crate) struct Watched {
     pub which: ProbeType,
     /// How long the container has run.
     pub age: Duration,
-    /// Readiness and liveness wait for the startup probe.
+    /// Whether the startup probe has succeeded. The readiness and liveness probes wait for that.
     pub started: watch::Receiver<bool>,
     pub verdicts: mpsc::Sender<Verdict>,
 }
 
-/// Runs the probe until the task is aborted, the actor is gone, or a startup probe has succeeded.
+/// Runs the probe until the task is aborted, the receiver of the verdicts is dropped, or a startup
+/// probe has succeeded.
 pub(crate) async fn watch(mut watched: Watched) {
     let Some(probe) = watched.which.of(&watched.container).cloned() else {
         return;
@@ -117,11 +120,13 @@ pub(crate) async fn watch(mut watched: Watched) {
     let mut reported = None;
     let mut tick = tokio::time::interval(period);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    // Early probes (see `early_pause`) are skipped for exec probes, which are too costly, and if the success threshold is above 1, because
-    // those successes are meant to be a period apart.
-    let is_eager =
+    // Until its first success, a container also gets *early probes* between the periodic ones, so
+    // that it becomes ready sooner. Exec probes get none, because they are too costly. Neither do
+    // probes with a success threshold above 1, because those successes are meant to be a period
+    // apart.
+    let has_early_probes =
         watched.which != ProbeType::Liveness && probe.exec.is_none() && tally.success == 1;
-    let mut starting_since = is_eager.then(tokio::time::Instant::now);
+    let mut starting_since = has_early_probes.then(tokio::time::Instant::now);
     loop {
         let pause = starting_since.and_then(|since| early_pause(since.elapsed(), period));
         let is_early = tokio::select! {
@@ -131,16 +136,17 @@ pub(crate) async fn watch(mut watched: Watched) {
         };
         let began = tokio::time::Instant::now();
         let uid = watched.pod.metadata.uid.as_deref().unwrap_or_default();
+        // A backup can freeze the pod for a moment, which must not count as a failure.
         if watched.pods.was_paused_since(uid, began) {
             continue;
         }
-        let answer = run_once(&watched, &probe, timeout).await;
-        if answer.is_ok() {
+        let result = run_once(&watched, &probe, timeout).await;
+        if result.is_ok() {
             starting_since = None;
         } else if is_early || watched.pods.was_paused_since(uid, began) {
             continue;
         }
-        if let Err(error) = &answer {
+        if let Err(error) = &result {
             let prefix = watched.which.event_prefix();
             let message = match error {
                 ProbeError::Failed(message) => format!("{prefix} failed: {message}"),
@@ -156,7 +162,7 @@ pub(crate) async fn watch(mut watched: Watched) {
                 message,
             );
         }
-        if matches!(answer, Err(ProbeError::Errored(_))) {
+        if matches!(result, Err(ProbeError::Errored(_))) {
             continue;
         }
         watched.pods.count_probe(
@@ -164,10 +170,10 @@ pub(crate) async fn watch(mut watched: Watched) {
             (
                 watched.container.name.clone(),
                 watched.which.title(),
-                answer.is_ok(),
+                result.is_ok(),
             ),
         );
-        let Some(healthy) = tally.count(answer.is_ok()) else {
+        let Some(healthy) = tally.count(result.is_ok()) else {
             continue;
         };
         if reported == Some(healthy) {
@@ -310,6 +316,8 @@ mod tests {
             ..Probe::default()
         };
         let mut tally = Tally::new(&probe);
+        // `+` and `-` are results. `R` and `F` are the verdicts healthy and failed, and `.` is no
+        // verdict.
         let verdicts: String = "++-+--+---++"
             .chars()
             .map(|c| match tally.count(c == '+') {

@@ -27,7 +27,8 @@ pub(super) fn ensure(pod_directory: &Path, name: &str, text: &str) -> io::Result
     written.map(|()| path)
 }
 
-/// Removes the files, so that a new sandbox gets new ones, as after a reboot. Blocks.
+/// Removes the files, so that they are written again for a new sandbox, such as after a reboot.
+/// This function blocks.
 pub(crate) fn discard(pod_directory: &Path) {
     for name in [RESOLV_CONF, HOSTNAME] {
         let _ = fs::remove_file(pod_directory.join(name));

@@ -18,7 +18,8 @@ use crate::pod::unwind;
 pub(crate) enum StartError {
     /// Nothing was created. The container waits with this reason, and the start is retried.
     Spec(SpecError),
-    /// The container was created but could not run. This counts as an attempt.
+    /// The container was created but could not run. This counts as a run that exited, so the
+    /// restart policy applies.
     Run {
         message: String,
         image: String,
@@ -38,7 +39,8 @@ pub(crate) struct Containers {
     paths: PodPaths,
     runtime: Arc<dyn Runtime>,
     specs: SpecBuilder,
-    /// Makes the node check whether its runtime can start any container.
+    /// Notified when a start fails, which makes the node check whether its runtime can start any
+    /// container at all.
     start_failed: Arc<Notify>,
     events: Events,
 }
@@ -68,7 +70,8 @@ impl Containers {
         if let Some(result) = unwind::outcome(self.build_and_start(request)).await {
             return result;
         }
-        // The container may exist, and the next attempt has another ID.
+        // The start panicked, perhaps after the container was created. The retry will use a new ID,
+        // so this container would never be removed otherwise.
         if let Err(error) = unwind::catch(self.runtime.remove(&request.id)).await {
             tracing::warn!(container = request.id, %error, "container not removed after a panic");
         }
@@ -88,6 +91,7 @@ impl Containers {
             .path
             .clone()
             .map(|log| (self.container_log_link(request), log));
+        // Record on disk that the postStart hook is pending, so that a restarted daemon runs it.
         let checkpoint = crate::pod::order::post_start(&request.container)
             .map(|_| Checkpoint::new(&self.paths.directory(&request.pod), name, &request.id));
         if let Some(checkpoint) = &checkpoint {

@@ -17,7 +17,8 @@ use crate::pod::patch::patch;
 /// The annotation of a mirror pod that holds the UID of its static pod.
 pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";
 const DELETE_RETRY: Duration = Duration::from_secs(2);
-/// After this many conflicts a status is written without a precondition, so that a busy writer cannot starve the node.
+/// After this many conflicts a status is written without a precondition, so that another client
+/// that keeps updating the pod cannot block the node's write forever.
 const MAX_CONFLICTS: usize = 4;
 
 #[derive(Clone)]
@@ -45,7 +46,8 @@ impl StatusWriter {
         let mut body = patch(pod, status);
         let meta = &pod.metadata;
         if meta.uid.as_deref().is_some_and(is_static) {
-            // A new mirror pod gets the status when the watch delivers it.
+            // If the mirror pod does not exist yet, skip the write. The status is written again
+            // when the watch delivers the new mirror.
             let Some(uid) = self.mirror_uid(pod).await? else {
                 return Ok(Box::default());
             };
@@ -72,11 +74,11 @@ impl StatusWriter {
         let pods = self.api.namespaced::<Pod>(pod.metadata.namespace());
         let current = self.api.request(pods.get(pod.metadata.name())).await?;
         // A mirror pod has a different UID, and its phase does not apply to the static pod.
-        let was_ended = current.metadata.uid == pod.metadata.uid
+        let was_finished_by_others = current.metadata.uid == pod.metadata.uid
             && is_terminal(&current)
             && !is_terminal(pod)
             && status.phase.as_deref() != Some(phase(&current));
-        Ok((!was_ended).then(|| number(current.metadata.resource_version.as_deref())))
+        Ok((!was_finished_by_others).then(|| number(current.metadata.resource_version.as_deref())))
     }
 
     /// Returns the UID of a static pod's mirror. A pod that merely has the same name does not count.
@@ -150,8 +152,9 @@ mod tests {
     use serde_json::{from_value, json};
 
     #[tokio::test]
-    async fn a_write_has_a_precondition_unless_conflicts_go_on() {
-        // The revision that the node knows, the one that it reads, and the precondition of the accepted write.
+    async fn a_write_has_a_precondition_unless_conflicts_persist() {
+        // The server is at revision 7. Each row has the revision that the node knows, the one that
+        // it reads after a conflict, and the precondition of the accepted write.
         for (known, read, expected) in [
             (7, None, Ok(Some(7))),
             (5, Some(7), Ok(Some(7))),

@@ -46,13 +46,13 @@ pub(crate) async fn stop(
         .and_then(|container| container.lifecycle.as_ref())
         .and_then(|lifecycle| lifecycle.pre_stop.as_ref());
     // A hook that outlasts the grace period keeps running while the stop signal is sent. Dropping it would kill its process.
-    let mut running = (hook.zip(order.container.as_ref()))
+    let mut running_hook = (hook.zip(order.container.as_ref()))
         .filter(|_| *deadline.borrow() > begun)
         .map(|(hook, container)| {
             let run = handler::run(runtime, &order.id, container, order.ip, hook);
             (container, Box::pin(unwind::catch(run)))
         });
-    if let Some((container, run)) = &mut running {
+    if let Some((container, run)) = &mut running_hook {
         loop {
             let until = *deadline.borrow_and_update();
             tokio::select! {
@@ -67,12 +67,12 @@ pub(crate) async fn stop(
             }
         }
     }
-    wait_for_turn(runtime, &order.id, &order.after, &mut deadline).await;
+    wait_for_dependents(runtime, &order.id, &order.after, &mut deadline).await;
     let was_delayed = hook.is_some() || !order.after.is_empty();
     if *deadline.borrow() > begun {
         runtime.signal(&order.id, order.signal).await?;
     }
-    let least = if was_delayed {
+    let earliest_kill = if was_delayed {
         Instant::now() + MIN_GRACE
     } else {
         begun
@@ -81,8 +81,10 @@ pub(crate) async fn stop(
         if !is_running(runtime, &order.id).await {
             return Ok(());
         }
-        let given = *deadline.borrow_and_update();
-        let until = given.max(least.min(given + MIN_GRACE));
+        let grace_end = *deadline.borrow_and_update();
+        // After a hook or a wait, the container gets `MIN_GRACE` from its signal, but no more than
+        // `MIN_GRACE` beyond the deadline.
+        let until = grace_end.max(earliest_kill.min(grace_end + MIN_GRACE));
         if Instant::now() >= until {
             break;
         }
@@ -113,7 +115,7 @@ pub(crate) async fn stop(
 }
 
 /// Waits until the containers in `after` have exited, the container `id` itself has exited, or the grace period expires.
-async fn wait_for_turn(
+async fn wait_for_dependents(
     runtime: &dyn Runtime,
     id: &str,
     after: &[String],

@@ -28,7 +28,7 @@ mod mounts;
 
 pub(crate) use mounts::LostMount;
 
-const EVERY: Duration = Duration::from_secs(10);
+const PERIOD: Duration = Duration::from_secs(10);
 const RESOURCE: &str = "ephemeral-storage";
 
 #[derive(Clone)]
@@ -66,11 +66,13 @@ impl StorageMonitor {
         }
     }
 
-    /// Monitors the pod's storage, and returns the eviction message once it exceeds a limit. Returns `None` if there is nothing to monitor
-    /// or the pod has terminated. Containers that have lost a mount and must restart are sent to `lost`.
+    /// Monitors the pod's storage, and returns the eviction message once it exceeds a limit.
+    /// Returns `None` if there is nothing to monitor or the pod has terminated. Containers that
+    /// must restart because their mount of a network volume has gone stale are sent to `lost`.
     pub async fn watch(&self, pod: &Pod, lost: &mpsc::Sender<LostMount>) -> Option<String> {
         tokio::select! {
             Some(why) = self.over_limit(pod) => Some(why),
+            // The volume monitor runs alongside, and never yields an eviction message.
             Some(never) = async { monitor::watch(self, pod, lost).await; None } => never,
             else => None,
         }
@@ -79,15 +81,20 @@ impl StorageMonitor {
     async fn over_limit(&self, pod: &Pod) -> Option<String> {
         let spec = pod.spec.as_ref()?;
         let total = limits(spec).remove(RESOURCE);
-        total.or_else(|| on_disk(spec).into_iter().find_map(|(_, limit)| limit))?;
+        // Return if there is neither a total limit nor a limit on an emptyDir.
+        total.or_else(|| {
+            empty_dirs_on_disk(spec)
+                .into_iter()
+                .find_map(|(_, limit)| limit)
+        })?;
         loop {
-            tokio::time::sleep(EVERY).await;
+            tokio::time::sleep(PERIOD).await;
             let view = self
                 .pods
                 .by_uid(pod.metadata.uid.as_ref()?)
                 .filter(|view| caravel_pod::status::is_active(&view.pod))?;
             let mut sum = 0;
-            for (name, limit) in on_disk(spec) {
+            for (name, limit) in empty_dirs_on_disk(spec) {
                 let used = size(
                     self.paths
                         .directory(pod)
@@ -138,7 +145,7 @@ impl StorageMonitor {
 }
 
 /// The emptyDir volumes that are not in memory, with their limits.
-fn on_disk(spec: &PodSpec) -> Vec<(&str, Option<Quantity>)> {
+fn empty_dirs_on_disk(spec: &PodSpec) -> Vec<(&str, Option<Quantity>)> {
     let volumes = spec.volumes.iter().flatten().filter_map(|volume| {
         let source = volume
             .empty_dir

@@ -1,6 +1,8 @@
 //! Remembers which image each name referred to when a pod's credentials were checked.
 //!
-//! Between that check and the container's start, the tag could move to a private image, or the pod's spec could be changed to name one.
+//! The container is then started from exactly that image. Otherwise a pod could get a private image
+//! without credentials: between the check and the start, the tag could move to such an image, or
+//! the pod's spec could be changed to name one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,8 +28,8 @@ impl VerifiedImages {
             .insert(name.to_owned(), image.id.clone());
     }
 
-    /// Records the images that the pod ran before the node restarted, from its containers' labels. The pod's status is not trusted for
-    /// this.
+    /// Records the images that the pod ran before the daemon restarted, from its containers' labels
+    /// in the runtime. The pod's status is not used, because other clients can write to it.
     pub fn adopt<'a>(
         &self,
         pod: &Pod,

@@ -69,12 +69,16 @@ impl Volumes {
     /// Sets up the volumes of the init and main containers, except images, and returns their paths by name.
     pub async fn set_up(&self, pod: &Arc<Pod>) -> Result<BTreeMap<String, PathBuf>, VolumesError> {
         Box::pin(self.objects.recall_environments(pod)).await;
-        let part = Box::new(restrict(pod, used_with(pod, &|_| false)));
-        self.set_up_only(pod, part).await
+        // `restrict` copies the pod with only some of its volumes. The closure selects no ephemeral
+        // container.
+        let subset = Box::new(restrict(pod, used_with(pod, &|_| false)));
+        self.set_up_only(pod, subset).await
     }
 
-    /// Sets up the volumes that only an ephemeral container uses, and adds them to `paths`. This is part of its start, so that a
-    /// failure holds back no other container: an ephemeral container cannot be removed from its pod.
+    /// Sets up the volumes that only the ephemeral container `container` uses, and adds them to
+    /// `paths`. This is done when that container starts, and not with the pod's other volumes. An
+    /// ephemeral container cannot be removed from its pod, so one with a broken volume would
+    /// otherwise block the pod's other containers forever.
     pub async fn complete(
         &self,
         pod: &Arc<Pod>,
@@ -98,14 +102,14 @@ impl Volumes {
         self.objects.of_volumes(&in_use).await
     }
 
-    /// `part` is the pod with only the volumes to set up.
+    /// Sets up the volumes of `subset`, which is a copy of `pod` with only some of its volumes.
     async fn set_up_only(
         &self,
         pod: &Arc<Pod>,
-        part: Box<Pod>,
+        subset: Box<Pod>,
     ) -> Result<BTreeMap<String, PathBuf>, VolumesError> {
         let mut objects = self.objects(pod).await;
-        let acquired = self.claims.acquire(&part, &mut objects).await;
+        let acquired = self.claims.acquire(&subset, &mut objects).await;
         let facts = self.node.facts(&[]);
         let paths = self.paths.clone();
         let mounter = self.mounter.clone();
@@ -114,11 +118,13 @@ impl Volumes {
             let directory = paths.directory(&pod);
             let result = acquired.map_err(VolumesError::from).and_then(|()| {
                 claims::follow_data_dir(&mut objects.claims, paths.data_dir());
-                caravel_volumes::setup(&directory, &part, &objects, &facts, &*mounter)
+                caravel_volumes::setup(&directory, &subset, &objects, &facts, &*mounter)
                     .map_err(VolumesError::SetUp)
             });
-            if result.is_err() || used(&pod).count() != used(&part).count() {
-                // The objects now count as read, so the volumes that were not set up just now must get their changes too.
+            if result.is_err() || used(&pod).count() != used(&subset).count() {
+                // The ConfigMaps and Secrets of all the pod's volumes were just fetched, so their
+                // changes count as applied. Write them to the volumes that were not set up just now
+                // too, or those would miss a change.
                 caravel_volumes::refresh(&directory, &pod, &objects, &facts);
             }
             result
@@ -161,13 +167,13 @@ impl Volumes {
     pub async fn tear_down(&self, pod: &Pod) -> std::io::Result<()> {
         let directory = self.paths.directory(pod);
         let mounter = self.mounter.clone();
-        let blocked =
+        let unflushed =
             spawn_blocking(move || caravel_volumes::teardown(&directory, &*mounter)).await;
         let warn = |message| {
             self.events
                 .pod(pod, Kind::Warning, "FailedUnmount", message)
         };
-        for path in blocked.inspect_err(|error| warn(format!("UnmountVolume failed: {error}")))? {
+        for path in unflushed.inspect_err(|error| warn(format!("UnmountVolume failed: {error}")))? {
             let name = path.file_name().unwrap_or_default();
             warn(format!(
                 "Volume {name:?} is detached from the pod, but its disk or server has not confirmed its last writes"
@@ -235,7 +241,7 @@ impl Volumes {
         let volume = volume.to_owned();
         let lookup = images.lookup(pod, source.reference.as_deref().unwrap_or_default());
         spawn_blocking(move || {
-            let _turn = mounting.lock();
+            let _guard = mounting.lock();
             if let Some(path) = image::mounted(&directory, &volume, &*mounter) {
                 return Ok(path);
             }

@@ -1,14 +1,34 @@
 //! The order of starts, hooks and signals. The situations are those of upstream's `TestComputePodActions*` and
 //! `test/e2e_node/container_lifecycle_test.go`.
 //!
-//! A row is `policy | containers | steps`. A container is `NAME=STATE`, and its name begins with its role: `i` for an init
-//! container, `s` for a sidecar, `c` for a main one, `h` for a main one with a postStart hook, `e` for an ephemeral one.
-//! `NAME:POLICY` gives it a restart policy of its own. The states are in `observe`.
+//! A row is `restart policy | containers | expected steps`. The policy may be followed by
+//! `deleted`, or by `suspended` for a pod that is being stopped for a reboot.
+//!
+//! A container is `NAME=STATE`, and its name begins with its role: `i` for an init container, `s`
+//! for a sidecar, `c` for a main one, `h` for a main one with a postStart hook, `e` for an
+//! ephemeral one. `NAME:POLICY` gives it a restart policy of its own. The states are:
+//!
+//! - `new`, `starting`, `unpulled`, `pulling`, `misconfigured`: it has not run yet.
+//! - `up`: it is running and ready.
+//! - `probing`: it is running, and its startup probe has not passed yet.
+//! - `in-hook`, `hook-failed`, `hook-lost`: its postStart hook is running, has failed, or was
+//!   interrupted by a restart of the daemon.
+//! - `not-live`, `not-started`: its liveness or startup probe has failed.
+//! - `outdated`: it is running, and the spec has another image now.
+//! - `crashing`, `repaired`: it is in CrashLoopBackOff, with the same or with a new image.
+//! - `killed-0`: the node killed it in order to restart it, and it exited with 0.
+//! - `lost`: it is gone, and the runtime has no exit code.
+//! - A number: it has exited with that code. 42 triggers `RestartAllContainers`.
+//! - `old-CODE`: it has exited with that code in an earlier sandbox, as before a reboot.
+//!
+//! Among the steps, `restart` is a stop after which the container always runs again, and `finish`
+//! is the pod's cleanup.
 
 use super::*;
 use crate::pod::kill;
 use crate::pod::observed::ProbeType;
 
+/// Puts the container `name` into `state`, in the pod's observed state `seen`.
 fn observe(pod: &Pod, seen: &mut Observed, name: &str, state: &str) {
     seen.images.insert(name.into(), ImageState::Present);
     let is_new = match state {
@@ -48,7 +68,8 @@ fn observe(pod: &Pod, seen: &mut Observed, name: &str, state: &str) {
         "outdated" => last.asked = "a:0".into(),
         "not-live" | "not-started" => {
             let spec = pod.spec.as_ref().unwrap();
-            let container = caravel_pod::spec::containers(spec).find(|it| it.name == name);
+            let container =
+                caravel_pod::spec::containers(spec).find(|container| container.name == name);
             probes.started = state == "not-live";
             let which = if probes.started {
                 ProbeType::Liveness
@@ -90,7 +111,7 @@ fn observe(pod: &Pod, seen: &mut Observed, name: &str, state: &str) {
     seen.attempts.insert(name.into(), vec![last]);
 }
 
-/// `policy` may be followed by `deleted` or `suspended`.
+/// Builds the pod and its observed state from the first two cells of a row.
 fn situation(policy: &str, containers: &str) -> (Pod, Observed) {
     let (policy, condition) = policy.split_once(' ').unwrap_or((policy, ""));
     let mut spec = json!({"restartPolicy": policy, "initContainers": [], "containers": [], "ephemeralContainers": []});
@@ -188,7 +209,7 @@ fn main_containers() {
 }
 
 #[test]
-fn the_reason_for_a_kill_decides_about_the_restart() {
+fn the_reason_for_a_kill_determines_whether_the_container_restarts() {
     check(
         "
         Always              | c1=outdated c2=up             | restart c1
@@ -373,7 +394,7 @@ fn only_main_containers_decide_the_final_phase() {
 fn a_container_that_restarts_against_its_policy_is_never_reported_as_terminated() {
     for policy in ["OnFailure", "Never", "OnFailure suspended"] {
         let (pod, seen) = situation(policy, "c1=killed-0");
-        let reported = told(&pod, &seen, 2);
+        let reported = status_summary(&pod, &seen, 2);
         assert!(
             reported.starts_with("Running | c1 ContainerCreating last Completed:0"),
             "{policy}: {reported}"

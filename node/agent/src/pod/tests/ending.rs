@@ -1,4 +1,9 @@
 //! Tests of termination: sidecars stop last, and containers restart by their own rules.
+//!
+//! `seen` is the pod's observed state, and times are in seconds. `one(policy)` is a pod with the
+//! single container `main`. `ready()` is the state of a pod whose setup is complete, and `with`
+//! adds the runs of one container to it. A run is `running(restarts)` or `ended(restarts,
+//! consecutive restarts, exit code, start, end)`.
 
 use super::*;
 
@@ -9,6 +14,8 @@ fn a_sidecar_outlives_the_main_container_within_one_grace_period() {
         pod(json!({"initContainers": [side], "containers": [{"name": "main", "image": "a:1"}]})),
         30,
     );
+    // Each expected stop is the container, its grace period, and the IDs of the containers that it
+    // waits for.
     for (main, now, expected) in [
         (running(1), 0, "main 30 [], side 30 [id1]"),
         (ended(1, 0, 0, 0, 10), 10, "side 20 []"),
@@ -32,7 +39,7 @@ fn a_sidecar_outlives_the_main_container_within_one_grace_period() {
 }
 
 #[test]
-fn a_containers_rules_come_before_the_pods_policy() {
+fn a_containers_restart_rules_override_the_pods_policy() {
     let rule = json!({"action": "Restart", "exitCodes": {"operator": "In", "values": [42]}});
     let pod = pod(
         json!({"containers": [{"name": "main", "restartPolicy": "Never", "restartPolicyRules": [rule]}]}),
@@ -44,7 +51,7 @@ fn a_containers_rules_come_before_the_pods_policy() {
 }
 
 #[test]
-fn a_deleted_pod_fails_once_nothing_runs_and_something_never_started() {
+fn a_deleted_pod_with_an_unstarted_container_fails_once_nothing_runs() {
     let (main, side) = (json!({"name": "main"}), json!({"name": "side"}));
     let plain = json!({"containers": [main, side]});
     let with_init = json!({"initContainers": [{"name": "init"}], "containers": [side]});
@@ -74,9 +81,9 @@ fn a_deleted_pod_fails_once_nothing_runs_and_something_never_started() {
         let before = status(&pod(spec.clone()), &seen, None, at(1));
         let after = status(&deleted(pod(spec.clone()), 30), &seen, Some(&before), at(2));
         let side = after.container_statuses.unwrap().pop().unwrap();
-        let said = side.state.unwrap().terminated.and_then(|end| end.reason);
+        let side_reason = side.state.unwrap().terminated.and_then(|end| end.reason);
         assert_eq!(
-            (after.phase.as_deref(), said.as_deref()),
+            (after.phase.as_deref(), side_reason.as_deref()),
             (Some(phase), reason)
         );
     }
@@ -90,12 +97,17 @@ fn restarting_all_containers_kills_the_others_and_initializes_again() {
         json!({"restartPolicy": "Never", "initContainers": [{"name": "init"}],
         "containers": [{"name": "main", "restartPolicy": "Never", "restartPolicyRules": [rule]}, {"name": "side"}]}),
     );
-    let (once, again) = (ended(0, 0, 0, 0, 0), ended(1, 1, 0, 12, 13));
+    let (first_init, second_init) = (ended(0, 0, 0, 0, 0), ended(1, 1, 0, 12, 13));
     for (init, code, side, expected) in [
-        (&once, 1, running(0), ""),
-        (&once, 42, running(0), "stop side 0"),
-        (&once, 42, ended(0, 0, 137, 0, 11), "start init"),
-        (&again, 42, ended(0, 0, 0, 0, 5), "start main,start side"),
+        (&first_init, 1, running(0), ""),
+        (&first_init, 42, running(0), "stop side 0"),
+        (&first_init, 42, ended(0, 0, 137, 0, 11), "start init"),
+        (
+            &second_init,
+            42,
+            ended(0, 0, 0, 0, 5),
+            "start main,start side",
+        ),
     ] {
         let seen = with(
             with(ready(), "init", vec![init.clone()]),
@@ -169,6 +181,7 @@ fn claims_are_unprepared_before_the_phase_is_final() {
 
 #[test]
 fn a_pod_that_fails_by_fencing_is_a_disruption_target() {
+    // `is_fenced` means that the pod was killed because its node could not renew its Lease.
     for (policy, is_fenced, expected) in [
         ("Never", true, true),
         ("Never", false, false),
@@ -193,7 +206,8 @@ fn a_deadline_and_a_final_phase_hold_while_the_watch_lags() {
     pod.status.get_or_insert_default().start_time = Some(caravel_api::time::time(at(-5)));
     let exceeded = Some("DeadlineExceeded");
     let late = || ended(0, 0, 0, 0, 11);
-    // In the last row, the clock was set back.
+    // `written` is the phase that the node wrote last, which the watch has not delivered yet. In
+    // the last row, the clock was set back.
     for (main, written, now, phase, reason) in [
         (running(0), "Running", 9, "Running", None),
         (running(0), "Running", 10, "Running", exceeded),

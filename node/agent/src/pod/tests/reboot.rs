@@ -1,4 +1,10 @@
-//! What a pod does after a reboot, and when its phase becomes final.
+//! Tests of what a pod does after a reboot, and of when its phase becomes final.
+//!
+//! `seen` is the pod's observed state, and times are in seconds. `one(policy)` is a pod with the
+//! single container `main`. `ready()` is the state of a pod whose setup is complete, and `with`
+//! adds the runs, or *attempts*, of one container to it. A run is `running(restarts)` or
+//! `ended(restarts, consecutive restarts, exit code, start, end)`. The step `start main 8/1` has
+//! the new restart count and the number of consecutive restarts.
 
 use caravel_runtime::{Container as RuntimeContainer, ContainerSpec};
 
@@ -14,7 +20,9 @@ fn with_init(policy: &str) -> Pod {
     )
 }
 
-/// The pod after a power cut, as a daemon with or without the run records sees it once a new sandbox is ready.
+/// Simulates a power failure. Returns the pod and the state that the restarted daemon observes once
+/// a new sandbox is ready. If `has_records` is false, the runtime has lost its records of the
+/// containers, and only the pod's status remains.
 fn rebooted(mut pod: Pod, before: &Observed, has_records: bool) -> (Pod, Observed) {
     pod.status = Some(status(&pod, before, None, at(5)));
     let record = |(name, attempt): (&String, &Attempt)| RuntimeContainer {
@@ -35,11 +43,11 @@ fn rebooted(mut pod: Pod, before: &Observed, has_records: bool) -> (Pod, Observe
         earlier_boot: true,
     };
     let attempts = before.attempts.iter().filter(|_| has_records);
-    let attempts = attempts.flat_map(|(name, all)| all.iter().map(move |one| (name, one)));
+    let attempts = attempts.flat_map(|(name, all)| all.iter().map(move |attempt| (name, attempt)));
     let found: Vec<RuntimeContainer> = attempts.map(record).collect();
     let mut seen = recover(&pod, &found, None, ([192, 0, 2, 1].into(), None), at(9));
     for attempt in seen.attempts.values_mut().flatten() {
-        if let Some(found) = found.iter().find(|it| it.id() == attempt.id) {
+        if let Some(found) = found.iter().find(|container| container.id() == attempt.id) {
             attempt.state = found.state.clone();
         }
     }
@@ -199,7 +207,7 @@ fn no_phase_is_final_while_a_container_runs() {
             .conditions
             .iter()
             .flatten()
-            .any(|it| it.type_ == "DisruptionTarget");
+            .any(|condition| condition.type_ == "DisruptionTarget");
         assert_eq!(
             (last.phase.as_deref(), last.reason.as_deref(), is_target),
             (Some(phase), reason, disrupted)
@@ -208,7 +216,7 @@ fn no_phase_is_final_while_a_container_runs() {
 }
 
 #[test]
-fn a_suspended_pod_stops_and_starts_nothing() {
+fn a_pod_suspended_for_a_reboot_stops_its_containers_and_starts_none() {
     for (attempt, steps) in [
         (running(0), "stop id0 7s (Stopping container main)"),
         (ended(0, 0, 143, 0, 1), ""),
@@ -231,7 +239,7 @@ fn a_clock_that_is_behind_after_the_boot_delays_nothing() {
 }
 
 #[test]
-fn the_longest_grace_period_fits_a_clock() {
+fn a_huge_grace_period_is_capped() {
     let seen = with(ready(), "main", vec![running(0)]);
     let steps = plan(&deleted(one("Always"), i64::MAX), &seen, at(1));
     assert_eq!(

@@ -1,9 +1,13 @@
 //! Tests of in-place resize.
+//!
+//! `seen` is the pod's observed state, which includes the values that its cgroups enforce.
+//! `ended(0, 0, 0, 0, 5)` is a first run that exited with 0 after five seconds.
 
 use super::*;
 use crate::admission::Pending;
 use crate::container::qos;
 
+/// Builds a pod with this CPU request and memory limit. Only a change of memory needs a restart.
 fn sized(cpu: &str, memory: &str) -> Pod {
     pod(
         json!({"restartPolicy": "OnFailure", "containers": [{"name": "main", "image": "a:1",
@@ -12,7 +16,7 @@ fn sized(cpu: &str, memory: &str) -> Pod {
     )
 }
 
-/// A container that started with one CPU and 1Gi.
+/// The observed state of a container that started with one CPU and 1Gi of memory.
 fn started(attempt: Attempt) -> Observed {
     let spec = sized("1", "1Gi").spec.unwrap();
     let mut seen = with(ready(), "main", vec![attempt]);
@@ -43,7 +47,7 @@ fn a_resize_restarts_only_where_the_policy_says_so() {
 }
 
 #[test]
-fn the_status_tells_allocated_from_actual() {
+fn the_status_distinguishes_allocated_from_actual_resources() {
     let mut seen = started(running(0));
     seen.resize.pending = Some(Pending::deferred("no room".into()));
     let status = json!(status(&sized("2", "1Gi"), &seen, None, at(9)));
@@ -57,7 +61,7 @@ fn the_status_tells_allocated_from_actual() {
 }
 
 #[test]
-fn a_container_without_a_limit_follows_the_pods() {
+fn a_container_without_a_limit_inherits_the_pod_level_limit() {
     let limited = |cpu: &str| {
         let mut pod = sized("1", "1Gi");
         pod.spec.as_mut().unwrap().resources =

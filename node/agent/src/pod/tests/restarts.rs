@@ -1,4 +1,10 @@
 //! Tests of what survives a restart of the daemon, and of the back-offs that a changed pod spec resets.
+//!
+//! A *checkpoint* is a file that records a postStart hook or a stop in progress. `seen` is the
+//! pod's observed state, and times are in seconds. `one(policy)` is a pod with the single container
+//! `main`. A run of a container is `running(restarts)` or `ended(restarts, consecutive restarts,
+//! exit code, start, end)`, and a first run has the ID `id0`. The step `start main 5/1` has the new
+//! restart count and the number of consecutive restarts.
 
 use std::path::Path;
 
@@ -6,6 +12,8 @@ use super::*;
 use crate::pod::backoff::forget_repaired;
 use crate::pod::checkpoint::{Checkpoint, Stopping, restore};
 
+/// Returns the steps that a restarted daemon plans, given the checkpoints in `directory` and the
+/// container's `last` run.
 fn planned(directory: &Path, pod: &Pod, last: Attempt, now: i64) -> String {
     let mut seen = with(ready(), "main", vec![last]);
     restore(directory, &mut seen, at(now));
@@ -20,8 +28,10 @@ fn checkpoint(directory: &Path) -> Checkpoint {
 #[test]
 fn a_new_daemon_finishes_a_stop() {
     let job = one("OnFailure");
-    let gone = deleted(one("Always"), 30);
+    let deleted_pod = deleted(one("Always"), 30);
     let exited = ended(0, 0, 0, 0, 1);
+    // A stop of `id0` with a grace period of 30 s began at time 0. `restarts` is whether that stop
+    // was meant to restart the container.
     for (pod, restarts, last, now, expected) in [
         (&job, true, exited.clone(), 5, "start main 1/1"),
         (&job, false, exited, 5, "clean up"),
@@ -30,7 +40,7 @@ fn a_new_daemon_finishes_a_stop() {
         (&job, true, running(0), -99, "stop id0 30s (unhealthy)"),
         (&job, true, running(1), 10, ""),
         (
-            &gone,
+            &deleted_pod,
             false,
             running(0),
             10,
@@ -49,7 +59,7 @@ fn a_new_daemon_finishes_a_stop() {
 }
 
 #[test]
-fn a_new_daemon_repeats_only_a_hook_that_was_cut_short() {
+fn a_new_daemon_repeats_only_an_interrupted_hook() {
     let directory = tempfile::tempdir().unwrap();
     let steps = |last| planned(directory.path(), &one("Never"), last, 5);
     let checkpoint = checkpoint(directory.path());
@@ -85,7 +95,7 @@ fn the_first_checkpoint_format_still_opens() {
 }
 
 #[test]
-fn a_new_image_or_size_ends_a_back_off() {
+fn a_new_image_or_new_resources_reset_a_back_off() {
     let sized = |image: &str, memory: &str| {
         pod(
             json!({"containers": [{"name": "main", "image": image, "resources": {"limits": {"memory": memory}}}]}),
@@ -117,7 +127,7 @@ fn a_new_image_or_size_ends_a_back_off() {
 }
 
 #[test]
-fn only_a_sandbox_without_containers_gets_new_files() {
+fn a_sandbox_is_unused_if_all_runs_were_in_an_earlier_sandbox() {
     let finished = ended(0, 0, 0, 0, 1);
     let stale = Attempt {
         stale: true,

@@ -1,8 +1,14 @@
-//! Checks a running pod's claims and NFS volumes. It warns when a volume is full, exceeds its claim, cannot be read, or is mounted without
-//! a guarantee that its mount options request.
+//! Checks a running pod's PersistentVolumeClaims and NFS volumes. It warns when a volume is full,
+//! exceeds its claim's size, cannot be read, or is mounted without a *guarantee* that its mount
+//! options request, such as `nosuid` or file locking.
 //!
-//! A local-path volume without a quota reports its whole disk's statistics, so its files are counted instead. The monitor never evicts,
-//! because a replacement pod would get the same volume. A container that has lost its mount of a shared volume is restarted.
+//! A local-path volume without a quota reports its whole disk's statistics, so its usage is
+//! *counted* by walking its files. The monitor never evicts, because a replacement pod would get
+//! the same volume.
+//!
+//! A *shared* volume is one on a network file system that the node mounts itself. If a container's
+//! mount of one has gone stale, the container is restarted. Calls that could hang on a volume run
+//! on their own thread, through `detached`.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -26,17 +32,19 @@ use super::mounts::{self, LostMount, Suspects};
 
 const PERIOD: Duration = Duration::from_secs(10);
 const NOT_RESPONDING: &str = "VolumeNotResponding";
-/// Files are counted at most this often, and counting takes at most `1 / COUNT_SHARE` of the time.
+/// The minimum time between two counts of a volume's files.
 const COUNT_PERIOD: Duration = Duration::from_secs(30);
+/// Counting may take at most `1 / COUNT_SHARE` of the time, so a slow count is repeated less often.
 const COUNT_SHARE: u32 = 50;
-/// After this time, a running count lets the counts of other volumes start.
-const COUNT_TURN: Duration = Duration::from_secs(60);
-/// A lasting problem is reported again before its event expires.
+/// Only one volume on the node is counted at a time. A count that takes longer than this continues,
+/// but no longer holds up the others.
+const MAX_EXCLUSIVE_COUNT: Duration = Duration::from_secs(60);
+/// How often a lasting problem is reported again, so that its Event does not expire.
 const REPEAT: Duration = Duration::from_secs(1800);
 /// A volume counts as full with this many bytes left, because file systems refuse writes a little before the last block.
 const RESERVE: u64 = 1 << 20;
 
-/// An event's reason, and its message after the volume's name.
+/// An Event's reason, and the part of its message that follows the volume's name.
 type Problem = (&'static str, String);
 
 /// Monitors the pod's claims and NFS volumes. Returns when the pod has terminated, or if it has no such volume.
@@ -66,11 +74,13 @@ struct Monitor<'a> {
     pod: &'a Pod,
     volume: &'a Volume,
     lost: &'a mpsc::Sender<LostMount>,
+    /// The containers whose mounts were stale at the last check.
     suspects: Suspects,
-    /// The device whose mount options were last checked. `missing` lists the guarantees that its mount lacks.
+    /// The device number of the mount whose options were last checked.
     audited: Option<u64>,
+    /// The guarantees that this mount lacks, as a phrase for the Event.
     missing: Option<String>,
-    /// The path whose usage is published, with the claim's size and the bytes used.
+    /// The result of the last count: the volume's path, the claim's size, and the bytes used.
     counted: Option<(PathBuf, u64, u64)>,
     next_count: Instant,
 }
@@ -111,10 +121,11 @@ impl Monitor<'_> {
 
     async fn check(&mut self, view: &PodView, path: &Path) -> Option<Problem> {
         let runtime = &*self.storage.runtime;
-        let (holders, mounts) = mounts::of_volume(runtime, view, &self.volume.name).await;
+        let (containers, mounts) = mounts::of_volume(runtime, view, &self.volume.name).await;
         let health = self.read(path, mounts).await;
-        let states = Vec::from_iter(holders.into_iter().zip(health.mounts));
-        // The node can replace only the mounts of its own shared volumes.
+        let states = Vec::from_iter(containers.into_iter().zip(health.mounts));
+        // A restart helps only with a shared volume, because the node cannot remount any other
+        // kind.
         if shared::is_target(path) {
             for holder in self.suspects.confirm(&states) {
                 let volume = self.volume.name.clone();
@@ -190,9 +201,9 @@ impl Monitor<'_> {
             let spec = volume.and_then(|volume| volume.spec.clone());
             let spec = spec.unwrap_or_default();
             // A CSI driver interprets the options by itself.
-            let is_own = spec.csi.is_none() || shared::is_target(path);
+            let is_mounted_by_node = spec.csi.is_none() || shared::is_target(path);
             let options = spec.mount_options.unwrap_or_default();
-            self.missing = missing_guarantees(&mount, &options).filter(|_| is_own);
+            self.missing = missing_guarantees(&mount, &options).filter(|_| is_mounted_by_node);
         }
         self.audited = Some(device);
         Some(())
@@ -204,15 +215,15 @@ impl Monitor<'_> {
         if disk.bytes.total.abs_diff(size) < RESERVE {
             return None;
         }
-        let turn = self.storage.counting.acquire().await;
+        let permit = self.storage.counting.acquire().await;
         let (began, directory) = (Instant::now(), path.to_owned());
         let counting = detached(Operation::Check, path, move || {
             caravel_volumes::usage(&directory)
         });
         let mut counting = std::pin::pin!(counting);
-        let in_turn = timeout(COUNT_TURN, &mut counting).await;
-        drop(turn);
-        let used = match in_turn {
+        let finished_in_time = timeout(MAX_EXCLUSIVE_COUNT, &mut counting).await;
+        drop(permit);
+        let used = match finished_in_time {
             Ok(used) => used?,
             Err(_) => counting.await?,
         };
@@ -227,12 +238,12 @@ impl Monitor<'_> {
 
     /// Reads the PersistentVolume that the volume's claim is bound to. Returns `None` for a volume without a claim.
     async fn bound_volume(&self) -> Result<Option<Arc<PersistentVolume>>, ClaimError> {
-        let mut alone = Pod {
+        let mut single_volume_pod = Pod {
             metadata: self.pod.metadata.clone(),
             ..Pod::default()
         };
-        alone.spec.get_or_insert_default().volumes = Some(vec![self.volume.clone()]);
-        let claims = claims::of_pod(&self.storage.api, &alone).await?;
+        single_volume_pod.spec.get_or_insert_default().volumes = Some(vec![self.volume.clone()]);
+        let claims = claims::of_pod(&self.storage.api, &single_volume_pod).await?;
         Ok(claims
             .into_values()
             .next()
@@ -287,8 +298,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn problems() {
+    fn full_and_oversized_volumes_are_reported() {
         const MI: u64 = 1 << 20;
+        // The file system has 100 MiB and 10 inodes. Each row has its free bytes, its free inodes,
+        // the counted size and usage, and the expected message.
         for (available, inodes, counted, expected) in [
             (50 * MI, 1, None, ""),
             (4096, 1, None, "is full: it has no space left of 100Mi"),

@@ -1,4 +1,6 @@
-//! Finds the running containers' mounts of a volume, and decides which containers have lost theirs.
+//! Finds the running containers' mounts of a volume, and decides which containers have *lost*
+//! theirs. A mount is lost if it has gone stale, as after its network file system was remounted, so
+//! that only a restart of the container repairs it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,14 +12,14 @@ use caravel_volumes::health::{ContainerMount, MountState};
 use crate::container::spec::absolute;
 use crate::pod::order;
 
-/// The container that has a mount.
+/// Identifies a container that mounts the volume.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Holder {
     pub name: String,
     pub id: String,
 }
 
-/// A running container that can read a shared volume again only if it restarts.
+/// A running container that can read a network volume again only if it restarts.
 #[derive(Debug)]
 pub(crate) struct LostMount {
     pub holder: Holder,
@@ -100,6 +102,8 @@ mod tests {
     #[test]
     fn a_container_is_reported_at_once_and_restarted_after_two_checks() {
         let mut suspects = Suspects::default();
+        // The rows are consecutive checks. Each has the container's ID, the state of its mount, and
+        // whether it is restarted.
         for (id, state, restarts) in [
             ("1", Lost, false),
             ("1", Readable, false),
