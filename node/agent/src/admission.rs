@@ -32,7 +32,9 @@ impl Refusal {
         }
     }
 
-    /// Whether a newer Node object could change the decision, because other clients edit its labels, taints and extended resources.
+    /// Whether a newer Node object could change the decision, because other clients edit its
+    /// labels, taints and extended resources. Only the reason for an extended resource has a slash,
+    /// as in `OutOfexample.com/gpu`.
     pub fn depends_on_node(&self) -> bool {
         matches!(self.reason.as_str(), "NodeAffinity" | "TaintToleration")
             || self.reason.contains('/')
@@ -121,19 +123,19 @@ pub(crate) fn admit_resize(
         .for_each(|other| used.add(&Requests::of(other)));
     let mut result = Ok(());
     for (name, wanted) in new.iter().filter(|(name, wanted)| *wanted > old.get(name)) {
-        let most = allocatable
+        let capacity = allocatable
             .get(name)
             .map_or(0, |quantity| requests::amount(name, quantity));
-        if wanted > most {
+        if wanted > capacity {
             return Err(Pending {
                 reason: "Infeasible",
                 message: format!(
-                    "Node didn't have enough capacity: {name}, requested: {wanted}, capacity: {most}"
+                    "Node didn't have enough capacity: {name}, requested: {wanted}, capacity: {capacity}"
                 ),
             });
         }
-        if wanted > most.saturating_sub(used.get(name)) {
-            let refusal = insufficient(name, wanted, used.get(name), most);
+        if wanted > capacity.saturating_sub(used.get(name)) {
+            let refusal = insufficient(name, wanted, used.get(name), capacity);
             result = result.and(Err(Pending::deferred(refusal.message)));
         }
     }
@@ -224,11 +226,11 @@ mod tests {
         serde_json::from_value(json!({"metadata": {"name": "p"}, "spec": spec})).unwrap()
     }
 
-    fn asking(requests: Value) -> Pod {
+    fn requesting(requests: Value) -> Pod {
         pod(json!({"containers": [{"name": "c", "resources": {"requests": requests}}]}))
     }
 
-    fn on_port(port: i32, ip: &str) -> Pod {
+    fn with_host_port(port: i32, ip: &str) -> Pod {
         pod(
             json!({"containers": [{"name": "c", "ports": [{"containerPort": 1, "hostPort": port, "hostIP": ip}]}]}),
         )
@@ -243,7 +245,8 @@ mod tests {
         .unwrap()
     }
 
-    fn tolerant(mut spec: Value) -> Pod {
+    /// Builds a pod with this spec, one container, and a toleration for every taint.
+    fn tolerant_pod(mut spec: Value) -> Pod {
         spec["tolerations"] = json!([{"operator": "Exists"}]);
         spec["containers"] = json!([{"name": "c"}]);
         pod(spec)
@@ -258,7 +261,7 @@ mod tests {
             pod
         };
         let affinity = |expression: Value| {
-            tolerant(
+            tolerant_pod(
                 json!({"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution":
                 {"nodeSelectorTerms": [{"matchExpressions": [expression]}]}}}}),
             )
@@ -266,34 +269,37 @@ mod tests {
         let cpu =
             "Node didn't have enough resource: cpu, requested: 1600, used: 500, capacity: 2000";
         let memory = "Node didn't have enough resource: memory, requested: 2147483648, used: 0, capacity: 1073741824";
-        let placed =
+        let affinity_mismatch =
             "Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector";
         let ports = "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
         let taints =
             "Predicate TaintToleration failed: node(s) had taints that the pod didn't tolerate";
-        let taken = [asking(json!({"cpu": "500m"})), on_port(80, "10.0.0.1")];
+        let others = [
+            requesting(json!({"cpu": "500m"})),
+            with_host_port(80, "10.0.0.1"),
+        ];
         for (pod, refusal) in [
-            (tolerating(asking(json!({"cpu": "1500m"}))), None),
+            (tolerating(requesting(json!({"cpu": "1500m"}))), None),
             (
-                tolerating(asking(json!({"cpu": "1600m"}))),
+                tolerating(requesting(json!({"cpu": "1600m"}))),
                 Some(("OutOfcpu", cpu)),
             ),
             (
-                tolerating(asking(json!({"memory": "2Gi"}))),
+                tolerating(requesting(json!({"memory": "2Gi"}))),
                 Some(("OutOfmemory", memory)),
             ),
-            (tolerating(asking(json!({"x.io/z": "5"}))), None),
+            (tolerating(requesting(json!({"x.io/z": "5"}))), None),
             (
-                tolerating(asking(json!({"x.io/y": "2"}))),
+                tolerating(requesting(json!({"x.io/y": "2"}))),
                 Some((
                     "OutOfx.io/y",
                     "Node didn't have enough resource: x.io/y, requested: 2, used: 0, capacity: 1",
                 )),
             ),
-            (tolerant(json!({"nodeSelector": {"disk": "ssd"}})), None),
+            (tolerant_pod(json!({"nodeSelector": {"disk": "ssd"}})), None),
             (
-                tolerant(json!({"nodeSelector": {"disk": "tape"}})),
-                Some(("NodeAffinity", placed)),
+                tolerant_pod(json!({"nodeSelector": {"disk": "tape"}})),
+                Some(("NodeAffinity", affinity_mismatch)),
             ),
             (
                 affinity(json!({"key": "cores", "operator": "Gt", "values": ["4"]})),
@@ -301,25 +307,34 @@ mod tests {
             ),
             (
                 affinity(json!({"key": "cores", "operator": "DoesNotExist"})),
-                Some(("NodeAffinity", placed)),
+                Some(("NodeAffinity", affinity_mismatch)),
             ),
             (
                 affinity(json!({"key": "cores", "operator": "Near"})),
-                Some(("NodeAffinity", placed)),
+                Some(("NodeAffinity", affinity_mismatch)),
             ),
-            (tolerating(on_port(80, "10.0.0.2")), None),
-            (tolerating(on_port(80, "")), Some(("NodePorts", ports))),
-            (tolerating(on_port(81, "")), None),
-            (asking(json!({})), Some(("TaintToleration", taints))),
+            (tolerating(with_host_port(80, "10.0.0.2")), None),
             (
-                tolerant(json!({"os": {"name": "windows"}})),
+                tolerating(with_host_port(80, "")),
+                Some(("NodePorts", ports)),
+            ),
+            (tolerating(with_host_port(81, "")), None),
+            (requesting(json!({})), Some(("TaintToleration", taints))),
+            (
+                tolerant_pod(json!({"os": {"name": "windows"}})),
                 Some((
                     "PodOSNotSupported",
                     "Failed to admit pod as the OS field doesn't match node OS",
                 )),
             ),
         ] {
-            let got = admit(&pod, &node(), &[&taken[0], &taken[1]], &Sysctls::default()).err();
+            let got = admit(
+                &pod,
+                &node(),
+                &[&others[0], &others[1]],
+                &Sysctls::default(),
+            )
+            .err();
             let got = got
                 .as_ref()
                 .map(|r| (r.reason.as_str(), r.message.as_str()));
@@ -329,14 +344,14 @@ mod tests {
 
     #[test]
     fn the_pod_count_is_limited() {
-        let one = tolerant(json!({}));
-        let none = Sysctls::default();
-        let full = admit(&one, &node(), &[&one, &one, &one], &none).unwrap_err();
+        let pod = tolerant_pod(json!({}));
+        let sysctls = Sysctls::default();
+        let full = admit(&pod, &node(), &[&pod, &pod, &pod], &sysctls).unwrap_err();
         assert_eq!(full.reason, "OutOfpods");
         assert_eq!(
             full.message,
             "Node didn't have enough resource: pods, requested: 1, used: 3, capacity: 3"
         );
-        assert!(admit(&one, &node(), &[&one, &one], &none).is_ok());
+        assert!(admit(&pod, &node(), &[&pod, &pod], &sysctls).is_ok());
     }
 }

@@ -1,4 +1,8 @@
 //! The agent's entry points: [`run`] for this machine, and [`Agent::assemble`] for any platform.
+//!
+//! The agent consists of *components*, which are named tasks that a supervisor watches and
+//! restarts. A *platform* provides the container runtime, the network and the API connection,
+//! either real or simulated.
 
 use caravel_node_server::Server;
 use caravel_node_state::api::{Api, Transport};
@@ -20,8 +24,9 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Waits for an API client, and reads the records in the data directory. It starts nothing, and does not touch the kernel.
-    /// `stop` is the token with which the components will be supervised.
+    /// Waits for an API client, and reads the state files in the data directory. It starts nothing,
+    /// and does not touch the kernel. `stop` is the token with which the components will be
+    /// supervised.
     pub async fn assemble(
         config: NodeConfig,
         platform: Platform,
@@ -37,7 +42,8 @@ impl Agent {
         })
     }
 
-    /// Removes the components that only drive the kernel's network or use sockets.
+    /// Removes the components that a simulation cannot run, because they program the kernel's
+    /// network or use real sockets.
     #[cfg(any(test, feature = "test-hooks"))]
     pub fn drop_kernel_components(&mut self) {
         let names = [
@@ -53,7 +59,8 @@ impl Agent {
 /// Runs the node agent until `stop` is cancelled. The node's containers keep running after that.
 ///
 /// # Errors
-/// The machine lacks a prerequisite, or an essential component has exited. An unreachable API server is not an error: the agent waits.
+/// The machine lacks a prerequisite, or a component that cannot be restarted has exited. An
+/// unreachable API server is not an error: the agent waits.
 pub async fn run(config: NodeConfig, stop: CancellationToken) -> anyhow::Result<()> {
     let platform = Platform::local(&config).await?;
     let assembling = Box::pin(Agent::assemble(config, platform, stop.clone()));

@@ -1,4 +1,5 @@
-//! Creates the handles that components share, and gives each component those that it uses.
+//! Creates the handles that the agent's components share, and gives each component those that it
+//! uses. A *component* is a named task of the daemon, which a supervisor watches and restarts.
 //!
 //! The assembly exists only until the list of components is built. No component receives it.
 
@@ -59,7 +60,8 @@ pub enum AssemblyError {
     Fencing(#[source] std::io::Error),
 }
 
-/// The start-up steps that other components wait for. Each gate starts closed, unless its step does not apply, and opens once.
+/// The start-up steps that other components wait for. Each *gate* is a flag that becomes true once,
+/// when its step is complete. It is true from the start if the step does not apply.
 #[derive(Default)]
 pub(crate) struct Gates {
     pub cgroup_limited: watch::Sender<bool>,
@@ -70,6 +72,7 @@ pub(crate) struct Gates {
 }
 
 pub(crate) struct Watches {
+    /// The cluster's Services, EndpointSlices and Nodes, reduced to the fields that routing needs.
     pub feed: NodeFeed,
     /// This node's own Node object. Unlike the Nodes in `feed`, it has all its fields.
     pub own_node: Reflector<Node>,
@@ -102,15 +105,24 @@ pub(crate) struct Assembly {
     machine_at_start: Arc<Machine>,
     /// The Node that the configuration describes, replaced after registration by the one that the API server returned.
     initial_node: watch::Sender<Node>,
+    /// The health that was last written to the Node's status.
     reported_health: watch::Sender<Health>,
-    /// The pods that the node itself wants stopped, for eviction or shutdown, by UID. A pod's actor removes its entry when it exits.
+    /// The pods that the node itself wants stopped, for eviction or shutdown, by UID. The task that
+    /// runs a pod removes the pod's entry when it exits.
     demands: watch::Sender<BTreeMap<String, Demand>>,
+    /// The static pods that the manifests describe.
     statics: watch::Sender<DesiredPods>,
+    /// The mirror pods that the API has for this node.
     mirrors: watch::Sender<Mirrors>,
+    /// Notified when a container fails to start, which triggers a check of the runtime.
     start_failed: Arc<Notify>,
+    /// The deadlines of the pods that may run only while the node renews its Lease.
     fencing: Arc<Ledger>,
+    /// The runtime's container events, for CRI clients.
     transitions: Feed,
+    /// The archive of the logs of removed containers.
     kept_logs: Arc<KeptLogs>,
+    /// The sharing of images with other nodes.
     image_peers: Option<Arc<ImagePeers>>,
     collector_state: Arc<CollectorState>,
 }

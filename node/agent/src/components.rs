@@ -1,4 +1,7 @@
 //! The list of the agent's components, in start-up order.
+//!
+//! A *component* is a named task of the daemon, which a supervisor watches and restarts. A *gate*
+//! is a flag that becomes true when a start-up step is complete, and later components wait for it.
 
 use caravel_supervisor::Component;
 use tokio::sync::watch;
@@ -18,7 +21,7 @@ pub(crate) const ON_SOCKETS: &[&str] = &[
     "pod-scraper",
 ];
 
-pub(crate) fn all(node: &Assembly) -> Vec<Component> {
+pub(crate) fn all(assembly: &Assembly) -> Vec<Component> {
     let Assembly {
         gates,
         network,
@@ -26,22 +29,23 @@ pub(crate) fn all(node: &Assembly) -> Vec<Component> {
         server,
         watches,
         ..
-    } = node;
+    } = assembly;
     let mut list = List::default();
 
-    list.add(node.component_health());
-    // The Lease renewer needs no gate. It waits for registration itself, unless fenced pods are running.
-    list.add((!node.config.is_offline()).then(|| node.lease()));
-    list.add(node.image_import());
+    list.add(assembly.component_health());
+    // The Lease renewer needs no gate. It waits for registration itself, unless a running pod
+    // depends on the renewals because it has opted in to fencing.
+    list.add((!assembly.config.is_offline()).then(|| assembly.lease()));
+    list.add(assembly.image_import());
     list.add(server.pause_recovery());
-    list.add(node.pod_cgroup());
+    list.add(assembly.pod_cgroup());
 
     list.wait_for(&gates.cgroup_limited);
-    list.add(node.runtime_check());
+    list.add(assembly.runtime_check());
 
     list.wait_for(&gates.runtime_checked);
-    list.add(node.cri());
-    list.add(node.network_setup());
+    list.add(assembly.cri());
+    list.add(assembly.network_setup());
 
     // Like the components above, these need no API server. The pod source runs only static pods until the node is registered.
     list.wait_for(&gates.network_prepared);
@@ -49,52 +53,54 @@ pub(crate) fn all(node: &Assembly) -> Vec<Component> {
     list.add(network.cni_deletions());
     list.add(network.cni_datapath());
     list.add(network.standalone_network());
-    list.add(node.platform.network.fake(network));
-    list.add(node.static_pods());
-    list.add(node.graceful_shutdown());
-    list.add(node.pod_source());
-    list.add(node.registration());
+    list.add(assembly.platform.network.fake(network));
+    list.add(assembly.static_pods());
+    list.add(assembly.graceful_shutdown());
+    list.add(assembly.pod_source());
+    list.add(assembly.registration());
 
     list.wait_for(&gates.registered);
     list.add(watches.feed.component());
-    list.add(watches.feed.relay_component(&node.config.run_dir));
+    list.add(watches.feed.relay_component(&assembly.config.run_dir));
     list.add(watches.own_node.component("node-watch"));
     list.add(watches.service_cidrs.component("service-cidr-watch"));
     list.add(network.policy_feed());
-    list.add(network.policy_rules(node.stop.clone()));
+    list.add(network.policy_rules(assembly.stop.clone()));
     list.add(network.readiness());
     list.add(network.resident_check());
     list.add(network.service_rules());
-    list.add(network.links(node.stop.clone()));
+    list.add(network.links(assembly.stop.clone()));
     list.add(network.peer_probes());
     list.add(network.wireguard_paths());
     list.add(network.saved_network());
-    list.add(node.embedded_registry());
-    list.add(node.image_collector().component());
-    list.add(node.log_retention());
+    list.add(assembly.embedded_registry());
+    list.add(assembly.image_collector().component());
+    list.add(assembly.log_retention());
     list.add(plugins.clone().component());
     list.add(plugins.devices.registration_component());
     list.add(plugins.devices.expiry_component());
     list.add(plugins.devices.pod_resources_component());
-    list.add(node.eviction());
+    list.add(assembly.eviction());
     list.add(server.volume_purge());
-    list.add(https::listener(&node.config, server));
+    list.add(https::listener(&assembly.config, server));
 
-    // These do not run offline: the offline cache is read-only, and another node may have taken over a load balancer's address.
-    if !node.config.is_offline() {
-        list.add(node.node_status());
-        list.add(node.node_annotations());
-        list.add(node.event_writer());
-        list.add(node.mirror_pods());
+    // These do not run while the node is offline, which means that it runs its pods from a local
+    // cache of API objects. That cache is read-only. The node must not announce a load balancer's
+    // address either, because another node may have taken it over.
+    if !assembly.config.is_offline() {
+        list.add(assembly.node_status());
+        list.add(assembly.node_annotations());
+        list.add(assembly.event_writer());
+        list.add(assembly.mirror_pods());
         list.add(
             watches
                 .storage_classes
                 .component("storage-class-watch")
                 .auxiliary(),
         );
-        list.add(node.free_space());
-        list.add(network.announcements(node.stop.clone()));
-        list.add(node.pod_scraper());
+        list.add(assembly.free_space());
+        list.add(network.announcements(assembly.stop.clone()));
+        list.add(assembly.pod_scraper());
         list.add(server.load_watcher());
         list.add(plugins.csi.node_info_component(watches.own_node.store()));
         list.add(plugins.dra.slice_cleanup_component());

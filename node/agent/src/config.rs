@@ -37,8 +37,11 @@ pub struct NodeConfig {
     pub external_ips: Vec<IpAddr>,
     /// The API servers' addresses, and this node's credentials as `system:node:<name>`.
     pub client: caravel_client::Config,
+    /// Whether the node keeps or uses a local cache of API objects, to run its pods without an API
+    /// server.
     pub offline: OfflineMode,
-    /// A new Node registers with these labels and with `taints`. The labels are also applied to an existing Node.
+    /// The labels that a new Node registers with. Unlike `taints`, they are also applied to an
+    /// existing Node.
     pub labels: BTreeMap<String, String>,
     pub taints: Vec<Taint>,
     /// Whether a cloud controller manager initializes the Node and maintains its addresses.
@@ -46,14 +49,14 @@ pub struct NodeConfig {
     /// The machine's ID at its cloud provider.
     pub provider_id: Option<String>,
 
-    /// `/var/lib/caravel/node`.
+    /// The node's own state, normally `/var/lib/caravel/node`.
     pub data_dir: PathBuf,
-    /// `/var/lib/kubelet`.
+    /// The pods' volumes and the plugins' sockets, normally `/var/lib/kubelet`.
     pub kubelet_dir: PathBuf,
-    /// `/var/log/pods`.
+    /// The containers' logs, normally `/var/log/pods`.
     pub pod_logs: PathBuf,
     pub log_retention: caravel_logs::Retention,
-    /// `/run/caravel`.
+    /// The state that lasts until a reboot, normally `/run/caravel`.
     pub run_dir: PathBuf,
     /// Directories of image archives to import at start-up. `data_dir/images` is always imported too.
     pub image_dirs: Vec<PathBuf>,
@@ -61,7 +64,8 @@ pub struct NodeConfig {
     pub image_thresholds: ImageThresholds,
     /// The path of `registries.yaml`, which need not exist.
     pub registries: PathBuf,
-    /// A directory of OCI runtimes, each of which serves the handler of its file name. `default` also runs pods without a RuntimeClass.
+    /// A directory of OCI runtime programs. A program's file name is the RuntimeClass handler that
+    /// selects it. One named `default` also runs the pods without a RuntimeClass.
     pub runtimes_dir: PathBuf,
     pub image_settings: caravel_images::Settings,
     /// Enables sharing images with other nodes, regardless of the cluster-wide setting.
@@ -77,11 +81,13 @@ pub struct NodeConfig {
     pub cluster_dns: IpAddr,
     /// The node-local address that forwards pods' connections to a ready API server.
     pub api_for_pods: SocketAddr,
+    /// The helper processes that outlive the daemon, such as the DNS server and the Ingress proxy.
     pub residents: Residents,
     pub cni: CniConfig,
     /// The name of the bridge that pods are attached to, at most 15 bytes.
     pub bridge: String,
-    /// The upper limit of the pods' MTU. The node's uplink and its tunnel may require a smaller one.
+    /// The upper limit of the pods' MTU. The machine's network interface and the VXLAN or WireGuard
+    /// tunnel may require a smaller one.
     pub mtu: u32,
     pub vxlan_port: u16,
     pub wireguard_port: u16,
@@ -89,7 +95,8 @@ pub struct NodeConfig {
     pub tunnels: Option<bool>,
     /// If true, a host firewall that blocks pod traffic only causes a warning, and the node stays Ready.
     pub allow_blocked_pods: bool,
-    /// If true, peers are not probed, so traffic is steered away from a dead node only once it is NotReady.
+    /// If true, other nodes are not probed, so traffic is steered away from a dead node only once
+    /// it is NotReady.
     pub disable_peer_probes: bool,
     /// The machine's resolver file, for `dnsPolicy: Default`.
     pub resolv_conf: PathBuf,
@@ -103,7 +110,9 @@ pub struct NodeConfig {
 
     pub manifests: Manifests,
     pub eviction: EvictionPolicy,
+    /// The request to stop all pods before the machine shuts down, and the time allowed for that.
     pub drain: Drain,
+    /// The state that survives a restart of the agent within its process.
     pub daemon: DaemonState,
     pub max_pods: u32,
     /// The most processes and threads that one pod may have.
@@ -111,7 +120,9 @@ pub struct NodeConfig {
     /// The unsafe sysctls that pods may set.
     pub sysctls: Sysctls,
     pub reserved: SystemReserved,
+    /// How often the node's Lease is renewed.
     pub lease_renew: Duration,
+    /// The settings for pods that opt in to run only while the node renews its Lease.
     pub fencing: caravel_fencing::Settings,
     /// How often the node status is reported even though nothing has changed.
     pub status_report: Duration,

@@ -33,8 +33,10 @@ pub(crate) struct CriServer {
     pub pod_logs: PathBuf,
     pub cgroup_parent: String,
     pub runtime: Arc<dyn Runtime>,
+    /// The runtime's container events, for `GetContainerEvents`.
     pub transitions: Feed,
     pub images: ImageStore,
+    /// The other nodes from which image layers can be fetched.
     pub image_peers: Arc<ImagePeers>,
     pub collector: ImageCollector,
     pub pods: Pods,
@@ -43,7 +45,8 @@ pub(crate) struct CriServer {
 }
 
 impl CriServer {
-    /// The component is auxiliary: the node runs pods without the socket.
+    /// Returns the server as a supervised task. It is auxiliary, which means that the node stays
+    /// Ready if it fails, because pods run without the socket.
     pub fn component(self) -> Component {
         Component::restarting("cri", Arc::new(self), listener::serve).auxiliary()
     }

@@ -1,6 +1,7 @@
 //! Configures the node's HTTPS server, including the settings that `/configz` and `/flagz` show.
 //!
-//! Those settings never include a credential, or a URL, which could contain one.
+//! Those settings never include a credential. They include no URL either, because a URL could
+//! contain a password.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use serde_json::{Value, json};
 use crate::config::eviction::{Amount, Signal};
 use crate::config::{NodeConfig, rotation};
 
-/// Creates the server. Its components are [`listener`], [`Server::volume_purge`], [`Server::scraper`] and [`Server::load_watcher`].
+/// Creates the server. The tasks that it needs are started separately: [`listener`],
+/// [`Server::volume_purge`], [`Server::scraper`] and [`Server::load_watcher`].
 pub(crate) fn server(config: &NodeConfig, sources: Sources) -> Result<Server, MetricsError> {
     let settings = Settings {
         node: config.name.clone(),
@@ -43,7 +45,8 @@ pub(crate) fn server(config: &NodeConfig, sources: Sources) -> Result<Server, Me
     Server::new(settings, sources)
 }
 
-/// Maps a disk's capacity to the larger of its hard eviction thresholds, in bytes.
+/// Returns a function that computes how many bytes must stay free on a disk of a given capacity.
+/// That is the larger of the hard eviction thresholds for `nodefs` and `imagefs`.
 fn disk_reserve(hard: &BTreeMap<Signal, Amount>) -> Arc<dyn Fn(u64) -> u64 + Send + Sync> {
     let thresholds = [Signal::NodeFs, Signal::ImageFs].map(|signal| hard.get(&signal).copied());
     Arc::new(move |capacity: u64| {

@@ -1,14 +1,17 @@
 //! The node agent: runs the pods that are bound to this machine, and reports their status to the API server.
 //!
-//! It is a list of supervised components (`components`). Each pod has an actor that observes, decides (`pod::plan`, pure) and acts.
-//! Containers outlive the agent, and a restarted one recovers them from the runtime. Behaviour, reasons and messages follow the kubelet's.
+//! The agent is a list of *components*, which are named tasks that a supervisor restarts when they
+//! fail. Each pod has an *actor*, like the kubelet's pod worker: a task that observes the pod,
+//! decides what to do (`pod::plan`, a pure function) and does it. Containers outlive the agent, and
+//! a restarted agent recovers them from the runtime. Behaviour, reasons and messages follow the
+//! kubelet's.
 //!
 //! # Layers
 //!
 //! A module imports only from the layers below its own. `tests/tidy` checks this list.
 //!
 //! - `agent`, `preflight`: the entry points.
-//! - `components`: the list, in the order of the start.
+//! - `components`: the list of components, in start-up order.
 //! - `assembly`: each component's inputs.
 //! - `machine`, `cri`, `https`, `platform`: the Node object, the agent's own APIs, and the outside world.
 //! - `sources`: the pods of the API and of static manifests, each of which gets an actor.

@@ -1,4 +1,5 @@
-//! The components that manage the machine and its Node object: registration, status, Lease, readiness and shutdown.
+//! The tasks that manage the machine and its Node object: registration, status, Lease, readiness
+//! and shutdown.
 
 pub(crate) mod annotations;
 mod clone_guard;

@@ -1,4 +1,5 @@
-//! The API objects that pods refer to: ConfigMaps, Secrets, tokens, claims and registry credentials.
+//! The API objects that pods refer to: ConfigMaps, Secrets, tokens, PersistentVolumeClaims and
+//! registry credentials.
 
 pub(crate) mod cache;
 pub(crate) mod claims;

@@ -15,24 +15,28 @@ use caravel_volumes::{KernelMounter, Mounter};
 use crate::config::NodeConfig;
 
 pub struct Platform {
-    /// The agent starts once this has returned a client, whether or not a server responds to it.
+    /// Creates the API clients. The agent starts once it has a client, whether or not an API server
+    /// responds.
     pub connector: Arc<dyn Connector>,
     pub runtime: Arc<dyn Runtime>,
+    /// Kills the pods that have opted in to fencing if the node cannot renew its Lease in time.
     pub enforcer: Arc<dyn Enforcer>,
     pub images: Arc<dyn Images>,
     pub network: NetworkBackend,
     pub mounter: Arc<dyn Mounter>,
     pub machine: Arc<dyn MachineInfo>,
-    /// The store behind `images`. Without it, no archive is imported and no image is shared with peers.
+    /// The store behind `images`. Without it, no archive is imported and no image is shared with
+    /// other nodes.
     pub image_store: Option<ImageStore>,
-    /// The shims behind `runtime`. Without them, there is no cgroup of all pods to limit.
+    /// The built-in runtime behind `runtime`, which runs each container under a shim process. It is
+    /// `None` in a simulation, which has no cgroup of all pods to limit.
     pub shims: Option<Arc<Shims>>,
 }
 
-/// Provides the uplink and the pod network.
+/// Provides the machine's network interfaces and the pod network.
 pub enum NetworkBackend {
     Kernel,
-    /// A simulated network, whose component replaces those that program the kernel's.
+    /// A simulated network, whose one task replaces the tasks that program the kernel's network.
     #[cfg(any(test, feature = "test-hooks"))]
     Fake(caravel_network_sync::fake::Open),
 }
@@ -46,6 +50,7 @@ impl NetworkBackend {
         }
     }
 
+    /// Returns the task that runs the simulated network, or `None` on a real machine.
     pub(crate) fn fake(&self, network: &Network) -> Option<Component> {
         match (self, network) {
             (Self::Kernel, _) => None,

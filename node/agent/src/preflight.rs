@@ -9,8 +9,10 @@ use crate::config::eviction::EvictionPolicy;
 
 pub use caravel_node_plugins::check_records;
 
+/// Checks the `system-reserved` setting against this machine.
+///
 /// # Errors
-/// The reservation leaves nothing of a resource.
+/// The reservation leaves nothing of a resource for pods.
 pub fn check_reservation(
     reserved: &SystemReserved,
     eviction: &EvictionPolicy,

@@ -20,6 +20,8 @@ pub(super) fn amount(name: &str, quantity: &Quantity) -> i64 {
 impl Requests {
     pub fn of(pod: &Pod) -> Self {
         let list = pod.spec.iter().flat_map(caravel_pod::resources::requests);
+        // An extended resource that a DRA claim provides does not count against the node's
+        // allocatable resources.
         let list =
             list.filter(|request| !caravel_node_plugins::is_provided_by_claim(pod, &request.0));
         Self(
@@ -30,8 +32,8 @@ impl Requests {
 
     pub fn add(&mut self, other: &Self) {
         for (name, amount) in &other.0 {
-            let mine = self.0.entry(name.clone()).or_default();
-            *mine = mine.saturating_add(*amount);
+            let total = self.0.entry(name.clone()).or_default();
+            *total = total.saturating_add(*amount);
         }
     }
 

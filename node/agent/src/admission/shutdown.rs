@@ -4,7 +4,8 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::Refusal;
 
-/// Rejects a new pod that its controller can replace on another node. Any other pod waits for the next boot.
+/// Rejects a new pod that its controller can replace on another node. Any other pod is accepted,
+/// because nothing would replace it, and starts after the next boot.
 pub(crate) fn refusal(pod: &Pod) -> Option<Refusal> {
     is_replaced(pod).then(|| Refusal {
         reason: "NodeShutdown".into(),

@@ -1,6 +1,8 @@
-//! Keeps a pod from starting without a feature that it depends on.
+//! Keeps a pod from starting if it depends on a feature that this node lacks, such as a
+//! `podCertificate` volume or an AppArmor profile.
 //!
-//! The pod stays Pending, with the reason in its status. If it failed, its controller would create replacements endlessly.
+//! The pod stays Pending, with the reason in its status. If it were marked Failed instead, its
+//! controller would create replacements endlessly.
 
 use caravel_pod::apparmor::{Profile, of_container};
 use caravel_pod::{spec, unsupported, volumes};
@@ -17,7 +19,8 @@ pub(crate) enum Unsupported {
 }
 
 pub(crate) fn admit(pod: &Pod, has_apparmor: bool) -> Result<(), Unsupported> {
-    // A pod that an earlier release started with the field ignored also starts after a reboot.
+    // A pod that has already run always passes. An earlier release may have started it and ignored
+    // the unsupported feature, and the pod must still come back after a reboot.
     let statuses = pod
         .status
         .iter()
@@ -32,7 +35,7 @@ pub(crate) fn admit(pod: &Pod, has_apparmor: bool) -> Result<(), Unsupported> {
         return Err(Unsupported::Feature(feature.to_string()));
     }
     let mut containers = pod.spec.iter().flat_map(spec::containers);
-    containers.try_for_each(|container| can_confine(pod, container, has_apparmor))
+    containers.try_for_each(|container| check_apparmor(pod, container, has_apparmor))
 }
 
 /// Checks an ephemeral container, which is added after its pod was admitted. Any other container passes.
@@ -46,12 +49,13 @@ pub(crate) fn admit_ephemeral(
         .flatten()
         .any(|declared| declared.name == container.name)
     {
-        true => can_confine(pod, container, has_apparmor),
+        true => check_apparmor(pod, container, has_apparmor),
         false => Ok(()),
     }
 }
 
-fn can_confine(pod: &Pod, container: &Container, has_apparmor: bool) -> Result<(), Unsupported> {
+/// Fails if the container names an AppArmor profile of the host, and the host has no AppArmor.
+fn check_apparmor(pod: &Pod, container: &Container, has_apparmor: bool) -> Result<(), Unsupported> {
     match of_container(pod, container) {
         Some(Profile::Localhost(_)) if !has_apparmor => Err(Unsupported::AppArmor),
         _ => Ok(()),
@@ -64,25 +68,29 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_pod_runs_unless_it_depends_on_what_is_missing() {
+    fn a_pod_runs_unless_it_needs_a_missing_feature() {
         let profile = |kind: &str| json!({"securityContext": {"appArmorProfile": {"type": kind}}});
-        let with = |kind| json!({"containers": [profile(kind)]});
+        let with_profile = |kind| json!({"containers": [profile(kind)]});
         let certificate = |mounted: &str| {
             let volume = json!({"name": "v", "projected": {"sources": [{"podCertificate": {}}]}});
             json!({"volumes": [volume], "containers": [{"volumeMounts": [{"name": mounted}]}]})
         };
-        for (spec, ran, has_apparmor, runs) in [
-            (with("RuntimeDefault"), false, false, true),
-            (with("Localhost"), false, false, false),
-            (with("Localhost"), false, true, true),
-            (with("Localhost"), true, false, true),
+        for (spec, has_run, has_apparmor, is_admitted) in [
+            (with_profile("RuntimeDefault"), false, false, true),
+            (with_profile("Localhost"), false, false, false),
+            (with_profile("Localhost"), false, true, true),
+            (with_profile("Localhost"), true, false, true),
             (certificate("v"), false, true, false),
             (certificate("other"), false, true, true),
         ] {
             let status =
-                json!({"containerStatuses": [{"containerID": ran.then_some("caravel://1")}]});
+                json!({"containerStatuses": [{"containerID": has_run.then_some("caravel://1")}]});
             let pod = serde_json::from_value(json!({"spec": spec, "status": status})).unwrap();
-            assert_eq!(admit(&pod, has_apparmor).is_ok(), runs, "{spec} {ran}");
+            assert_eq!(
+                admit(&pod, has_apparmor).is_ok(),
+                is_admitted,
+                "{spec} {has_run}"
+            );
         }
         let container = serde_json::from_value(profile("Localhost")).unwrap();
         let pod = serde_json::from_value(json!({"spec": {"ephemeralContainers": [{}]}})).unwrap();

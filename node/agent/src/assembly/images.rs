@@ -1,4 +1,8 @@
 //! Assembles the components that import, share and remove images.
+//!
+//! A *component* is a named task of the daemon, which a supervisor watches and restarts. The node
+//! stays Ready if an *auxiliary* component fails. A function returns `None` if the platform has no
+//! image store, as in a simulation.
 
 use std::sync::Arc;
 
@@ -28,6 +32,8 @@ impl Assembly {
         Some(component.may_block().auxiliary())
     }
 
+    /// Returns the component that applies the cluster-wide setting for sharing images between
+    /// nodes. The setting is an annotation of a ServiceCIDR, which every node watches.
     pub fn embedded_registry(&self) -> Option<Component> {
         let inputs = SettingSync {
             peers: self.image_peers.clone()?,

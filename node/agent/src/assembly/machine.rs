@@ -1,4 +1,8 @@
 //! Assembles the components that manage the machine and its Node object.
+//!
+//! A *component* is a named task of the daemon, which a supervisor watches and restarts. The node
+//! stays Ready if an *auxiliary* component fails, and a *finite* one is expected to return. A
+//! *gate* is a flag that a component sets when its start-up step is complete.
 
 use std::sync::Arc;
 
@@ -49,7 +53,8 @@ impl Assembly {
         Component::restarting("runtime-check", inputs, RuntimeCheck::run)
     }
 
-    /// Prepares CNI and inspects the uplink, which yields the network health and the annotations that the Node registers with.
+    /// Prepares CNI, and inspects the machine's own network interface. That yields the network
+    /// health and the annotations that the Node registers with.
     pub fn network_setup(&self) -> Component {
         let prepare_cni = self.network.prepare_cni();
         let observe_uplink = self

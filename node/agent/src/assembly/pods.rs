@@ -1,4 +1,8 @@
-//! Assembles the components that run pods, and the executors of their actors.
+//! Assembles the components that run pods. A *component* is a named task of the daemon, which a
+//! supervisor watches and restarts. The node stays Ready if an *auxiliary* component fails.
+//!
+//! Each pod is run by its own task. The *executors*, which all those tasks share, do the actual
+//! work, such as pulling images and mounting volumes.
 
 use std::sync::Arc;
 
@@ -27,6 +31,7 @@ use crate::sources::static_pods::mirror::MirrorPods;
 use crate::sources::static_pods::sources::ManifestReader;
 
 impl Assembly {
+    /// Returns the component that watches this node's pods, and starts a task for each.
     pub fn pod_source(&self) -> Component {
         let inputs = PodSource {
             config: self.config.clone(),
@@ -75,11 +80,13 @@ impl Assembly {
         Component::restarting("mirror-pods", inputs, MirrorPods::run).auxiliary()
     }
 
+    /// Returns the component that maintains the archive of the logs of removed containers.
     pub fn log_retention(&self) -> Component {
         let api = (!self.config.is_offline()).then(|| self.shared.api.clone());
         self.kept_logs.component(api)
     }
 
+    /// Returns the component that scrapes the metrics endpoints of this node's pods.
     pub fn pod_scraper(&self) -> Component {
         self.server.scraper(
             self.watches.feed.services.store(),

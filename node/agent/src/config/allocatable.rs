@@ -22,7 +22,7 @@ pub enum ReservationError {
     Exhausted(&'static str),
 }
 
-/// One `RESOURCE=QUANTITY`.
+/// One entry of `system-reserved`, parsed from `RESOURCE=QUANTITY`.
 #[derive(Clone, Debug)]
 pub struct Reservation(&'static str, Quantity);
 
@@ -46,7 +46,8 @@ impl std::str::FromStr for Reservation {
 #[derive(Clone, Debug, Default)]
 pub struct SystemReserved(BTreeMap<&'static str, Quantity>);
 
-/// The resources that pods may request. Huge pages are still part of the memory.
+/// The resources that pods may request. `memory` and `storage` are in bytes. Reserved huge pages
+/// have not been subtracted from `memory` yet.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Allocatable {
     pub cpu_milli: i64,
@@ -87,8 +88,9 @@ impl SystemReserved {
     }
 
     pub(crate) fn allocatable(&self, machine: &Machine, eviction: &EvictionPolicy) -> Allocatable {
-        // The kubelet always subtracts the hard eviction threshold. We do so only if memory is reserved, because otherwise an upgrade would
-        // make a full node too small for its pods.
+        // The kubelet always subtracts the hard eviction threshold. Here it is subtracted only if
+        // memory is reserved. Earlier releases never subtracted it, so doing it always would make a
+        // full node too small for its pods after an upgrade.
         let threshold = eviction
             .hard
             .get(&Signal::Memory)
@@ -100,12 +102,14 @@ impl SystemReserved {
                 self.0.get(CPU).map_or(0, Quantity::milli),
             ),
             memory: remaining(remaining(machine.memory, self.amount(MEMORY)), threshold),
-            // A tenth is kept free.
+            // A tenth of the disk is kept free.
             storage: remaining(machine.storage / 10 * 9, self.amount(STORAGE)),
         }
     }
 
-    /// The memory limit of the cgroup of all pods, in bytes. It includes the eviction threshold, so that eviction precedes the OOM killer.
+    /// The memory limit of the cgroup of all pods, in bytes. The eviction threshold is not
+    /// subtracted, so that pods are evicted before the cgroup reaches this limit and the OOM killer
+    /// acts.
     pub(crate) fn memory_limit(&self, machine: &Machine) -> i64 {
         remaining(
             machine.memory - machine.huge_pages.values().sum::<i64>(),
@@ -147,8 +151,10 @@ fn remaining(capacity: i64, reserved: i64) -> i64 {
 mod tests {
     use super::*;
 
-    /// Allocatable milli-CPUs, MiB of memory and bytes of storage; then the cgroup's MiB and process IDs.
-    fn divide(flag: &str) -> Result<([i64; 4], Option<i64>), ReservationError> {
+    /// Applies the flag to a test machine. Returns `[allocatable millicores, allocatable MiB of
+    /// memory, allocatable bytes of storage, the cgroup's memory limit in MiB]`, and the cgroup's
+    /// PID limit.
+    fn limits_with(flag: &str) -> Result<([i64; 4], Option<i64>), ReservationError> {
         let machine = Machine {
             cpu_milli: 2000,
             memory: 4096 << 20,
@@ -169,9 +175,9 @@ mod tests {
 
     #[test]
     fn two_reservations_add_up() {
-        let of =
+        let reserved =
             |entries: [&str; 2]| SystemReserved::new(&entries.map(|entry| entry.parse().unwrap()));
-        let sum = of(["cpu=1", "memory=1Gi"]).plus(of(["cpu=2", "pid=5"]));
+        let sum = reserved(["cpu=1", "memory=1Gi"]).plus(reserved(["cpu=2", "pid=5"]));
         assert_eq!(
             [CPU, MEMORY, PIDS].map(|resource| sum.amount(resource)),
             [3, 1 << 30, 5]
@@ -194,7 +200,7 @@ mod tests {
             ("memory=10%", Err(ReservationError::Quantity)),
             ("pods=1", Err(ReservationError::Resource)),
         ] {
-            assert_eq!(divide(flag), expected, "{flag}");
+            assert_eq!(limits_with(flag), expected, "{flag}");
         }
     }
 }

@@ -10,8 +10,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::net::UnixListener;
 
-/// The agent restarts within its process after a certificate renewal or an address change. Each run gets a clone of one `CriSocket`, so
-/// that pods that mount the socket file can still connect.
+/// The CRI's listening socket, which all clones share.
+///
+/// The agent restarts within its process after a certificate renewal or an address change. Binding
+/// again would create a new socket file, and pods that have mounted the old file could no longer
+/// connect. So each run of the agent reuses the same socket.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CriSocket(Arc<Mutex<Option<(PathBuf, net::UnixListener)>>>);
 

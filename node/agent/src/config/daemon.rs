@@ -13,7 +13,7 @@ use super::cri_socket::CriSocket;
 /// A process creates one, and passes a clone to each of its agents.
 #[derive(Clone, Debug, Default)]
 pub struct DaemonState {
-    /// The statuses of the agent's components, and of the other components that the daemon runs.
+    /// The health of the daemon's supervised tasks, both the agent's and the others.
     pub statuses: Statuses,
     pub(crate) reported: Arc<Mutex<Option<Node>>>,
     pub(crate) cri_socket: CriSocket,
@@ -27,13 +27,18 @@ impl DaemonState {
     }
 }
 
-/// The evidence that this machine is a clone, and that the original still runs under the same node name. See `machine::clone_guard`.
+/// What this machine knows about the *original*: another machine that may run under the same node
+/// name, because this machine's disk was cloned from it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) enum Original {
+    /// No Lease of another machine has been seen.
     #[default]
     Unseen,
+    /// The Lease had this `renewTime` when it was first seen. That proves nothing yet, because this
+    /// machine may have written it before a reboot.
     LastRenewed(MicroTime),
-    /// The original has renewed its Lease since it was first seen. This state is final, so it keeps its name even while it reboots.
+    /// The original has renewed its Lease since it was first seen. This state is final, so that the
+    /// clone cannot take over the node name while the original reboots.
     Exists,
 }
 

@@ -6,13 +6,13 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// Cheap to clone; clones share the request.
+/// A request to stop all pods for a shutdown. It is cheap to clone, and clones share the request.
 #[derive(Clone, Debug)]
 pub struct Drain {
     /// The total grace period for all pods. If it is zero, stopping them is left to the init system.
     pub grace: Duration,
     pub(crate) requested: CancellationToken,
-    /// The graceful-shutdown component holds this lock until it has stopped the pods.
+    /// The task that handles the shutdown holds this lock until it has stopped the pods.
     pub(crate) pending: Arc<Mutex<()>>,
 }
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use caravel_api::Quantity;
 
-/// By default, a file system with this many free bytes is not under pressure, however large it is.
+/// The cap on the default disk thresholds, in bytes. A file system with this much free space is not
+/// under pressure, however large it is.
 const ENOUGH_DISK: i64 = 10 << 30;
 
 /// An eviction signal. The variants are in the order in which their resources are reclaimed.
@@ -85,6 +86,7 @@ pub enum Amount {
 }
 
 impl Amount {
+    /// Resolves the threshold for a resource of this capacity.
     pub(crate) fn of(self, capacity: i64) -> i64 {
         match self {
             Self::Absolute(amount) => amount,
@@ -98,7 +100,7 @@ impl FromStr for Amount {
 
     fn from_str(text: &str) -> Result<Self, ThresholdError> {
         let amount = match text.strip_suffix('%') {
-            // As upstream, this disables a threshold.
+            // As upstream, 100% disables a threshold.
             Some("100") => Some(Self::Absolute(0)),
             Some(percent) => (percent.parse().ok())
                 .filter(|percent| (0.0..=100.0).contains(percent))
@@ -150,6 +152,7 @@ mod tests {
 
     #[test]
     fn thresholds_are_written_as_for_the_kubelet() {
+        // Percentages are resolved for a capacity of 1000.
         for (text, expected) in [
             ("memory.available<1Ki", Some((Signal::Memory, 1024))),
             ("memory.available<7.5%", Some((Signal::Memory, 75))),

@@ -10,7 +10,9 @@ pub enum OfflineMode {
     Disabled,
     /// The node has an API server now, and fills the cache in case it has none after its next boot.
     Standby(CachedObjects),
-    /// The API client talks to the cache, which is read-only. The agent publishes its pods in this table, so that they get endpoints.
+    /// The node has no API server, so its API client talks to the cache, which is read-only. The
+    /// agent publishes its pods in this table, from which the cache derives the endpoints of
+    /// Services.
     Active(Pods),
 }
 

@@ -13,8 +13,12 @@ pub(crate) fn expiry(pem: &str) -> Option<i64> {
     Some(certificate.validity().not_after.timestamp())
 }
 
-/// Whether the first certificate in `pem` is valid for the address. For a node behind NAT, it may list the address's placeholder instead.
-/// Loopback addresses always pass, because certificates neither list nor need them.
+/// Whether the first certificate in `pem` was issued for the address. Loopback addresses always
+/// pass, because certificates neither list nor need them.
+///
+/// A node behind NAT gets a *placeholder* instead of its address: an unroutable IPv6 address that
+/// is derived from it. The placeholder shows which address the certificate was issued for, without
+/// making it valid for that address.
 pub fn covers(pem: &str, address: IpAddr) -> bool {
     address.is_loopback() || is_valid_for(pem, address) || has_placeholder(pem, address)
 }
@@ -41,10 +45,10 @@ mod tests {
 
     #[test]
     fn a_certificate_covers_only_its_own_address() {
-        let authority = Authority::create("https://x").unwrap();
+        let ca = Authority::create("https://x").unwrap();
         let (_, request) = caravel_auth::certificate::signing_request("a").unwrap();
         let own = "192.0.2.1".parse().unwrap();
-        let pem = authority
+        let pem = ca
             .sign_node_server("a", &request, &[own], NotBefore::Epoch)
             .unwrap();
         for (address, expected) in [

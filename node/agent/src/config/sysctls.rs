@@ -21,7 +21,8 @@ const SAFE: &[&str] = &[
     "net.ipv4.tcp_notsent_lowat",
 ];
 
-/// Name prefixes, each with the namespace that its sysctls belong to. `kernel.sem` is a whole name.
+/// Name prefixes, each with the namespace that its sysctls belong to. `kernel.sem` is an exception:
+/// it must match exactly.
 const NAMESPACED: &[(&str, Namespace)] = &[
     ("kernel.sem", Namespace::Ipc),
     ("kernel.shm", Namespace::Ipc),

@@ -11,8 +11,8 @@ use caravel_pod::apparmor::{Profile, of_container};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 const DEFAULT_NAME: &str = "caravel-default";
-const DEFAULT: &str = include_str!("apparmor.profile");
-const LOADED: &str = "/sys/kernel/security/apparmor/profiles";
+const DEFAULT_PROFILE: &str = include_str!("apparmor.profile");
+const LOADED_PROFILES: &str = "/sys/kernel/security/apparmor/profiles";
 pub(crate) const DISABLED: &str = "Cannot enforce AppArmor: AppArmor is not enabled on the host";
 
 #[derive(Debug, thiserror::Error)]
@@ -32,7 +32,8 @@ pub(crate) fn is_enabled(machine: &dyn MachineInfo) -> bool {
 
 /// Returns the name of the container's profile, which is loaded in the kernel by then, or `None` to run unconfined.
 ///
-/// Earlier releases ran pods with `RuntimeDefault` on every node, so if the profile is unavailable, the pod runs with a warning.
+/// If the default profile is unavailable, a container with `RuntimeDefault` runs unconfined, with a
+/// warning. It is not refused, because earlier releases ran such pods on every node.
 pub(crate) async fn profile(
     machine: &dyn MachineInfo,
     events: &Events,
@@ -41,7 +42,7 @@ pub(crate) async fn profile(
 ) -> Result<Option<String>, AppArmorError> {
     let is_privileged = (container.security_context.as_ref())
         .is_some_and(|context| context.privileged == Some(true));
-    let missing = match of_container(pod, container) {
+    let cause = match of_container(pod, container) {
         None => return Ok(None),
         Some(Profile::RuntimeDefault) if is_privileged => return Ok(None),
         Some(_) if !is_enabled(machine) => DISABLED.to_owned(),
@@ -62,13 +63,15 @@ pub(crate) async fn profile(
             ),
         },
     };
-    let message = format!("{missing}; the container runs unconfined");
+    let message = format!("{cause}; the container runs unconfined");
     events.container(pod, &container.name, Kind::Warning, "AppArmor", message);
     Ok(None)
 }
 
 fn is_loaded(machine: &dyn MachineInfo, name: &str) -> bool {
-    let all = machine.system_file(Path::new(LOADED)).unwrap_or_default();
+    let all = machine
+        .system_file(Path::new(LOADED_PROFILES))
+        .unwrap_or_default();
     all.lines()
         .any(|line| line.rsplit_once(" (").is_some_and(|parts| parts.0 == name))
 }
@@ -83,10 +86,9 @@ fn load_default() -> Result<(), AppArmorError> {
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()?;
-        parser
-            .stdin
-            .take()
-            .map_or(Ok(()), |mut stdin| stdin.write_all(DEFAULT.as_bytes()))?;
+        parser.stdin.take().map_or(Ok(()), |mut stdin| {
+            stdin.write_all(DEFAULT_PROFILE.as_bytes())
+        })?;
         parser.wait_with_output()
     };
     match run()? {

@@ -21,6 +21,8 @@ pub(crate) type Environment = IndexMap<String, Vec<u8>>;
 #[error("{0}")]
 pub(crate) struct EnvError(pub String);
 
+/// Builds the container's environment. `objects` has its ConfigMaps and Secrets, `volumes` has the
+/// host paths of the pod's volumes by name, and `facts` has the node's values for the downward API.
 pub(crate) fn environment(
     pod: &Pod,
     container: &Container,
@@ -76,7 +78,7 @@ pub(crate) fn environment(
                     Some(file) => files
                         .value(file)
                         .map_err(|error| EnvError(error.to_string()))?,
-                    None => from(pod, container, namespace, source, objects, facts)?,
+                    None => value_from(pod, container, namespace, source, objects, facts)?,
                 };
                 let Some(value) = value else { continue };
                 value
@@ -109,6 +111,8 @@ pub(crate) fn environment(
 #[derive(Default)]
 struct Bounded {
     variables: Environment,
+    /// The bytes of all names and values that were inserted, including those that were later
+    /// replaced.
     produced: usize,
 }
 
@@ -129,7 +133,7 @@ fn invalid(name: &str, error: ExpandError) -> EnvError {
 }
 
 /// Resolves a `valueFrom`. Returns `None` if the reference is optional and its object or key is missing.
-fn from(
+fn value_from(
     pod: &Pod,
     container: &Container,
     namespace: &str,
@@ -261,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn values_arrive_byte_for_byte_or_the_variable_is_named() {
+    fn values_are_kept_byte_for_byte_and_errors_name_the_variable() {
         use serde_json::json;
         let of_secret =
             json!({"name": "A", "valueFrom": {"secretKeyRef": {"name": "s", "key": "k"}}});
@@ -277,6 +281,8 @@ mod tests {
         let double = json!({"name": "A", "value": "$(A)$(A)"});
         let copies = (0..200).map(|n| json!({"name": format!("C{n}"), "value": "$(A)"}));
         let large = vec![double.clone(); 14].into_iter().chain(copies).collect();
+        // `A` comes from a Secret. Each row has the Secret's value in base64, further variables,
+        // and the expected value of `B` or a part of the error.
         for (data, more, want) in [
             ("Z3L8bg==", vec![copy], Ok(&b"<gr\xfcn>"[..])),
             ("YQBi", vec![], Err("A contains a NUL byte")),
@@ -300,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn in_order_of_precedence() {
+    fn sources_apply_in_order_of_precedence() {
         let pod: Pod = serde_json::from_value(serde_json::json!({"metadata": {"name": "p", "namespace": "n"}, "spec": {"containers": [{
             "name": "c",
             "envFrom": [{"prefix": "P_", "configMapRef": {"name": "m"}}, {"secretRef": {"name": "none", "optional": true}}],

@@ -1,6 +1,6 @@
 //! `fileKeyRef`: a variable from a file that an earlier container wrote into an `emptyDir`. Follows `pkg/kubelet/util/env`.
 //!
-//! An error never quotes the file.
+//! An error never quotes the file's content, which may be secret.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -8,7 +8,8 @@ use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::{Container, FileKeySelector, Pod};
 
-/// The limit on all the files of one container together. It is a total because many paths can refer to the same file.
+/// The limit on the total size of one container's env files. A limit for each file would not be
+/// enough, because a pod can name one large file through many different paths.
 const MAX_BYTES: usize = 16 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -42,10 +43,11 @@ pub(super) struct SyntaxError {
 pub(super) struct EnvFiles<'a> {
     pod: &'a Pod,
     volumes: &'a BTreeMap<String, PathBuf>,
-    /// The keys that the container names in any file. No others are kept.
+    /// The keys that the container's `fileKeyRef`s name. Only their values are kept in memory.
     wanted: HashSet<&'a str>,
     /// The files that have been read, by volume name and path.
     files: BTreeMap<(&'a str, &'a str), Parsed>,
+    /// The total size of the files that have been read.
     bytes: usize,
 }
 
@@ -82,7 +84,7 @@ impl<'a> EnvFiles<'a> {
             volume_name,
             optional,
         } = source;
-        let unparsed = |source: ReadError| EnvFileError::Read {
+        let read_error = |source: ReadError| EnvFileError::Read {
             path: path.clone(),
             source,
         };
@@ -101,15 +103,15 @@ impl<'a> EnvFiles<'a> {
                 let volume = self.volumes.get(volume_name).filter(|_| is_empty_dir);
                 let volume = volume.ok_or_else(|| EnvFileError::NoVolume(volume_name.clone()))?;
                 let text = caravel_runtime::read_inside(volume, path)
-                    .map_err(|error| unparsed(error.into()))?;
+                    .map_err(|error| read_error(error.into()))?;
                 self.bytes += text.len();
                 if self.bytes > MAX_BYTES {
-                    return Err(unparsed(ReadError::TooLarge));
+                    return Err(read_error(ReadError::TooLarge));
                 }
                 new.insert(Parsed::new(&text, &self.wanted))
             }
         };
-        match parsed.get(key).map_err(unparsed)? {
+        match parsed.get(key).map_err(read_error)? {
             found if !found.is_empty() => Ok(Some(found.into())),
             _ if *optional == Some(true) => Ok(None),
             _ => Err(EnvFileError::NoKey {
@@ -221,7 +223,8 @@ mod tests {
     }
 
     #[test]
-    fn values_stand_in_single_quotes() {
+    fn values_must_be_in_single_quotes() {
+        // Each row has a file's text, and the expected value of `K` or a part of the error.
         for (text, expected) in [
             (
                 "\u{feff}# note\r\n  A='1' # one\r\nK='$x=\\n'\r\nK='2'",

@@ -6,7 +6,9 @@ use k8s_openapi::api::core::v1::Container;
 
 /// Linux's limit on the length of one argument or variable (`MAX_ARG_STRLEN`).
 pub(crate) const LONGEST: usize = 128 * 1024;
-/// Linux's limit on all arguments and variables together, whatever the stack limit. References can double the size with each variable.
+/// Linux's limit on all arguments and variables together, whatever the stack limit. It is enforced
+/// during expansion, because each variable can double the size of the previous one, as with
+/// `$(A)$(A)`.
 pub(crate) const TOTAL: usize = 6 * 1024 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -49,6 +51,7 @@ pub(crate) fn expand<'a>(
     while let Some(at) = rest.find('$').filter(|_| out.len() < LONGEST) {
         out.extend(rest[..at].bytes());
         rest = &rest[at + 1..];
+        // Without a later `)`, skip the search for one, which would take quadratic time.
         let can_close = text.len() - rest.len() < last_close;
         if let Some(after) = rest.strip_prefix('$') {
             out.push(b'$');
@@ -85,8 +88,9 @@ fn expand_text<'a>(
     }
 }
 
-/// Expands the `subPathExpr` of the mount of `volume`. As in the kubelet, every variable must have a value: an empty one would select
-/// the parent directory, and an undefined one a directory that all replicas share.
+/// Expands the `subPathExpr` of the mount of `volume`. As in the kubelet, every variable must have
+/// a value. An empty variable would select the parent directory. An undefined one would stay as the
+/// literal `$(NAME)`, which is a directory that all replicas share.
 pub(crate) fn sub_path<'a>(
     volume: &str,
     expression: &str,
@@ -151,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_upstream() {
+    fn expansion_matches_upstream() {
         for (text, want) in [
             ("$(A)", "1"),
             ("x$(A)y$(B)z", "x1y$(B)z"),
@@ -208,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_are_bounded_and_text() {
+    fn arguments_must_be_utf8_and_within_the_size_limits() {
         let large = vec![b'x'; 100_000];
         let value = |name: &str| match name {
             "LARGE" => Some(&large[..]),

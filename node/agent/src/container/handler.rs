@@ -51,8 +51,8 @@ pub(crate) fn default(directory: &Path) -> Option<PathBuf> {
     default.symlink_metadata().is_ok().then_some(default)
 }
 
-/// Returns the Node's `status.runtimeHandlers`. The default handler has an empty name. External runtimes report no features, because theirs
-/// are unknown.
+/// Returns the Node's `status.runtimeHandlers`. The default handler has an empty name. External
+/// runtimes report no features, because the node cannot tell what they support.
 pub(crate) fn all(directory: &Path) -> Vec<NodeRuntimeHandler> {
     let mut external = installed(directory);
     external.extend(default(directory).map(|_| String::new()));

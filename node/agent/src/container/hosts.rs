@@ -143,7 +143,8 @@ pub(crate) fn resolv_conf(pod: &Pod, dns: &DnsEnvironment<'_>) -> String {
     with_pod_config(base, spec).to_string()
 }
 
-/// A pod cannot reach a nameserver on the host's loopback or link-local address. Cluster DNS replaces it, and forwards to it.
+/// A pod cannot reach a nameserver on the host's loopback or link-local address. The pod gets the
+/// cluster DNS server instead, which forwards to that nameserver.
 fn replace_host_local_nameservers(mut host: ResolvConf, dns: &DnsEnvironment<'_>) -> ResolvConf {
     for server in host
         .nameservers
@@ -218,7 +219,7 @@ mod tests {
         serde_json::from_value(value).unwrap()
     }
 
-    const AROUND: DnsEnvironment<'static> = DnsEnvironment {
+    const DNS: DnsEnvironment<'static> = DnsEnvironment {
         cluster_domain: "cluster.local",
         cluster_dns: IpAddr::V4(std::net::Ipv4Addr::new(10, 43, 0, 10)),
         host_resolv: "# x\nsearch lan.\nnameserver 9.9.9.9\noptions edns0\n",
@@ -227,7 +228,7 @@ mod tests {
     };
 
     #[test]
-    fn resolvers() {
+    fn resolv_conf_follows_the_dns_policy() {
         for (spec, want) in [
             (
                 r#"{"containers":[]}"#,
@@ -250,7 +251,7 @@ mod tests {
                 "search . a.b.\noptions use-vc\n",
             ),
         ] {
-            assert_eq!(resolv_conf(&pod(spec), &AROUND), want, "{spec}");
+            assert_eq!(resolv_conf(&pod(spec), &DNS), want, "{spec}");
         }
     }
 
@@ -258,7 +259,7 @@ mod tests {
     fn cluster_dns_stands_in_for_nameservers_that_only_the_host_reaches() {
         let dns = DnsEnvironment {
             host_resolv: "nameserver 127.0.0.1 # dnsmasq\nnameserver fe80::1%eth0\nnameserver 9.9.9.9\n",
-            ..AROUND
+            ..DNS
         };
         let own = pod(r#"{"containers":[],"dnsPolicy":"Default"}"#);
         assert_eq!(
@@ -272,11 +273,11 @@ mod tests {
     }
 
     #[test]
-    fn names_and_hosts() {
+    fn host_names_and_hosts_files() {
         let plain = pod(
             r#"{"containers":[],"hostAliases":[{"ip":"10.1.2.3","hostnames":["foo.remote","bar.remote"]}]}"#,
         );
-        let text = hosts(&plain, &[[10, 42, 0, 7].into()], &AROUND);
+        let text = hosts(&plain, &[[10, 42, 0, 7].into()], &DNS);
         assert!(
             text.starts_with("# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n"),
             "{text}"
@@ -284,20 +285,20 @@ mod tests {
         assert!(text.ends_with("10.42.0.7\tp\n\n# Entries added by HostAliases.\n10.1.2.3\tfoo.remote\tbar.remote\n"), "{text}");
         let named = pod(r#"{"containers":[],"hostname":"h","subdomain":"s"}"#);
         assert!(
-            hosts(&named, &[[10, 42, 0, 7].into()], &AROUND)
+            hosts(&named, &[[10, 42, 0, 7].into()], &DNS)
                 .contains("10.42.0.7\th.s.n.svc.cluster.local\th\n")
         );
-        assert_eq!(hostname(&named, &AROUND), "h");
+        assert_eq!(hostname(&named, &DNS), "h");
         let host = pod(r#"{"containers":[],"hostNetwork":true}"#);
-        assert_eq!(hostname(&host, &AROUND), "machine");
-        assert!(hosts(&host, &[], &AROUND).contains("(host network).\n127.0.0.1 localhost\n"));
+        assert_eq!(hostname(&host, &DNS), "machine");
+        assert!(hosts(&host, &[], &DNS).contains("(host network).\n127.0.0.1 localhost\n"));
     }
 
     #[test]
     fn names_stay_within_the_limits_of_the_resolver_and_the_kernel() {
         let searches = Vec::from_iter((0..8).map(|index| format!("{index:0253}")));
         let spec = serde_json::json!({"dnsConfig": {"searches": searches}});
-        let text = resolv_conf(&pod(&spec.to_string()), &AROUND);
+        let text = resolv_conf(&pod(&spec.to_string()), &DNS);
         assert!(text.contains(&searches[6]) && !text.contains(&searches[7]));
         assert!(checked("a".repeat(64)).is_ok() && checked("a".repeat(65)).is_err());
     }

@@ -17,6 +17,7 @@ use caravel_node_state::machine::huge_pages;
 
 const MIN_SHARES: i64 = 2;
 const MAX_SHARES: i64 = 262_144;
+/// The CFS period, in microseconds.
 const PERIOD: i64 = 100_000;
 /// The smallest CPU quota that the kernel accepts, in microseconds.
 const MIN_QUOTA: i64 = 1_000;
@@ -31,6 +32,7 @@ pub(crate) fn qos(spec: &PodSpec) -> Qos {
 
 type Amounts<'a> = Option<&'a BTreeMap<String, Text>>;
 
+/// Returns the container's requests and its limits.
 fn amounts(container: &Container) -> (Amounts<'_>, Amounts<'_>) {
     let resources = container.resources.as_ref();
     (
@@ -132,8 +134,8 @@ pub(crate) fn pod(spec: &PodSpec) -> Resources {
     }
 }
 
-/// Returns the pod's limit for every huge page size of the machine. It is 0 for sizes that the pod does not request, or the pod could take
-/// another pod's pages.
+/// Returns the pod's limit for every huge page size of the machine. It is 0 for sizes that the pod
+/// does not request, because otherwise the pod could take another pod's pages.
 pub(crate) fn huge_pages_of_pod(
     spec: &PodSpec,
     sizes: &huge_pages::Reserved,
@@ -147,7 +149,8 @@ pub(crate) fn huge_pages_of_pod(
         .collect()
 }
 
-/// Returns the huge page sizes that a container may use only if it has its own limit. These are all sizes without a pod-level limit.
+/// Returns the huge page sizes for which the pod has no pod-level limit. They are *closed* to its
+/// containers: a container may use such pages only if it has its own limit for that size.
 pub(crate) fn closed_page_sizes(spec: &PodSpec, sizes: &huge_pages::Reserved) -> Vec<String> {
     let limits = spec
         .resources
@@ -182,8 +185,9 @@ pub(crate) fn oom_score(spec: &PodSpec, container: &Container, machine_memory: i
     }
 }
 
-/// The bytes that lower a container's OOM score: its request, and an equal share of what the pod requests beyond its containers. A
-/// sidecar counts at least as much as the smallest main container, which depends on it.
+/// The bytes that lower a container's OOM score: its request, and an equal share of what the pod
+/// requests beyond its containers. A sidecar's request is raised to that of the smallest main
+/// container, so that it is not killed before the containers that depend on it.
 fn protected_memory(spec: &PodSpec, name: &str) -> i128 {
     let bytes = |amount: Option<Quantity>| amount.map_or(0, |amount| i128::from(amount.value()));
     let request = |container: &Container| bytes(amount(amounts(container).0, "memory"));
@@ -270,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pod_is_limited_where_all_are() {
+    fn the_pod_has_a_limit_only_if_every_container_has_one() {
         let both = spec(
             serde_json::json!([{"name": "a", "resources": {"limits": {"memory": "1Mi"}}}, {"name": "b", "resources": {"limits": {"memory": "2Mi"}}}]),
         );
@@ -285,6 +289,8 @@ mod tests {
     fn oom_scores_count_sidecars_and_the_pods_request() {
         use serde_json::json;
         let requests = |bytes: u32| json!({"requests": {"memory": bytes.to_string()}});
+        // Each row has the init container's restart policy, the priority class, the pod-level
+        // memory request, and the scores of the three containers. The machine has 1000 bytes.
         for (policy, class, of_pod, expected) in [
             ("", "", 0, [990, 800, 700]),
             ("Always", "", 0, [800, 800, 700]),

@@ -49,7 +49,9 @@ impl SpecError {
 /// The inputs of a container's spec other than the Pod.
 pub(crate) struct Parts<'a> {
     pub id: String,
+    /// The container's restart count.
     pub restart: u32,
+    /// The number of consecutive restarts, which determines the CrashLoopBackOff delay.
     pub streak: u32,
     pub image: &'a Image,
     pub env: Environment,
@@ -57,6 +59,7 @@ pub(crate) struct Parts<'a> {
     pub sources: Vec<PathBuf>,
     /// The host path and the container path of the pod's `/etc/hosts`, `/etc/resolv.conf` and `/etc/hostname`.
     pub files: Vec<(PathBuf, &'static str)>,
+    /// The host path of the termination message file.
     pub termination: PathBuf,
     pub log: PathBuf,
     pub machine_memory: i64,
@@ -320,19 +323,20 @@ pub(crate) fn absolute(path: &str) -> PathBuf {
     clean
 }
 
-fn has_written_files(v: &Volume) -> bool {
-    v.config_map.is_some()
-        || v.secret.is_some()
-        || v.downward_api.is_some()
-        || v.projected.is_some()
+/// Whether the node writes the volume's files from API objects.
+fn has_written_files(volume: &Volume) -> bool {
+    volume.config_map.is_some()
+        || volume.secret.is_some()
+        || volume.downward_api.is_some()
+        || volume.projected.is_some()
 }
 
-fn outlives_the_pod(v: &Volume) -> bool {
-    v.host_path.is_some()
-        || v.persistent_volume_claim.is_some()
-        || v.nfs.is_some()
-        || v.csi.is_some()
-        || v.image.is_some()
+fn outlives_the_pod(volume: &Volume) -> bool {
+    volume.host_path.is_some()
+        || volume.persistent_volume_claim.is_some()
+        || volume.nfs.is_some()
+        || volume.csi.is_some()
+        || volume.image.is_some()
 }
 
 fn volume(spec: &PodSpec, mount: &VolumeMount, source: PathBuf) -> Mount {
@@ -400,22 +404,22 @@ fn check_non_root(
     {
         return Ok(());
     }
-    let place = format!(
+    let location = format!(
         "(pod: \"{}\", container: {})",
         pod_format(pod),
         container.name
     );
     match user.uid {
         Some(0) => Err(SpecError::config(format!(
-            "container's runAsUser breaks non-root policy {place}"
+            "container's runAsUser breaks non-root policy {location}"
         ))),
         Some(_) => Ok(()),
         None => match user.image.split(':').next().unwrap_or_default() {
             "" | "0" | "root" => Err(SpecError::config(format!(
-                "container has runAsNonRoot and image will run as root {place}"
+                "container has runAsNonRoot and image will run as root {location}"
             ))),
             name if name.parse::<u32>().is_err() => Err(SpecError::config(format!(
-                "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root {place}"
+                "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root {location}"
             ))),
             _ => Ok(()),
         },
@@ -502,7 +506,7 @@ mod tests {
             {"name": "c", "downwardAPI": {}}, {"name": "d", "projected": {}},
             {"name": "e", "emptyDir": {}}, {"name": "f", "hostPath": {"path": "/x"}}]}))
             .unwrap();
-        for (name, asked, read_only) in [
+        for (name, requested_read_only, read_only) in [
             ("a", false, true),
             ("b", false, true),
             ("c", false, true),
@@ -514,11 +518,11 @@ mod tests {
             let mount = VolumeMount {
                 name: name.into(),
                 mount_path: "/v".into(),
-                read_only: Some(asked),
+                read_only: Some(requested_read_only),
                 ..VolumeMount::default()
             };
-            let made = volume(&spec, &mount, "/source".into());
-            assert_eq!(made.read_only, read_only, "{name}");
+            let built = volume(&spec, &mount, "/source".into());
+            assert_eq!(built.read_only, read_only, "{name}");
         }
     }
 

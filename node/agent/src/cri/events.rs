@@ -1,4 +1,7 @@
 //! The event stream of `GetContainerEvents`. Events are computed only as the client reads them.
+//!
+//! The runtime publishes *transitions*, such as the start of a container. A `Tracker` turns each
+//! transition into the CRI events that follow from it.
 
 use std::collections::VecDeque;
 
@@ -17,6 +20,7 @@ struct Subscription {
     transitions: mpsc::Receiver<Transition>,
     exits: broadcast::Receiver<ContainerExit>,
     tracker: Tracker,
+    /// The events that are ready to be sent to the client.
     due: VecDeque<Event>,
 }
 
@@ -61,7 +65,8 @@ impl Subscription {
         };
         let ids = self.tracker.containers_of(&event.pod);
         let snapshot = self.inventory.only(Some(&event.pod), &ids).await?;
-        // The container's exit may have been received before its start, so check its state now.
+        // Starts and exits arrive on different channels, so the exit may have come first and been
+        // ignored. Check the container's state now, so that the client still gets the exit.
         let has_exited =
             (snapshot.container(&event.id)).is_ok_and(|found| !found.state.is_running());
         if event.stage == Stage::Started && has_exited {

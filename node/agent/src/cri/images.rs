@@ -27,7 +27,9 @@ type Reply<T> = Result<Response<T>, Status>;
 
 pub(super) struct Images {
     server: Arc<CriServer>,
+    /// Limits the number of CRI calls that read from disk concurrently.
     readers: Arc<Semaphore>,
+    /// Caches the size of the image directory, which is slow to measure.
     walks: Walks,
     pulls: Semaphore,
 }
@@ -90,7 +92,8 @@ impl ImageService for Images {
         Ok(Response::new(response))
     }
 
-    /// The caller's credentials are tried first, like a pod's pull secret. An image pulled with them is private to pods that have them too.
+    /// The caller's credentials are tried first, like a pod's pull secret. If the pull needs them,
+    /// only pods with the same credentials may use the image.
     async fn pull_image(
         &self,
         request: Request<cri::PullImageRequest>,
@@ -100,19 +103,21 @@ impl ImageService for Images {
         let reference = Reference::parse(&name);
         let reference = reference
             .map_err(|error| Status::invalid_argument(format!("{:.1200}", error.to_string())))?;
-        let own = image::credential(&request.auth.unwrap_or_default(), &reference)?;
+        let of_caller = image::credential(&request.auth.unwrap_or_default(), &reference)?;
         let _permit = self.pulls.acquire().await;
         let of_node = credentials::of_node(self.server.images.settings(), &reference).await;
-        let logins = Vec::from_iter(own.into_iter().chain(of_node));
+        let logins = Vec::from_iter(of_caller.into_iter().chain(of_node));
+        // If image sharing is on, other nodes may supply layers. The manifest comes from the
+        // registry.
         let peers = &self.server.image_peers;
-        let usage = if peers.is_on() {
+        let peer_use = if peers.is_on() {
             PeerUse::Layers(
                 peers.session(|problem| tracing::warn!(problem, "pull for a CRI client")),
             )
         } else {
             PeerUse::Nothing
         };
-        let pulled = self.server.images.pull_with(&name, &logins, usage).await;
+        let pulled = self.server.images.pull_with(&name, &logins, peer_use).await;
         let image_ref = pulled
             .map_err(|error| Status::unknown(error.message))?
             .image

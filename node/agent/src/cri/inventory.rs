@@ -71,7 +71,8 @@ impl Inventory {
         Ok(self.assemble(sandboxes, containers))
     }
 
-    /// Reads enough to find one sandbox, perhaps without its containers.
+    /// Reads a snapshot in which the sandbox with this ID or ID prefix can be looked up. The
+    /// snapshot may lack the sandbox's containers.
     pub(super) async fn for_sandbox(&self, prefix: &str) -> Result<Snapshot, Status> {
         let mut pods = self.pods.list().into_iter();
         if let Some(view) = pods.find(|view| sandbox_id(&view.uid) == prefix) {
@@ -83,7 +84,9 @@ impl Inventory {
         self.all().await
     }
 
-    /// Reads enough to find one container. Monitoring agents inspect every container by its full ID, so that case reads only the one.
+    /// Reads a snapshot in which the container with this ID or ID prefix can be looked up.
+    /// Monitoring agents inspect every container by its full ID, so for a full ID, only that
+    /// container is read.
     pub(super) async fn for_container(&self, prefix: &str) -> Result<Snapshot, Status> {
         if is_whole_id(prefix) {
             self.only(None, &[prefix.to_owned()]).await
@@ -112,6 +115,8 @@ impl Inventory {
             mut spec, state, ..
         } in found
         {
+            // A container from before a reboot has no sandbox any more, so one is made up from its
+            // labels.
             let of_earlier_boot = || {
                 let mut sandbox = self.sandbox(&spec.pod_uid, &spec.labels);
                 if let caravel_runtime::ContainerState::Exited(exit)
@@ -182,6 +187,7 @@ impl Inventory {
     }
 }
 
+/// Returns the container `name` from the pod's spec.
 fn declaration(pod: &Pod, name: &str) -> Option<v1::Container> {
     let spec = pod.spec.as_ref()?;
     let found = caravel_pod::spec::containers(spec).find(|container| container.name == name);

@@ -26,7 +26,8 @@ use super::CriServer;
 use super::images::Images;
 use super::service::Containers;
 
-/// The socket's path below the run directory. It has its own directory, which a pod can mount to see the socket of a restarted daemon.
+/// The socket's path below the run directory. The socket has its own directory, so that a pod can
+/// mount the directory and still find the new socket after the daemon has restarted.
 const SOCKET: &str = "cri/cri.sock";
 const MAX_CONNECTIONS: usize = 32;
 /// The limit on concurrent calls for each connection. The client queues further calls.
@@ -36,7 +37,8 @@ const MAX_REQUEST: usize = 256 << 10;
 const SEND_BUFFER: usize = 32 << 10;
 /// A connection is pinged after this much idle time, and closed if the ping gets no response within the same time.
 const PING: Duration = Duration::from_secs(60);
-/// At most this many calls read at a time, which leaves the daemon's other threads to pods.
+/// The limit on calls that read from disk concurrently. It keeps CRI clients from taking the
+/// threads that the daemon needs to run pods.
 const MAX_READERS: usize = 2;
 
 #[derive(Debug, thiserror::Error)]
@@ -63,6 +65,7 @@ pub(super) async fn serve(server: Arc<CriServer>) -> Result<(), ListenError> {
         runtime: runtime.max_decoding_message_size(MAX_REQUEST),
         images: images.max_decoding_message_size(MAX_REQUEST),
     };
+    // The budget limits the memory of responses that clients have not read yet.
     let budget = Budget::default();
     let mut connections = JoinSet::new();
     loop {

@@ -48,8 +48,8 @@ impl Containers {
         }
     }
 
-    /// Stops a container. The pod's actor treats the exit like any other, and applies the restart policy. As with a kubelet, no `preStop`
-    /// hook runs.
+    /// Stops a container. The task that runs the pod treats the exit like any other, and applies
+    /// the restart policy. As with a kubelet, no `preStop` hook runs.
     async fn stop(&self, container: &Container, grace_seconds: i64) -> Result<(), Status> {
         if !container.state.is_running() {
             return Ok(());
@@ -76,13 +76,14 @@ impl Containers {
             after: Vec::new(),
         };
         let grace = Duration::from_secs(grace_seconds.clamp(0, LONGEST_GRACE).unsigned_abs());
-        let (_kept, deadline) = watch::channel(Instant::now() + grace);
+        let (_deadline_sender, deadline) = watch::channel(Instant::now() + grace);
         match stop::stop(&*self.server.runtime, &self.server.events, order, deadline).await {
             Ok(()) | Err(caravel_runtime::RuntimeError::NoContainer(_)) => Ok(()),
             Err(error) => Err(inventory::status(error)),
         }
     }
 
+    /// Finds a running container by its ID, or by a prefix of it.
     async fn running(&self, prefix: &str) -> Result<Container, Status> {
         let snapshot = self.inventory.for_container(prefix).await?;
         snapshot.running_container(prefix).cloned()

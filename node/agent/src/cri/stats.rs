@@ -22,7 +22,9 @@ pub(super) struct Meter {
     runtime: Arc<dyn Runtime>,
     pods: Pods,
     data_dir: PathBuf,
+    /// Derives CPU usage rates from successive readings.
     rates: Rates,
+    /// Caches the sizes of writable layers, which are slow to measure.
     walks: Walks,
 }
 
@@ -86,6 +88,7 @@ impl Meter {
         container: &Container,
         deadline: Instant,
     ) -> Option<cri::ContainerStats> {
+        // A container without a PID is not running.
         container.pid()?;
         let id = container.id();
         let sample = self.sample(id, self.runtime.stats(id).await.ok()?);

@@ -91,11 +91,12 @@ impl Streams {
         })?;
         let work = Work::Attach {
             stdin: wanted.stdin,
-            wrap: cut_off_when_stalled,
+            wrap: disconnect_when_stalled,
         };
         self.offer("attach", container, wanted, work)
     }
 
+    /// Returns a single-use URL at which the client opens the stream for `work`.
     fn offer(
         &self,
         verb: &str,
@@ -143,8 +144,11 @@ impl Streams {
         let run = async {
             let _permit = self.commands.acquire().await;
             let session = self.runtime.exec(id, spec).await?;
-            let (stdout, stderr, exit) =
-                tokio::join!(head(session.stdout), head(session.stderr), session.exit);
+            let (stdout, stderr, exit) = tokio::join!(
+                read_limited(session.stdout),
+                read_limited(session.stderr),
+                session.exit
+            );
             Ok((stdout, stderr, exit?))
         };
         let limit = match u64::try_from(request.timeout_seconds) {
@@ -178,7 +182,7 @@ fn response(
 }
 
 /// Reads to the end, and keeps at most one byte more than the limit.
-async fn head(output: Option<Output>) -> Vec<u8> {
+async fn read_limited(output: Option<Output>) -> Vec<u8> {
     let mut bytes = Vec::new();
     if let Some(mut output) = output {
         let _ = (&mut output)
@@ -190,8 +194,9 @@ async fn head(output: Option<Output>) -> Vec<u8> {
     bytes
 }
 
-/// Makes the session fail if the client stops reading. Otherwise the shim would block the container's output for minutes.
-fn cut_off_when_stalled(mut session: Session) -> Session {
+/// Makes the session fail if the client stops reading. Otherwise the container's shim would wait
+/// for this client, and block the container's output for minutes.
+fn disconnect_when_stalled(mut session: Session) -> Session {
     let stdout = relay(&mut session.stdout);
     let stderr = relay(&mut session.stderr);
     let exit = session.exit;
@@ -227,7 +232,7 @@ mod tests {
 
     #[tokio::test]
     async fn exec_sync_returns_all_output_or_an_error() {
-        let output = |length| head(Some(Box::new(tokio::io::repeat(0).take(length))));
+        let output = |length| read_limited(Some(Box::new(tokio::io::repeat(0).take(length))));
         for (stdout, stderr, expected) in [
             (MAX_OUTPUT, MAX_OUTPUT, Ok(MAX_OUTPUT)),
             (MAX_OUTPUT + 1, 0, Err(tonic::Code::ResourceExhausted)),
@@ -243,7 +248,7 @@ mod tests {
     async fn an_attached_cri_client_that_never_reads_is_cut_off() {
         for is_read in [true, false] {
             let length = 4 * ATTACH_BUFFER as u64;
-            let session = cut_off_when_stalled(Session {
+            let session = disconnect_when_stalled(Session {
                 kill: None,
                 stdin: None,
                 stdout: Some(Box::new(tokio::io::repeat(0).take(length))),
@@ -252,7 +257,8 @@ mod tests {
                 exit: Box::pin(async { Ok(0) }),
             });
             let mut stdout = session.stdout;
-            let (bytes, exit) = tokio::join!(head(stdout.take_if(|_| is_read)), session.exit);
+            let (bytes, exit) =
+                tokio::join!(read_limited(stdout.take_if(|_| is_read)), session.exit);
             assert_eq!(exit.is_ok(), is_read);
             assert_eq!(bytes.len() as u64, if is_read { length } else { 0 });
         }

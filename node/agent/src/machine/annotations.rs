@@ -1,4 +1,5 @@
-//! Maintains the Node's annotations, from which other nodes and the leader learn its network details and its free disk space.
+//! Maintains the Node's annotations, from which other nodes and the control plane learn its network
+//! details and its free disk space.
 
 pub(crate) mod free_space;
 
@@ -17,7 +18,7 @@ use kube::runtime::reflector::{ObjectRef, Store};
 /// comparison needs no API request.
 const PERIOD: Duration = Duration::from_secs(5);
 
-/// The value of the annotation that names the pod network.
+/// The value of the annotation `POD_NETWORK`. A node with the built-in network does not have it.
 fn pod_network(mode: NetworkMode) -> Option<String> {
     match mode {
         NetworkMode::Builtin => None,
@@ -41,15 +42,17 @@ impl Annotator {
             .set(POD_NETWORK, pod_network(self.network_mode));
         let name = &self.node;
         let mut changes = self.annotations.subscribe();
-        let mut was_changed = false;
+        let mut changed_after_write = false;
         loop {
             let wanted = changes.borrow_and_update().clone();
             if let Some(node) = self.nodes.get(&ObjectRef::new(name)) {
                 let has = |key: &str| node.metadata.annotations.as_ref()?.get(key);
                 let differs = wanted.iter().any(|(key, value)| has(key) != value.as_ref());
-                // Also write if the wanted values changed right after a write, because the cached Node may not show that write yet.
-                if differs || was_changed {
-                    let _round = caravel_supervisor::busy();
+                // `differs` compares with the cached Node, which may not show the previous write
+                // yet. So also write if the wanted values changed right after that write.
+                if differs || changed_after_write {
+                    // The supervisor reports a stall if this guard is held for too long.
+                    let _stall_guard = caravel_supervisor::busy();
                     let patch = serde_json::json!({"metadata": {"annotations": wanted}});
                     let (api, params) = (
                         caravel_client::Api::<Node>::all(self.api.client()),
@@ -63,9 +66,9 @@ impl Annotator {
                         tracing::warn!(%error, "the node's annotations are not written");
                     }
                 }
-                was_changed = differs;
+                changed_after_write = differs;
             }
-            was_changed &= tokio::time::timeout(PERIOD, changes.changed())
+            changed_after_write &= tokio::time::timeout(PERIOD, changes.changed())
                 .await
                 .is_ok();
         }

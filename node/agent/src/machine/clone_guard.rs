@@ -1,6 +1,8 @@
 //! Detects a clone, which is a machine with a copy of a running node's disk. The clone must not register as that node and start its pods.
 //!
-//! A clone is indistinguishable from a node that rebooted with a new address, until the original renews the Lease or the Lease expires.
+//! A clone is indistinguishable from a node that rebooted with a new address, until one of two
+//! things happens. If the Lease is renewed, the *original* machine is still running, and this one
+//! is a clone. If the Lease expires, this machine may register.
 
 use std::time::Duration;
 
@@ -24,7 +26,8 @@ pub(super) enum Conflict {
 
 const PAUSE: Duration = Duration::from_secs(3);
 
-/// Fails, after a pause, while `node` belongs to another machine.
+/// Fails while `node` belongs to another machine. It sleeps before it fails, to slow down the
+/// caller's retries.
 pub(super) async fn check(
     config: &NodeConfig,
     boot_id: &str,

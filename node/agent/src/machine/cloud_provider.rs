@@ -1,4 +1,5 @@
-//! Prepares the Node for a cloud controller manager, and leaves its addresses to it. Pure.
+//! Prepares the Node for a cloud controller manager, which then maintains the Node's addresses.
+//! Pure.
 //!
 //! Upstream: `initialNode` in pkg/kubelet/kubelet_node_status.go, and `NodeAddress` in pkg/kubelet/nodestatus/setters.go.
 
@@ -27,9 +28,12 @@ pub(super) fn prepare(node: &mut Node, own: &[IpAddr]) {
     }
 }
 
-/// Adapts a status patch. `own` has the node's addresses if it has a cloud provider.
+/// Adapts a patch of the Node's status. `known` is the current Node. `own` has the machine's own IP
+/// addresses if it has a cloud provider, and is `None` otherwise.
 ///
-/// The patch keeps its addresses only if the node's own have changed, since the cloud's are then outdated too.
+/// With a cloud provider, `status.addresses` is normally removed from the patch, so that it does
+/// not overwrite the addresses that the cloud controller has set. It stays in the patch if the
+/// machine's own addresses have changed, because the cloud controller's are then outdated too.
 pub(super) fn adapt(patch: &mut Value, known: &Node, own: Option<&[IpAddr]>) {
     let wanted = own.map(annotation);
     let annotations = known.metadata.annotations.as_ref();
@@ -53,7 +57,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_node_leaves_its_addresses_to_the_cloud_until_its_own_change() {
+    fn addresses_are_left_to_the_cloud_controller_unless_the_machine_has_new_ones() {
         let [old, new] = [1, 2].map(|host| [IpAddr::from([192, 0, 2, host])]);
         let mut prepared = Node::default();
         prepare(&mut prepared, &old);

@@ -1,4 +1,6 @@
 //! Makes the node NotReady while a component that its pods need is stalled or keeps failing.
+//!
+//! A *component* is a named task of the daemon, which a supervisor watches and restarts.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -7,7 +9,8 @@ use caravel_node_state::health::{self, Health, Part};
 use caravel_supervisor::Statuses;
 use tokio::sync::watch;
 
-/// The two components through which a problem reaches the Node.
+/// The names of the two components that report a problem. The first detects it, and the second
+/// writes the Node's status.
 pub(crate) const COMPONENT_HEALTH: &str = "component-health";
 pub(crate) const NODE_STATUS: &str = "node-status";
 
@@ -28,7 +31,9 @@ impl ComponentHealth {
     }
 }
 
-/// Returns the failed component, if any, that keeps the node from reporting NotReady. The node then lets its Lease expire instead.
+/// Returns the name of one of the two reporting components if it is down. The node cannot report
+/// NotReady then, so it stops renewing its Lease instead, and the control plane marks it as
+/// unhealthy.
 pub(super) fn failed_reporter(statuses: &Statuses) -> Option<&'static str> {
     [NODE_STATUS, COMPONENT_HEALTH]
         .into_iter()
@@ -53,7 +58,7 @@ mod tests {
                 health: health.clone(),
             };
             let stall = async {
-                let _round = busy_for(PERIOD);
+                let _stall_guard = busy_for(PERIOD);
                 sleep(PERIOD * 5).await;
             };
             let components = vec![

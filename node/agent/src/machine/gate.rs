@@ -1,9 +1,12 @@
-//! Keeps the failure of an auxiliary component from blocking those that wait for its first round.
+//! Keeps a task that fails during start-up from blocking the tasks that wait for it.
+//!
+//! A *gate* is a flag that a task sets to true when its start-up step is complete.
 
 use tokio::sync::watch;
 
-/// Opens a start-up gate when dropped. Waiters would not notice the failure otherwise: the supervisor holds a sender for the restart, so
-/// the channel stays open.
+/// Sets a gate to true when dropped, which also happens if its task panics. Without this, the
+/// waiting tasks would hang. They would not see the channel close either, because the supervisor
+/// keeps a sender in order to restart the task.
 pub(super) struct OpenOnDrop(pub watch::Sender<bool>);
 
 impl Drop for OpenOnDrop {

@@ -1,8 +1,12 @@
-//! The node's heartbeat: a Lease in kube-node-lease, renewed every 10 s, and more often while fenced pods run. An idle node sends nothing
-//! else.
+//! The node's heartbeat: a Lease in kube-node-lease, renewed every 10 s, and more often while
+//! fenced pods run. An idle node sends nothing else.
 //!
-//! It has its own thread and its own connection, so a node that is busy with pods stays Ready.
-//! Follows pkg/kubelet's use of component-helpers/apimachinery/lease.
+//! A *fenced* pod has opted in to run only while the node keeps renewing. The *ledger* has each
+//! such pod's deadline, which every renewal moves. The *enforcer* is a process outside the daemon
+//! that kills the pod if the deadline passes, and can use a watchdog device to reset the machine.
+//!
+//! The renewer has its own thread and its own connection, so a node that is busy with pods stays
+//! Ready. Follows pkg/kubelet's use of component-helpers/apimachinery/lease.
 
 mod fenced;
 
@@ -35,9 +39,9 @@ use fenced::FencedRenewal;
 const NAMESPACE: &str = "kube-node-lease";
 /// The Lease's duration in seconds. A node that does not renew within it is considered down.
 const DURATION: i32 = 40;
-/// Several retries must fit into the Lease's duration.
+/// The back-off after a failed renewal. Several retries must fit into the Lease's duration.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(7));
-/// A lasting problem is reported again before its event expires.
+/// How often a lasting problem is reported again, so that its Event does not expire.
 const WARN_EVERY: Duration = Duration::from_secs(1800);
 
 #[derive(Clone)]
@@ -63,8 +67,9 @@ impl Renewer {
     }
 
     async fn renew_periodically(mut self) -> Infallible {
-        // Waiting for registration keeps a clone from renewing the original's Lease. A node with running fenced pods is not a clone, and
-        // must renew immediately.
+        // Registration fails on a machine whose disk was cloned from a running node. Waiting for it
+        // keeps such a clone from renewing the original's Lease. A node with running fenced pods
+        // cannot be a clone, because no deadline survives a boot, and it must renew immediately.
         if self.ledger.time_left().is_zero() {
             _ = self
                 .registered
@@ -78,7 +83,8 @@ impl Renewer {
         let mut warned_at = None;
         loop {
             if let Some(lease) = self.try_renew(&api, last.as_ref(), failures).await {
-                // Servers with a shorter grace period shorten the Lease.
+                // An API server that is configured with a shorter node grace period lowers the
+                // Lease's duration. Renew at least four times within the duration that it stored.
                 let spec = lease.spec.as_ref();
                 let seconds = spec
                     .and_then(|spec| spec.lease_duration_seconds)
@@ -119,14 +125,17 @@ impl Renewer {
     }
 
     async fn try_renew(&self, api: &Api, last: Option<&Lease>, failures: u32) -> Option<Lease> {
-        // The supervisor treats a long round as a stall. That is safe here, because each request has a deadline.
-        let _round = busy();
+        // The supervisor reports a stall if this guard is held for too long. That cannot happen
+        // merely because a server is slow, since each request has a deadline.
+        let _stall_guard = busy();
         let watchdog = if self.ledger.is_empty() {
             self.enforcer.dismiss();
             Ok(None)
         } else {
             self.enforcer.ensure().await.map(Some)
         };
+        // If the task that reports NotReady is down, the only way to show the failure is to let the
+        // Lease expire.
         if let Some(name) = failed_reporter(&self.statuses) {
             tracing::warn!("lease not renewed: the component {name} is down");
             return None;
@@ -176,7 +185,8 @@ fn spec(name: &str, now: Timestamp) -> LeaseSpec {
     }
 }
 
-/// Renews the Lease on a node without fenced pods, and removes its fencing annotation. `last` is the result of the previous renewal.
+/// Renews the Lease on a node without fenced pods, and removes the annotation in which earlier
+/// renewals listed such pods. `last` is the result of the previous renewal.
 async fn renew(api: &Api, name: &str, last: Option<&Lease>) -> kube::Result<Lease> {
     let leases = api.namespaced::<Lease>(NAMESPACE);
     let spec = spec(name, time::now_micro());
@@ -227,14 +237,13 @@ mod tests {
     use rustls::pki_types::pem::PemObject as _;
     use std::io::{BufRead as _, BufReader, Write as _};
 
-    /// The runtime's only thread acts as the API server, with blocking calls.
+    /// The test blocks the Tokio runtime's only thread by acting as the API server on it, so the
+    /// renewals can come only from the renewer's own thread.
     #[tokio::test]
     async fn the_lease_is_renewed_while_all_workers_are_blocked() {
         caravel_client::connect::install_crypto();
-        let authority = Authority::create(caravel_auth::authority::DEFAULT_ISSUER).unwrap();
-        let issued = authority
-            .issue_server(&[], &[[127, 0, 0, 1].into()])
-            .unwrap();
+        let ca = Authority::create(caravel_auth::authority::DEFAULT_ISSUER).unwrap();
+        let issued = ca.issue_server(&[], &[[127, 0, 0, 1].into()]).unwrap();
         let key = rustls::pki_types::PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes());
         let chain = caravel_auth::certificate::parse_pem(&issued.cert_pem);
         let tls = caravel_tls::server().with_no_client_auth();
@@ -259,7 +268,7 @@ mod tests {
             node: "a".into(),
             connector: Arc::new(caravel_client::Config {
                 servers: vec![format!("https://{}", listener.local_addr().unwrap())],
-                ca: authority.ca_pem(),
+                ca: ca.ca_pem(),
                 credential: caravel_client::Credential::Anonymous,
                 namespace: None,
             }),
@@ -270,6 +279,7 @@ mod tests {
         };
         let mut renewing = Box::pin(renewer.run());
         assert!(futures::poll!(&mut renewing).is_pending());
+        // The client's first connection only checks that the server is reachable.
         let _probe = listener.accept().unwrap();
         let mut connections = Vec::new();
         for _ in 0..3 {
@@ -288,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_tried_again_long_before_the_node_counts_as_gone() {
+    fn a_failed_renewal_is_retried_long_before_the_lease_expires() {
         let period = Duration::from_secs(10);
         for (failures, expected) in [
             (0, 10_000),

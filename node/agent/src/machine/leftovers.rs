@@ -5,7 +5,8 @@ use std::path::Path;
 
 use caravel_host::files::is_temporary;
 
-/// Relative to the data directory. Only the daemon writes to these directories, whenever pods are added or removed.
+/// The directories to clean, relative to the data directory. The daemon writes to them whenever
+/// pods are added or removed. No other process does, so any temporary file in them is a leftover.
 const DIRECTORIES: [&str; 2] = [".", "fencing"];
 
 /// Call this before anything is written to the data directory.
@@ -28,6 +29,8 @@ mod tests {
 
     #[test]
     fn only_the_daemons_unfinished_writes_are_removed() {
+        // Each file gets two unfinished replacements beside it. `volumes` is not cleaned, so all
+        // three entries stay there.
         for (file, entries_left) in [("csi.json", 1), ("fencing/uid", 1), ("volumes/a.part", 3)] {
             let top = tempfile::tempdir().unwrap();
             let path = top.path().join(file);

@@ -157,8 +157,13 @@ pub(crate) fn status(
     status
 }
 
-/// Makes a status patch replace the address list, keeping the addresses that other clients have added. A strategic merge would not work,
-/// because it merges by type, which both addresses of a dual-stack node share.
+/// Makes a status patch replace the address list, keeping the addresses that other clients have
+/// added. A strategic merge would not work, because it merges by type, which both addresses of a
+/// dual-stack node share.
+///
+/// `sets_external` is whether this node is configured with external IPs. The annotation
+/// `SETS_EXTERNAL_IP` remembers that, so that those addresses are removed when the setting is,
+/// while a cloud controller's are kept.
 pub(crate) fn replace_addresses(patch: &mut serde_json::Value, known: &Node, sets_external: bool) {
     let annotations = known.metadata.annotations.as_ref();
     let has_set_external = annotations.is_some_and(|all| all.contains_key(SETS_EXTERNAL_IP));
@@ -307,16 +312,21 @@ mod tests {
     }
 
     #[test]
-    fn conditions_that_others_changed_are_noticed() {
+    fn conditions_that_another_client_changed_are_noticed() {
         let health = &Health::default();
         type Change = fn(&mut Vec<NodeCondition>);
-        let stories: [(&str, Change, bool); 5] = [
-            ("as told", |_| {}, true),
-            ("called unknown", |c| c[3].status = "Unknown".into(), false),
-            ("for another reason", |c| c[0].reason = None, false),
-            ("one removed", |c| drop(c.remove(1)), false),
+        // Each case has a label, a change to the conditions, and whether the Node still matches.
+        let cases: [(&str, Change, bool); 5] = [
+            ("unchanged", |_| {}, true),
             (
-                "another's added",
+                "Ready was set to Unknown",
+                |c| c[3].status = "Unknown".into(),
+                false,
+            ),
+            ("a reason was removed", |c| c[0].reason = None, false),
+            ("a condition was removed", |c| drop(c.remove(1)), false),
+            (
+                "another client added its own condition",
                 |c| {
                     c.push(NodeCondition {
                         type_: "NetworkUnavailable".into(),
@@ -326,17 +336,17 @@ mod tests {
                 true,
             ),
         ];
-        for (story, change, expected) in stories {
-            let mut told = conditions(health, &Node::default(), Timestamp::UNIX_EPOCH);
-            change(&mut told);
+        for (case, change, expected) in cases {
+            let mut current = conditions(health, &Node::default(), Timestamp::UNIX_EPOCH);
+            change(&mut current);
             let node = Node {
                 status: Some(NodeStatus {
-                    conditions: Some(told),
+                    conditions: Some(current),
                     ..NodeStatus::default()
                 }),
                 ..Node::default()
             };
-            assert_eq!(has_conditions_of(&node, health), expected, "{story}");
+            assert_eq!(has_conditions_of(&node, health), expected, "{case}");
         }
     }
 }

@@ -11,7 +11,8 @@ use anyhow::Context;
 
 use crate::config::NodeConfig;
 
-/// The kubelet creates these below its directory, and drivers mount them as a `hostPath` that must exist.
+/// The subdirectories that a kubelet creates in its directory. CSI drivers and device plugins mount
+/// them as a `hostPath`, so they must exist.
 pub const PLUGIN_DIRECTORIES: [&str; 5] = [
     "pods",
     "plugins",
@@ -33,7 +34,7 @@ pub fn close_directories(config: &NodeConfig) -> anyhow::Result<()> {
         (&config.data_dir, 0o700),
         (&config.run_dir, 0o700),
     ] {
-        close(directory, allowed)
+        restrict(directory, allowed)
             .with_context(|| format!("close {} to other users", directory.display()))?;
     }
     for directory in PLUGIN_DIRECTORIES.map(|name| config.kubelet_dir.join(name)) {
@@ -44,7 +45,7 @@ pub fn close_directories(config: &NodeConfig) -> anyhow::Result<()> {
 }
 
 /// Creates the directory if necessary, and removes the permission bits that are not in `allowed`.
-fn close(directory: &Path, allowed: u32) -> io::Result<()> {
+fn restrict(directory: &Path, allowed: u32) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     let mode = fs::metadata(directory)?.permissions().mode() & 0o7777;
     if mode & !allowed == 0 {
@@ -63,14 +64,14 @@ mod tests {
         for (name, before, after) in [
             ("new", None, 0o750),
             ("old", Some(0o755), 0o750),
-            ("closer", Some(0o700), 0o700),
+            ("stricter", Some(0o700), 0o700),
         ] {
             let directory = top.path().join(name);
             if let Some(mode) = before {
                 fs::create_dir(&directory).unwrap();
                 fs::set_permissions(&directory, Permissions::from_mode(mode)).unwrap();
             }
-            close(&directory, 0o750).unwrap();
+            restrict(&directory, 0o750).unwrap();
             let mode = fs::metadata(&directory).unwrap().permissions().mode();
             assert_eq!(mode & 0o7777, after, "{name}");
         }

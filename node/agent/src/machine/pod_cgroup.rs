@@ -23,8 +23,10 @@ pub(crate) struct PodCgroup {
     pub reserved: SystemReserved,
     pub eviction: EvictionPolicy,
     pub machine: Arc<dyn MachineInfo>,
+    /// The built-in container runtime, which writes the cgroup.
     pub shims: Arc<Shims>,
-    /// Becomes true after the first attempt.
+    /// Becomes true after the first attempt to set the limits, even if it failed. The rest of the
+    /// start-up waits for it.
     pub limited: tokio::sync::watch::Sender<bool>,
 }
 
@@ -38,13 +40,17 @@ impl PodCgroup {
         });
         let mut applied = None;
         loop {
+            // A warning is shown to the administrator for as long as its value is alive, which is
+            // until the next check.
             let _warning = blocking(|| self.reconcile(&mut applied));
             self.limited.send_replace(true);
             tokio::time::sleep(PERIOD).await;
         }
     }
 
-    /// A failure is only a warning: pods that already use more must not keep the node from starting.
+    /// Writes the limits if they differ from `applied`. That fails if the pods already use more
+    /// than the new limits. It must not keep the node from starting, so a failure is only a
+    /// warning.
     fn reconcile(&self, applied: &mut Option<Resources>) -> Option<Warning> {
         let reserved = &self.reserved;
         let machine = self.machine.read(&self.kubelet_dir);

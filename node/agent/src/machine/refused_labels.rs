@@ -1,4 +1,5 @@
-//! Finds the `node-label` labels for which the API server rejected the Node. The node then registers without them, with a warning.
+//! Finds out which labels of the `node-label` setting made the API server reject the Node. The node
+//! then registers without them, with a warning.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +12,12 @@ pub(super) fn is_refusal(error: &kube::Error) -> bool {
     matches!(code(error), Some(403 | 422))
 }
 
-/// Dry-runs each `configured` label that is invalid or may be reserved for administrators, and returns the rejected keys. The result is
-/// empty if the Node is also rejected without those labels.
+/// Returns the keys of the rejected labels, each with the server's error. `labels` are all of the
+/// Node's labels, and `configured` are those from the `node-label` setting.
+///
+/// A configured label is a *suspect* if it is invalid or may be reserved for administrators. Each
+/// suspect is tried alone in a dry run. The result is empty if the Node is also rejected without
+/// any suspect.
 pub(super) async fn find<F: Future<Output = kube::Result<()>>>(
     labels: &Labels,
     configured: &Labels,

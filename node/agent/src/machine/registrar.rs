@@ -32,7 +32,7 @@ pub(crate) struct Registrar {
 }
 
 impl Registrar {
-    /// Retries until it succeeds.
+    /// Registers the node, and retries until that succeeds.
     pub async fn register(&self) -> Node {
         let node = &self.config.name;
         let mut labels = node_status::labels(&self.config);
@@ -102,9 +102,11 @@ impl Registrar {
             }
             found => found?,
         };
+        // The client talks to the node's local cache of API objects, which is read-only.
         if self.config.is_offline() {
             return Ok(node);
         }
+        // Refuse to take over the Node if this machine's disk was cloned from one that still runs.
         Box::pin(clone_guard::check(
             &self.config,
             &self.machine.boot_id,

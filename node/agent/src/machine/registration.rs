@@ -1,5 +1,6 @@
-//! Registers the node at start-up, which most components wait for. If no API server responds in time, the node is *standalone* until one
-//! does: it runs its static pods on the pod network that it saved earlier (ADR 53).
+//! Registers the node at start-up, which most of the agent waits for. If no API server responds in
+//! time, the node is *standalone* until one does: it runs its static pods on the pod network that
+//! it saved earlier (ADR 53).
 
 use std::time::Duration;
 
@@ -13,7 +14,9 @@ use super::registrar::Registrar;
 use crate::sources::bound::standalone::{needs_address, saved_network};
 use crate::sources::static_pods::DesiredPods;
 
-/// How long to wait before going standalone. With an API server, static pods get Service variables and their mirror pods' history.
+/// How long to wait for an API server before going standalone. Waiting is worthwhile, because only
+/// with a server do static pods get the environment variables of Services, and the restart counts
+/// from their mirror pods.
 const WAIT_FOR_SERVER: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
@@ -56,11 +59,13 @@ impl Registration {
         if !self.connectivity.is_offline() {
             tracing::info!(node = self.registrar.config.name, "node registered");
         }
+        // A Node that is not Ready yet stays so until a connectivity check of the pod network has
+        // succeeded.
         require_probe(&self.health, &self.node.borrow());
         self.registered.send_replace(true);
     }
 
-    /// Requests the saved pod network once a static pod needs it.
+    /// Sets up the saved pod network as soon as a static pod needs an IP address.
     async fn serve_static_pods(&self) {
         let Some(saved) = saved_network(&self.registrar.config) else {
             return;

@@ -48,7 +48,8 @@ async fn follow(inputs: ImageFiles) -> Infallible {
     } = inputs;
     let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
     let events = events.and_then(|descriptor| caravel_runtime::async_fd(descriptor).ok());
-    let (mut loaded, mut archives) = (None, None);
+    let (mut loaded, mut imported_listing) = (None, None);
+    // A warning is shown to the administrator for as long as its value is alive.
     let mut registries_warning = None;
     let mut lacks_files = false;
     let mut archive_warnings = Vec::new();
@@ -62,9 +63,9 @@ async fn follow(inputs: ImageFiles) -> Infallible {
             let flags = WatchFlags::CLOSE_WRITE | WatchFlags::MOVE | WatchFlags::DELETE;
             let _ = inotify::add_watch(events.get_ref(), directory, flags);
         }
-        let now = Some(version(&registries));
-        if loaded != now || std::mem::take(&mut lacks_files) {
-            loaded = now;
+        let current = Some(version(&registries));
+        if loaded != current || std::mem::take(&mut lacks_files) {
+            loaded = current;
             drop(registries_warning.take());
             match Registries::load(&registries) {
                 Ok(valid) => {
@@ -93,9 +94,11 @@ async fn follow(inputs: ImageFiles) -> Infallible {
                 }
             }
         }
-        let now = Some((listing(&directories), images.is_sharing()));
-        if archives != now {
-            archives = now;
+        // The archives are also imported again when image sharing between nodes is turned on or
+        // off.
+        let current = Some((listing(&directories), images.is_sharing()));
+        if imported_listing != current {
+            imported_listing = current;
             let failed = import(&images, &directories).await;
             archive_warnings.clear();
             archive_warnings.extend(failed);
@@ -137,6 +140,7 @@ async fn next_event(events: Option<&AsyncFd<OwnedFd>>) {
     std::future::pending().await
 }
 
+/// A file's size and modification time, or `None` if they cannot be read.
 type Version = Option<(u64, SystemTime)>;
 
 fn version(file: &Path) -> Version {

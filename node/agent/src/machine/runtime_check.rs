@@ -16,7 +16,8 @@ use tokio::sync::{Notify, watch};
 use crate::container::handler;
 
 const RETRY: Duration = Duration::from_secs(10);
-/// The minimum time after a successful trial, so that a pod that keeps failing by its own fault causes few trials.
+/// The minimum time between a successful trial and the next. Without it, a pod whose container can
+/// never start would cause a trial at each attempt.
 const COOLDOWN: Duration = Duration::from_secs(60);
 /// The consecutive failures after which a node that has run containers becomes NotReady. A brief lack of memory or PIDs is tolerated.
 const FAILURE_THRESHOLD: usize = 3;
@@ -33,16 +34,23 @@ pub(crate) struct RuntimeCheck {
 }
 
 impl RuntimeCheck {
-    /// Start-up waits for the first trial only on a node without sandboxes. Any other node has merely restarted its daemon, and one failure
-    /// must not remove its pods from their Services.
+    /// Runs the trials. Start-up waits for the first one only if the node has no pod sandboxes. A
+    /// node that has some has merely restarted its daemon, and a single failed trial must not
+    /// remove its pods from their Services.
     pub async fn run(self) -> Infallible {
         let sandboxes = self.runtime.sandboxes().await;
         if sandboxes.is_ok_and(|sandboxes| !sandboxes.is_empty()) {
             self.checked.send_replace(true);
         }
-        let is_proven =
+        // A node that is known to run containers tolerates a few failures. Any other node is
+        // NotReady after the first.
+        let has_run_containers =
             *self.checked.borrow() && !self.health.borrow().problems.contains_key(&Part::Runtime);
-        let mut failures = if is_proven { 0 } else { FAILURE_THRESHOLD };
+        let mut failures = if has_run_containers {
+            0
+        } else {
+            FAILURE_THRESHOLD
+        };
         loop {
             let problem = problem(&*self.runtime, &self.runtimes_dir).await;
             failures = problem.as_ref().map_or(0, |_| failures + 1);
@@ -62,8 +70,11 @@ impl RuntimeCheck {
     }
 }
 
+/// Runs one trial, and returns the NotReady message if it fails.
 async fn problem(runtime: &dyn Runtime, runtimes_dir: &Path) -> Option<String> {
-    let _round = caravel_supervisor::busy();
+    // The supervisor reports a stall if this guard is held for too long.
+    let _stall_guard = caravel_supervisor::busy();
+    // With an external default runtime, the trial only tests mounting a root file system.
     let is_external = caravel_host::blocking(|| handler::default(runtimes_dir)).is_some();
     let problem = match runtime.trial(is_external).await {
         // A full disk is reported as DiskPressure instead. NotReady would also remove the running pods from their Services.

@@ -1,8 +1,10 @@
 //! Graceful node shutdown: stops pods in order of priority, lowest first, within one time budget.
 //!
-//! Upstream (`pkg/kubelet/nodeshutdown`) fails every pod. We fail only the pods that never restart, and those that a built-in controller
-//! replaces. The others are *suspended*: they are stopped now and run again after the boot. With the offline cache, pods of controllers are
-//! suspended too, because no controller may be reachable after the boot.
+//! Upstream (`pkg/kubelet/nodeshutdown`) fails every pod. We fail only the pods that never restart,
+//! and those that a built-in controller replaces. The others are *suspended*: they are stopped now
+//! and run again after the boot. If the node keeps an *offline cache* of API objects, to run its
+//! pods without an API server, the pods of controllers are suspended too, because the control plane
+//! may be unreachable after the boot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +25,8 @@ use crate::config::offline::OfflineMode;
 use crate::pod::plan;
 use crate::pod::termination::{Cause, Demand, Termination};
 
-/// Extra time after a grace period, for the minimum that sidecars and hooks get and for noticing an exit.
+/// Extra time after a grace period. Sidecars and containers with a preStop hook get at least two
+/// more seconds, and an exit takes a moment to notice.
 const SLACK: Duration = Duration::from_secs(5);
 /// How long the final statuses may take to reach the API.
 const REPORT: Duration = Duration::from_secs(5);
@@ -36,9 +39,11 @@ pub(crate) struct GracefulShutdown {
     pub drain: Drain,
     pub offline: OfflineMode,
     pub pods: Pods,
+    /// The requests to stop pods, by UID. The task that runs each pod carries them out.
     pub demands: watch::Sender<BTreeMap<String, Demand>>,
     pub csi: Csi,
     pub health: watch::Sender<Health>,
+    /// The health that was last written to the Node's status.
     pub reported_health: watch::Receiver<Health>,
 }
 
@@ -72,7 +77,7 @@ impl GracefulShutdown {
                 break;
             };
             let left = deadline.saturating_duration_since(Instant::now());
-            let grace = share(left.as_secs_f64().round() as i64, &wanted);
+            let grace = grace_for_next_group(left.as_secs_f64().round() as i64, &wanted);
             tracing::info!(priority, pods = group.len(), grace, "stopping pods");
             for view in &group {
                 stopped.insert(view.uid.clone());
@@ -127,7 +132,7 @@ fn longest_grace(group: &[Arc<PodView>]) -> i64 {
 
 /// Returns the grace period for the next priority group. `wanted` has the seconds that each remaining group wants, and `left` is the
 /// remaining budget. The group gets what the later groups leave over, but at least an equal share, and never more than it wants.
-fn share(left: i64, wanted: &[i64]) -> i64 {
+fn grace_for_next_group(left: i64, wanted: &[i64]) -> i64 {
     let Some((first, later)) = wanted.split_first() else {
         return 0;
     };
@@ -139,13 +144,14 @@ fn share(left: i64, wanted: &[i64]) -> i64 {
     left.saturating_sub(reserved).max(equal).min(*first)
 }
 
+/// Decides whether the pod is suspended or failed.
 fn demand(pod: &Pod, grace: i64, has_offline_cache: bool) -> Demand {
     let policy = pod
         .spec
         .as_ref()
         .and_then(|spec| spec.restart_policy.as_deref());
-    let of_manifest = pod.metadata.uid.as_deref().is_some_and(is_static);
-    if of_manifest || (has_offline_cache || !is_replaced(pod)) && policy != Some("Never") {
+    let is_static_pod = pod.metadata.uid.as_deref().is_some_and(is_static);
+    if is_static_pod || (has_offline_cache || !is_replaced(pod)) && policy != Some("Never") {
         return Demand::Suspend(grace);
     }
     Demand::Terminate(Termination {
@@ -161,7 +167,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn no_priority_uses_up_the_time_of_a_higher_one() {
+    fn a_priority_group_leaves_time_for_the_higher_ones() {
         for (left, wanted, expected) in [
             (90, &[30][..], 30),
             (90, &[3600], 90),
@@ -171,7 +177,11 @@ mod tests {
             (90, &[i64::MAX, i64::MAX, i64::MAX], 30),
             (0, &[30, 30], 0),
         ] {
-            assert_eq!(share(left, wanted), expected, "{left} {wanted:?}");
+            assert_eq!(
+                grace_for_next_group(left, wanted),
+                expected,
+                "{left} {wanted:?}"
+            );
         }
     }
 

@@ -32,7 +32,8 @@ const RETRY: Duration = Duration::from_secs(1);
 const PERIOD: Duration = Duration::from_secs(10);
 /// How often the cached Node is checked, which needs no API request.
 const WATCH_PERIOD: Duration = Duration::from_secs(1);
-/// Batches the updates of a device plugin that reports changes continuously.
+/// The delay after a change of devices. It batches the updates of a device plugin that reports
+/// changes continuously.
 const DEVICE_DEBOUNCE: Duration = Duration::from_millis(250);
 
 #[derive(Clone)]
@@ -51,6 +52,7 @@ pub(crate) struct StatusReporter {
     pub nodes: Store<Node>,
     /// Registers a deleted Node again.
     pub registrar: Registrar,
+    /// Set by the first run, so that a restart of this task does not repeat the start-up Events.
     pub has_started: Arc<AtomicBool>,
 }
 
@@ -79,29 +81,32 @@ impl StatusReporter {
             self.start(&node).await;
         }
         let mut last: Option<Observed> = None;
-        let mut was_listed = false;
+        let mut was_cached = false;
         // The status in the response to the last write, and when that arrived.
         let mut stored = node.status.clone();
         let mut written_at = Instant::now();
-        let mut compared: Option<Arc<Node>> = None;
+        let mut last_adopted: Option<Arc<Node>> = None;
         let mut devices = self.devices.counts();
         loop {
-            let round = caravel_supervisor::busy();
+            // The supervisor reports a stall if this guard is held for too long.
+            let stall_guard = caravel_supervisor::busy();
             devices.mark_unchanged();
             let observed = self.observe().await;
             let watched = self.nodes.get(&ObjectRef::new(&self.config.name));
             // If the Node has left the cache, write anyway: a 404 confirms the deletion, and the node then registers again.
-            let is_deleted = was_listed && watched.is_none();
-            was_listed = watched.is_some();
-            // Adopt the watched Node if it is newer. If it stays older than our last write, the datastore was restored, so adopt it too.
+            let is_deleted = was_cached && watched.is_none();
+            was_cached = watched.is_some();
+            // Use the watched Node as the current one if it is newer than `node`. If it is still
+            // older a whole `PERIOD` after our last write, the datastore was restored from a
+            // backup, so use it then too.
             if let Some(watched) = watched
-                && compared
+                && last_adopted
                     .as_ref()
                     .is_none_or(|known| !Arc::ptr_eq(known, &watched))
                 && (revision(&watched) > revision(&node) || written_at.elapsed() >= PERIOD)
             {
                 node = (*watched).clone();
-                compared = Some(watched);
+                last_adopted = Some(watched);
             }
             if is_deleted
                 || last.as_ref().is_none_or(|last| last.differs(&observed))
@@ -118,7 +123,7 @@ impl StatusReporter {
                         last = Some(observed);
                     }
                     Err(error) => {
-                        drop(round);
+                        drop(stall_guard);
                         tracing::warn!(%error, "node status not written");
                         if code(&error) == Some(404) {
                             node = self.registrar.register().await;
@@ -129,7 +134,7 @@ impl StatusReporter {
                     }
                 }
             }
-            drop(round);
+            drop(stall_guard);
             let mut health = self.health.clone();
             tokio::select! {
                 Ok(()) = health.changed() => {}
@@ -142,7 +147,9 @@ impl StatusReporter {
 
     async fn start(&mut self, node: &Node) {
         if is_ready(node) {
-            // A restart of the daemon must not make the node NotReady for a moment: its pods would leave their Services.
+            // The daemon has restarted on a Ready node, so give the health checks time to pass
+            // before the first write. Even a brief NotReady would remove the node's pods from their
+            // Services.
             let _ = timeout(PERIOD, self.health.wait_for(Health::is_ready)).await;
         }
         let info = node

@@ -2,6 +2,9 @@
 //!
 //! An object is absent only if the API server responds with 404. Any other failure is an error. A token is reused for four fifths of its
 //! lifetime, as in the kubelet's token manager.
+//!
+//! The *offline cache* is a local, read-only copy of API objects, which lets a node run its pods
+//! without an API server.
 
 mod environments;
 
@@ -34,8 +37,9 @@ pub(crate) struct ObjectCache {
     offline_cache: Option<CachedObjects>,
     watches: WatchManager,
     environments: Environments,
+    /// The service account tokens, by pod UID and request.
     tokens: Mutex<BTreeMap<(String, TokenRequest), Token>>,
-    /// When each pod that projects ClusterTrustBundles reads them again.
+    /// When each pod with a ClusterTrustBundle volume must read the bundles again, by UID.
     bundles_due: Mutex<BTreeMap<String, Timestamp>>,
 }
 
@@ -88,15 +92,17 @@ impl ObjectCache {
         }
     }
 
-    /// Fetches the objects of the pod's volumes. A failed request is recorded in the result, and fails only the volumes that need it. The
-    /// caller must then retry by itself, because [`Self::stale`] stays false until the object changes again.
+    /// Fetches the objects of the pod's volumes. A failed request is recorded in the result, and
+    /// fails only the volumes that need it. The caller must then retry by itself, because the
+    /// object counts as read even so: [`Self::stale`] stays false until it changes again.
     pub async fn of_volumes(&self, pod: &Pod) -> Objects {
         let needs = caravel_volumes::needs(pod);
         let uid = pod.metadata.uid();
         // Start the watches before reading, so that no change is missed in between.
-        let held = held(pod, &needs);
-        self.watches.hold(&self.api, uid, &held);
-        for key in &held {
+        let watched_keys = keys_to_watch(pod, &needs);
+        self.watches.hold(&self.api, uid, &watched_keys);
+        for key in &watched_keys {
+            // The read below returns at least the revision that the watch has seen.
             self.watches.used(uid, key, self.watches.newest(key));
         }
         let tokens = needs.tokens.into_iter().map(|request| async move {
@@ -116,7 +122,7 @@ impl ObjectCache {
             ),
             futures::future::join_all(tokens)
         );
-        for key in &held {
+        for key in &watched_keys {
             if let Some(read) = version(&objects, key) {
                 self.watches.used(uid, key, read);
             }
@@ -170,7 +176,9 @@ impl ObjectCache {
         self.environments.resolve(uid, &container.name, fetched)
     }
 
-    /// Reads the environments of a pod that an earlier daemon started, in case its containers must restart during an outage.
+    /// Reads and remembers the objects that the containers' environments refer to, for a pod that
+    /// was started before the daemon restarted. Its containers can then restart during an outage of
+    /// the API servers.
     pub async fn recall_environments(&self, pod: &Pod) {
         let statuses = pod
             .status
@@ -195,7 +203,7 @@ impl ObjectCache {
         self.watches.stale(uid)
     }
 
-    /// The notification that wakes the pod's actor when its volumes become stale.
+    /// The notification that wakes the task that runs the pod when its volumes become stale.
     pub fn waker(&self, uid: &str) -> Arc<Notify> {
         self.watches.waker(uid)
     }
@@ -286,7 +294,7 @@ impl ObjectCache {
 }
 
 /// The objects to watch for the pod. The cluster's CA is left out, because every pod has it and it never changes.
-fn held(pod: &Pod, needs: &Needs) -> BTreeSet<Key> {
+fn keys_to_watch(pod: &Pod, needs: &Needs) -> BTreeSet<Key> {
     let key = |kind, name: &String| Key {
         kind,
         namespace: pod.metadata.namespace().to_owned(),
@@ -353,6 +361,7 @@ fn existing<K>(
     objects
 }
 
+/// An object's name, and the object if it exists.
 type Named<K> = (String, Option<Arc<K>>);
 
 fn is_outage(error: &kube::Error) -> bool {
@@ -372,12 +381,12 @@ where
     let objects = api.namespaced::<K>(namespace);
     let request = api.request(objects.get(&name));
     let response = tokio::time::timeout(fallback.deadline.unwrap_or(Duration::MAX), request).await;
-    let late = |_| {
+    let timed_out = |_| {
         Err(kube::Error::Service(
             "the API server did not respond in time".into(),
         ))
     };
-    match response.unwrap_or_else(late) {
+    match response.unwrap_or_else(timed_out) {
         Ok(object) => Ok((name, Some(Arc::new(object)))),
         Err(error) if code(&error) == Some(404) => Ok((name, None)),
         Err(error) => {

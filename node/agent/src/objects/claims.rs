@@ -71,16 +71,18 @@ impl Claims {
         Ok(())
     }
 
-    /// Mounts the shared volumes that `container` may need again, if one is broken. A container must never get a bare mount point.
+    /// Remounts the volumes that `container` needs if one of the pod's *shares*, its mounts of NFS,
+    /// CephFS or GlusterFS, is broken. Otherwise the container would get the empty local directory
+    /// below the mount.
     pub async fn repair_shares(&self, pod: &Pod, container: &str) -> Result<(), ClaimsError> {
         if Box::pin(self.csi.has_broken_share(pod.metadata.uid())).await {
-            let part = Box::new(restrict(pod, used_with(pod, &|name| name == container)));
-            Box::pin(self.acquire(&part, &mut Objects::default())).await?;
+            let restricted = Box::new(restrict(pod, used_with(pod, &|name| name == container)));
+            Box::pin(self.acquire(&restricted, &mut Objects::default())).await?;
         }
         Ok(())
     }
 
-    /// Maintains the pod's CSI volumes while it runs.
+    /// Runs the periodic work for the pod's published CSI volumes. Returns once the pod has none.
     pub async fn maintain(&self, pod: &Pod) {
         self.csi.maintain(pod).await;
     }
@@ -90,7 +92,8 @@ impl Claims {
     }
 }
 
-/// Corrects the paths of the local-path volumes that were moved with the data directory. Blocks.
+/// Corrects the paths of local-path volumes after the node's data directory was moved. Their
+/// PersistentVolumes still have the old path. This function blocks.
 pub(crate) fn follow_data_dir(claims: &mut BTreeMap<String, Claimed>, data_dir: &Path) {
     let root = data_dir.join(local_path::DIRECTORY);
     for volume in claims

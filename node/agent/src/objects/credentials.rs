@@ -1,5 +1,6 @@
-//! The registry credentials that a pod has for an image, in the kubelet's order: its pull secrets, the node's Docker configuration,
-//! credential provider plugins. A source that fails is reported in an Event and skipped.
+//! The registry credentials that a pod has for an image, in the kubelet's order: its pull secrets,
+//! then the node's Docker configuration, then credential provider plugins. A source that fails is
+//! reported in an Event and skipped.
 
 use std::sync::Arc;
 
@@ -103,6 +104,8 @@ impl Credentials {
         keyring
     }
 
+    /// Asks one credential provider plugin. If the plugin is configured for it, it gets a token of
+    /// the pod's service account.
     async fn provided(
         &self,
         pod: &Pod,

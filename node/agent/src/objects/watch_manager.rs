@@ -1,7 +1,7 @@
 //! Watches the ConfigMaps and Secrets that this node's pods mount: one watch for each, open while a pod uses it.
 //!
-//! A watch carries only metadata. It wakes the pod's actor, which then reads the object again. Follows pkg/kubelet/util/manager
-//! (WatchChangeDetectionStrategy).
+//! A watch carries only metadata. It wakes the pod's *actor*, the task that runs the pod, which
+//! then reads the object again. Follows pkg/kubelet/util/manager (WatchChangeDetectionStrategy).
 //!
 //! A pod *holds* the objects that its volumes use. It is *stale* while the newest revision *seen* by a watch is greater than the revision
 //! that the pod has *used* for its volumes:
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_stale_until_it_used_what_was_seen() {
+    fn a_pod_is_stale_until_it_uses_the_newest_seen_revision() {
         let mut known = Known::default();
         known.hold("p", &keys(&["a"]));
         known.hold("q", &keys(&["a", "b"]));
@@ -280,24 +280,30 @@ mod tests {
         known.seen(&key("a"), 5);
         assert!(
             !known.stale("p"),
-            "its volumes were made from this very one"
+            "the volumes were written from this revision"
         );
         known.seen(&key("a"), 7);
         assert!(known.stale("p") && known.stale("q"));
         known.used("p", &key("a"), 9);
-        assert!(!known.stale("p") && known.stale("q"), "each pod for itself");
+        assert!(
+            !known.stale("p") && known.stale("q"),
+            "each pod is tracked separately"
+        );
         known.seen(&key("a"), 8);
-        assert!(!known.stale("p"), "a watch that lags is no news");
+        assert!(
+            !known.stale("p"),
+            "an older revision from a lagging watch is ignored"
+        );
         known.seen(&key("b"), 3);
         known.used("q", &key("a"), 8);
         assert!(
             known.stale("q"),
-            "of another object it has used nothing yet"
+            "the pod has not used any revision of b yet"
         );
     }
 
     #[test]
-    fn an_object_is_known_while_somebody_holds_it() {
+    fn an_object_is_tracked_while_a_pod_holds_it() {
         let mut known = Known::default();
         known.hold("p", &keys(&["a", "b"]));
         known.hold("q", &keys(&["a"]));

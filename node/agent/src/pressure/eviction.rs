@@ -1,4 +1,5 @@
-//! Node-pressure eviction: sets the pressure conditions, reclaims what no pod needs, then evicts pods one at a time.
+//! Node-pressure eviction: sets the pressure conditions, deletes unused images, containers and
+//! logs, and then evicts pods one at a time.
 //!
 //! Follows `pkg/kubelet/eviction`.
 
@@ -45,14 +46,17 @@ pub(crate) struct Eviction {
     pub runtime: Arc<dyn Runtime>,
     pub machine: Arc<dyn MachineInfo>,
     pub pods: Pods,
+    /// The requests to stop pods, by UID. The task that runs each pod carries them out.
     pub demands: watch::Sender<BTreeMap<String, Demand>>,
     pub health: watch::Sender<Health>,
     pub events: Events,
+    /// The archive of the logs of removed containers.
     pub kept_logs: Arc<KeptLogs>,
     pub images: ImageCollector,
 }
 
-/// The state that survives a restart of the component, which must neither clear a condition nor evict the next pod early.
+/// The state that survives a restart of the eviction task. Without it, a restart would clear the
+/// pressure conditions, and could evict the next pod too early.
 #[derive(Default)]
 struct State {
     history: History,
@@ -66,8 +70,9 @@ struct LastEviction {
 }
 
 impl Eviction {
-    /// The component may block without limit while it measures and deletes pods' files. Otherwise a tenant with many files could make the
-    /// node NotReady.
+    /// Returns the eviction loop as a supervised task. The supervisor lets it block for any time
+    /// while it measures and deletes pods' files. Otherwise a pod with very many files could make
+    /// it count as stalled, which would make the node NotReady.
     pub fn component(self) -> Component {
         let inputs = (Arc::new(self), Arc::default());
         Component::restarting("eviction", inputs, |(eviction, state)| {
@@ -116,8 +121,11 @@ impl Eviction {
         }
     }
 
+    /// Measures the node and updates its pressure conditions. Returns the thresholds that call for
+    /// an eviction.
     fn observe(&self, state: &mut State) -> Vec<Shortage> {
-        let _round = busy();
+        // The supervisor reports a stall if this guard is held for too long.
+        let _stall_guard = busy();
         let now = Instant::now();
         let levels = caravel_host::blocking(|| measure::node_levels(self));
         let due = state.history.observe(&self.policy, &levels, now);
@@ -146,7 +154,8 @@ impl Eviction {
         }
     }
 
-    /// Deletes half of the kept logs if their file system is short of space. Returns false if it is not, or if none are left.
+    /// Deletes half of the archived logs if their file system is short of space. Returns false if
+    /// it is not, or if none are left.
     async fn release_kept_logs(&self, due: &[Shortage]) -> bool {
         let directory = self.paths.data_dir();
         let logs = self.kept_logs.clone();
@@ -154,7 +163,8 @@ impl Eviction {
             && spawn_blocking(move || logs.archive.release_half()).await
     }
 
-    /// Deletes the logs of the terminated pods whose `status.reason` `selects` accepts, if the logs' file system is short of space.
+    /// Deletes the logs of terminated pods, if the logs' file system is short of space. `selects`
+    /// chooses the pods by their `status.reason`.
     async fn delete_logs(&self, due: &[Shortage], selects: fn(Option<&str>) -> bool) {
         if !self.is_short_of_space(due, self.paths.pod_logs()) {
             return;
@@ -191,16 +201,19 @@ impl Eviction {
         })
     }
 
+    /// Selects one pod and requests its eviction. Returns false if no pod can be evicted.
     async fn evict_one(&self, state: &mut State, shortage: Shortage) -> bool {
         let Shortage { signal, soft, .. } = shortage;
-        let _round = (!signal.is_disk()).then(busy);
+        // Measuring the pods' disk usage can take any time, so it is not checked for stalls.
+        let _stall_guard = (!signal.is_disk()).then(busy);
         let grace = match self.policy.max_pod_grace {
             _ if !soft => IMMEDIATE,
             ..0 => i64::MAX,
             limit => limit.max(IMMEDIATE),
         };
         let mut candidates = measure::candidates(self, signal).await;
-        // Skip pods that are already being stopped as fast, so that one that cannot be stopped is not selected forever.
+        // Skip pods that are already being stopped with this grace period or a shorter one.
+        // Otherwise a pod that cannot be stopped would be selected forever.
         candidates.retain(|candidate| {
             let demands = self.demands.borrow();
             demands

@@ -1,4 +1,7 @@
 //! Image garbage collection: periodically, under disk pressure, and at the request of a CRI client.
+//!
+//! Removing an image only deletes its names. Its layers are freed in a separate pass. An image is
+//! *pinned*, and never removed, while its archive is in the node's image directory.
 
 use caravel_pod::status::is_terminal;
 use std::collections::BTreeSet;
@@ -43,7 +46,8 @@ pub(crate) struct ImageCollector {
 /// The state that all clones of a collector share.
 #[derive(Default)]
 pub(crate) struct CollectorState {
-    /// The lock is held for the whole of a collection.
+    /// When each image was first seen and last used. The lock is held for the whole of a
+    /// collection.
     records: Mutex<Records>,
     /// Whether a CRI client has ever removed an image. Each removal sets it again, which triggers the freeing of layers.
     has_removed: watch::Sender<bool>,
@@ -83,7 +87,8 @@ impl ImageCollector {
         }
     }
 
-    /// Removes all names of one image, unless it is in use or pinned. The component frees its layers later.
+    /// Removes all names of one image, unless it is in use or pinned. The background task frees its
+    /// layers later.
     pub async fn remove(&self, image: Image) -> Result<(), CollectionError> {
         if !self.pods.are_known() {
             return Err(CollectionError::PodsUnknown);
@@ -118,7 +123,7 @@ impl ImageCollector {
     /// Frees layers after each removal by a CRI client. Removals that arrive during one pass are handled together by the next.
     async fn free_removed(&self) {
         let mut has_removed = self.state.has_removed.subscribe();
-        // An image may have been removed before this component started or restarted.
+        // An image may have been removed before this task started or restarted.
         if *has_removed.borrow() {
             has_removed.mark_changed();
         }
@@ -136,7 +141,8 @@ impl ImageCollector {
 
     /// Returns the bytes freed, or `None` if the store is busy. Layers that are mounted stay.
     async fn free_layers(&self) -> Result<Option<u64>, CollectionError> {
-        let _round = busy();
+        // The supervisor reports a stall if this guard is held for too long.
+        let _stall_guard = busy();
         let _guard = self.state.records.lock().await;
         let usage = self.usage().await?;
         let store = self.images.clone();
@@ -145,11 +151,11 @@ impl ImageCollector {
 
     async fn collect_periodically(&self) {
         let node = &self.node;
-        // The first round waits for one period, because the node does not know its pods yet.
+        // The first collection waits for one period, because the node does not know its pods yet.
         let mut tick = tokio::time::interval_at(Instant::now() + PERIOD, PERIOD);
         loop {
             tick.tick().await;
-            let _round = busy();
+            let _stall_guard = busy();
             let store = self.images.clone();
             if let Err(error) = spawn_blocking(move || store.collect_leftovers()).await {
                 tracing::warn!(%error, "leftovers of image pulls not collected");

@@ -1,6 +1,7 @@
 //! Selects the images to delete when the image file system fills up. Pure.
 //!
-//! It never selects an image that is in use or pinned. Follows pkg/kubelet/images/image_gc_manager.go.
+//! It never selects an image that is in use, or one that is *pinned* because its archive is in the
+//! node's image directory. Follows pkg/kubelet/images/image_gc_manager.go.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,6 +23,7 @@ pub(super) struct ImageRecord {
     in_use: bool,
     /// When it was first seen. `None` if it was present at the first collection.
     first: Option<Timestamp>,
+    /// When it was last in use.
     used: Option<Timestamp>,
 }
 
@@ -91,17 +93,17 @@ impl Records {
             .retain(|id, _| found.iter().any(|image| image.id == *id));
         let one = |image: &Image| {
             let in_use = used(image);
-            let record = self.images.entry(image.id.clone()).or_insert((first, None));
+            let times = self.images.entry(image.id.clone()).or_insert((first, None));
             if in_use {
-                record.1 = Some(now);
+                times.1 = Some(now);
             }
             ImageRecord {
                 id: image.id.clone(),
                 size: image.size,
                 pinned: pinned.contains(&image.id),
                 in_use,
-                first: record.0,
-                used: record.1,
+                first: times.0,
+                used: times.1,
             }
         };
         found.iter().map(one).collect()
@@ -116,7 +118,7 @@ mod tests {
         Timestamp::from_second(1_800_000_000 + seconds).unwrap()
     }
 
-    fn seen(id: &str, first: Option<i64>, used: Option<i64>) -> ImageRecord {
+    fn record(id: &str, first: Option<i64>, used: Option<i64>) -> ImageRecord {
         ImageRecord {
             id: id.into(),
             size: 10,
@@ -140,42 +142,44 @@ mod tests {
     fn thresholds() {
         let images = || {
             (0..9)
-                .map(|n| seen(&n.to_string(), None, None))
+                .map(|n| record(&n.to_string(), None, None))
                 .collect::<Vec<_>>()
         };
-        for (free, taken) in [
+        // The disk has 1000 bytes, and nine images of 10 bytes each. Each row has the free bytes,
+        // and the number of images that are deleted.
+        for (free, deleted) in [
             (1000, None),
             (160, None),
-            (159, Some(5)), // whole percents, as upstream counts
+            (159, Some(5)), // Usage is rounded up to 85 %, as upstream.
             (150, Some(5)),
             (145, Some(6)),
             (0, Some(9)),
         ] {
-            assert_eq!(planned(free, images()).map(|i| i.len()), taken, "{free}");
+            assert_eq!(planned(free, images()).map(|i| i.len()), deleted, "{free}");
         }
     }
 
     #[test]
     fn the_least_recently_used_eligible_images_are_deleted_first() {
-        let mut pinned = seen("pinned", None, None);
+        let mut pinned = record("pinned", None, None);
         pinned.pinned = true;
-        let mut in_use = seen("in use", None, Some(999));
+        let mut in_use = record("in use", None, Some(999));
         in_use.in_use = true;
         let images = vec![
-            seen("used late", None, Some(900)),
-            seen("young", Some(900), None),
-            seen("came late", Some(500), None),
+            record("used late", None, Some(900)),
+            record("young", Some(900), None),
+            record("came late", Some(500), None),
             in_use,
-            seen("old", None, None),
+            record("old", None, None),
             pinned,
-            seen("used early", Some(100), Some(200)),
+            record("used early", Some(100), Some(200)),
         ];
         let everything = ["old", "came late", "used early", "used late"];
         assert_eq!(planned(0, images.clone()).unwrap(), everything);
         assert_eq!(
             planned(150, images).unwrap().len(),
             4,
-            "50 bytes are wanted and 40 are there"
+            "50 bytes must be freed, and only 40 are eligible"
         );
     }
 

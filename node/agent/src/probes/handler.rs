@@ -16,12 +16,12 @@ use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use url::{Position, Url};
 
-/// The bytes of output that are kept, as upstream.
+/// The most bytes of a command's output or a response's body that are kept, as upstream.
 pub(crate) const OUTPUT: usize = 10 * 1024;
 /// The timeout of a hook. A preStop hook is also bounded by the grace period, but a postStart hook has no other limit.
-const HOOK: Duration = Duration::from_secs(3600);
-const CONNECT: Duration = Duration::from_secs(30);
-const REDIRECTS: usize = 10;
+const HOOK_TIMEOUT: Duration = Duration::from_secs(3600);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_REDIRECTS: usize = 10;
 
 /// Why the action of a probe or a hook failed.
 #[derive(Debug, thiserror::Error)]
@@ -59,7 +59,7 @@ pub(crate) enum ActionError {
         host: String,
         source: http::uri::InvalidUri,
     },
-    #[error("stopped after {REDIRECTS} redirects")]
+    #[error("stopped after {MAX_REDIRECTS} redirects")]
     Redirects,
     #[error("context deadline exceeded (Client.Timeout exceeded while awaiting headers)")]
     HttpTimeout,
@@ -93,7 +93,7 @@ pub(crate) async fn run(
     if let Some(exec) = &hook.exec {
         let command = exec.command.clone().unwrap_or_default();
         let shown = command.join(" ");
-        let out = runtime.exec_sync(id, command, HOOK, OUTPUT).await?;
+        let out = runtime.exec_sync(id, command, HOOK_TIMEOUT, OUTPUT).await?;
         return match out.code {
             0 => Ok(()),
             code => Err(ActionError::Exit {
@@ -112,18 +112,24 @@ pub(crate) async fn run(
     }
     if let Some(get) = &hook.http_get {
         // A hook succeeds with any HTTP response, whatever its status code.
-        return http_get(container, ip, get, HOOK).await.map(drop);
+        return http_get(container, ip, get, HOOK_TIMEOUT).await.map(drop);
     }
     if let Some(tcp) = &hook.tcp_socket {
-        return connect(container, tcp.host.as_deref(), ip, &tcp.port, CONNECT)
-            .await
-            .map(drop);
+        return connect(
+            container,
+            tcp.host.as_deref(),
+            ip,
+            &tcp.port,
+            CONNECT_TIMEOUT,
+        )
+        .await
+        .map(drop);
     }
     Err(ActionError::EmptyHook)
 }
 
 /// An HTTP response: the status code, and the first `OUTPUT` bytes of the body.
-pub(crate) type Page = (u16, Vec<u8>);
+pub(crate) type StatusAndBody = (u16, Vec<u8>);
 
 /// Sends the GET request, and returns the final response. Redirects are followed as long as they stay on the same host.
 pub(crate) async fn http_get(
@@ -131,7 +137,7 @@ pub(crate) async fn http_get(
     ip: Option<IpAddr>,
     get: &HTTPGetAction,
     timeout: Duration,
-) -> Result<Page, ActionError> {
+) -> Result<StatusAndBody, ActionError> {
     let path = get.path.as_deref().unwrap_or_default();
     let path = path.strip_prefix('/').unwrap_or(path);
     let scheme = get.scheme.as_deref().unwrap_or("http");
@@ -139,11 +145,11 @@ pub(crate) async fn http_get(
     let first = Url::parse(&format!("{scheme}://{address}/{path}"))?;
     let exchange = async {
         let mut url = first.clone();
-        for _ in 0..REDIRECTS {
-            let (page, location) = get_once(&url, get).await?;
+        for _ in 0..MAX_REDIRECTS {
+            let (response, location) = get_once(&url, get).await?;
             match location.and_then(|location| url.join(&location).ok()) {
                 Some(next) if next.host() == first.host() => url = next,
-                _ => return Ok(page),
+                _ => return Ok(response),
             }
         }
         Err(ActionError::Redirects)
@@ -162,7 +168,8 @@ fn host_and_port(url: &Url) -> String {
     format!("{}:{port}", url.host_str().unwrap_or_default())
 }
 
-/// Builds the request's headers. The pod's own headers replace the defaults of the same name.
+/// Builds the request's headers. The pod's own headers replace the defaults of the same name, and
+/// an empty value removes the default.
 fn headers(url: &Url, get: &HTTPGetAction) -> Result<HeaderMap, http::Error> {
     let mut headers = HeaderMap::new();
     for own in get.http_headers.iter().flatten() {
@@ -187,7 +194,10 @@ fn headers(url: &Url, get: &HTTPGetAction) -> Result<HeaderMap, http::Error> {
 }
 
 /// Sends one request. Returns the response, and its `Location` if it is a redirect.
-async fn get_once(url: &Url, get: &HTTPGetAction) -> Result<(Page, Option<String>), ActionError> {
+async fn get_once(
+    url: &Url,
+    get: &HTTPGetAction,
+) -> Result<(StatusAndBody, Option<String>), ActionError> {
     let mut request = http::Request::get(&url[Position::BeforePath..Position::AfterQuery])
         .body(Full::default())?;
     *request.headers_mut() = headers(url, get)?;
@@ -217,7 +227,9 @@ async fn get_once(url: &Url, get: &HTTPGetAction) -> Result<(Page, Option<String
     client::exchange(stream, server_name, protocol, request, read).await
 }
 
-async fn read(response: http::Response<Incoming>) -> Result<(Page, Option<String>), ActionError> {
+async fn read(
+    response: http::Response<Incoming>,
+) -> Result<(StatusAndBody, Option<String>), ActionError> {
     let code = response.status().as_u16();
     let location = response
         .headers()

@@ -1,5 +1,6 @@
-//! Runs one actor for each pod that is bound to this node. The pods come from the API server's watch, and from the containers that the
-//! runtime already has.
+//! Runs one *actor* for each pod that is bound to this node. An actor is the task that runs a pod,
+//! like the kubelet's pod worker. The pods come from the API server's watch, and from the
+//! containers that the runtime already has.
 //!
 //! Pods are keyed by UID. A pod that the API server no longer has is stopped, and so is an *orphan*, which is known only from containers or
 //! files on this node. New pods are admitted one at a time, so that no two are given the same resources.
@@ -45,7 +46,8 @@ use crate::sources::static_pods::mirror::{self, Mirrors};
 /// The delay before an actor that panicked is restarted.
 const RESTART: Duration = Duration::from_secs(10);
 
-/// The inputs of the component. When it restarts, it recovers the pods from the runtime, as a new daemon does.
+/// The inputs of this supervised task. When it restarts, it recovers the pods from the runtime, as
+/// a new daemon does.
 #[derive(Clone)]
 pub(crate) struct PodSource {
     pub config: Arc<NodeConfig>,
@@ -55,9 +57,11 @@ pub(crate) struct PodSource {
     pub executors: Arc<Executors>,
     pub node: NodeHandles,
     pub nodes: Store<Node>,
-    /// The configured Node, replaced by the registered one. It is used until `nodes` has this node.
+    /// The Node that the configuration describes, or the API server's once it is registered. It is
+    /// used until `nodes` has this node.
     pub initial_node: watch::Receiver<Node>,
     pub registered: watch::Receiver<bool>,
+    /// The static pods that the manifests describe.
     pub statics: watch::Receiver<DesiredPods>,
     pub mirrors: watch::Sender<Mirrors>,
     pub network: OpenedNetwork,
@@ -88,6 +92,7 @@ impl PodSource {
 /// The running pod source: the actors, and what was found on the node that no actor has taken over yet.
 struct Bound {
     inputs: PodSource,
+    /// The channel to each pod's actor, by UID.
     actors: BTreeMap<String, watch::Sender<PodUpdate>>,
     /// The actors' tasks. Each yields its pod's UID, and whether the actor panicked.
     running: JoinSet<(String, bool)>,
@@ -98,14 +103,16 @@ struct Bound {
     /// The containers and sandboxes that the runtime had at start-up, by pod UID. A pod's actor takes its entries.
     containers: BTreeMap<String, Vec<Container>>,
     sandboxes: BTreeMap<String, Sandbox>,
-    /// The pods that left an IP address or directories behind, by UID. After a reboot, nothing else remains of a pod that finished or never
-    /// started.
+    /// The pods that left an IP address or directories behind, by UID. After a reboot, nothing else
+    /// remains of a pod that finished or never started. The value is the pod's name if it has a
+    /// *marker*, the symlink that the node keeps for each of its pods.
     leftovers: BTreeMap<String, Option<marker::Name>>,
 }
 
 impl Bound {
     async fn open(inputs: PodSource) -> Result<Self, RuntimeError> {
-        let _round = busy();
+        // The supervisor reports a stall if this guard is held for too long.
+        let _stall_guard = busy();
         inputs.mirrors.send_replace(None);
         let mut containers: BTreeMap<String, Vec<Container>> = BTreeMap::new();
         for container in inputs.runtime.list().await? {
@@ -121,18 +128,21 @@ impl Bound {
             .into_iter()
             .map(|sandbox| (sandbox.spec.pod_uid.clone(), sandbox))
             .collect();
-        let addressed = caravel_network::ipam::holders(&inputs.config.network().address_dir());
+        let with_address = caravel_network::ipam::holders(&inputs.config.network().address_dir());
         let marked = marker::all(&inputs.config.data_dir).into_iter();
-        // After a restart of this component, a pod may remain only in the pod table.
-        let shown = inputs
+        // After a restart of this task, a pod may remain only in the node's in-memory pod table.
+        let in_table = inputs
             .node
             .pods
             .list()
             .into_iter()
             .map(|view| view.uid.clone());
-        let leftovers = (addressed.into_iter().chain(shown).map(|uid| (uid, None)))
-            .chain(marked.map(|(uid, name)| (uid, Some(name))))
-            .collect();
+        let leftovers = (with_address
+            .into_iter()
+            .chain(in_table)
+            .map(|uid| (uid, None)))
+        .chain(marked.map(|(uid, name)| (uid, Some(name))))
+        .collect();
         Ok(Self {
             leftovers,
             inputs,
@@ -164,8 +174,8 @@ impl Bound {
             let mut listed = BTreeMap::new();
             loop {
                 tokio::select! {
-                    Some(ended) = self.running.join_next() => {
-                        self.ended(ended).await;
+                    Some(exit) = self.running.join_next() => {
+                        self.actor_exited(exit).await;
                         Box::pin(self.follow_statics()).await;
                     }
                     Ok(()) = self.inputs.statics.changed() => Box::pin(self.follow_statics()).await,
@@ -188,8 +198,8 @@ impl Bound {
     }
 
     /// Handles the exit of an actor, and restarts it if it panicked.
-    async fn ended(&mut self, ended: Result<(String, bool), JoinError>) {
-        let Ok((uid, panicked)) = ended else { return };
+    async fn actor_exited(&mut self, exit: Result<(String, bool), JoinError>) {
+        let Ok((uid, panicked)) = exit else { return };
         let actor = self.actors.remove(&uid);
         self.refused.remove(&uid);
         if let Some(actor) = actor.filter(|_| panicked) {
@@ -228,7 +238,7 @@ impl Bound {
     }
 
     async fn apply(&mut self, pod: Pod) {
-        let _round = busy();
+        let _stall_guard = busy();
         let Some(uid) = pod.metadata.uid.clone() else {
             return;
         };
@@ -240,7 +250,7 @@ impl Bound {
             None => {
                 let update = self.recover_allocation(&uid, Arc::new(pod));
                 let refused = self.refusal(&uid, &update.pod).await;
-                self.begin(uid, update, refused);
+                self.start_actor(uid, update, refused);
             }
         }
     }
@@ -274,7 +284,7 @@ impl Bound {
         let others: Vec<Arc<Pod>> = self
             .actors
             .iter()
-            .filter_map(|(uid, a)| self.counts(uid, a))
+            .filter_map(|(uid, actor)| self.pod_using_resources(uid, actor))
             .collect();
         let others: Vec<&Pod> = others.iter().map(AsRef::as_ref).collect();
         let name = &self.inputs.config.name;
@@ -299,20 +309,21 @@ impl Bound {
     }
 
     /// Returns the pod if it still counts against the node's resources.
-    fn counts(&self, uid: &str, actor: &watch::Sender<PodUpdate>) -> Option<Arc<Pod>> {
+    fn pod_using_resources(&self, uid: &str, actor: &watch::Sender<PodUpdate>) -> Option<Arc<Pod>> {
         let update = actor.borrow();
         let seen = self.inputs.node.pods.by_uid(uid);
-        let ended = is_terminal(&update.pod) || seen.is_some_and(|view| is_terminal(&view.pod));
-        (!update.gone && !ended && !self.refused.contains(uid)).then(|| update.pod.clone())
+        let has_terminated =
+            is_terminal(&update.pod) || seen.is_some_and(|view| is_terminal(&view.pod));
+        (!update.gone && !has_terminated && !self.refused.contains(uid)).then(|| update.pod.clone())
     }
 
     /// Starts the pod's actor.
-    fn begin(&mut self, uid: String, update: PodUpdate, refused: Option<Refusal>) {
+    fn start_actor(&mut self, uid: String, update: PodUpdate, refused: Option<Refusal>) {
         if refused.is_some() {
             self.refused.insert(uid.clone());
         }
         self.leftovers.remove(&uid);
-        let taken = InitialState {
+        let initial = InitialState {
             found: self.containers.remove(&uid).unwrap_or_default(),
             sandbox: self.sandboxes.remove(&uid),
             refused,
@@ -321,7 +332,7 @@ impl Bound {
             self.inputs.executors.clone(),
             self.inputs.node.clone(),
             &update,
-            taken,
+            initial,
         );
         actor.show_if_running();
         let (sender, receiver) = watch::channel(update);
@@ -339,7 +350,7 @@ impl Bound {
 
     /// Restarts an actor that panicked. Without one, the pod would ignore deletion, eviction and shutdown.
     async fn restart(&mut self, uid: String, update: PodUpdate) {
-        let _round = busy();
+        let _stall_guard = busy();
         let runtime = &self.inputs.runtime;
         let (Ok(mut containers), Ok(sandboxes)) = (runtime.list().await, runtime.sandboxes().await)
         else {
@@ -361,7 +372,7 @@ impl Bound {
         self.sandboxes
             .extend(own.map(|sandbox| (uid.clone(), sandbox)));
         let refused = self.refusal(&uid, &update.pod).await;
-        self.begin(uid, update, refused);
+        self.start_actor(uid, update, refused);
     }
 
     /// Handles a complete list. It marks the missing pods as deleted, which frees their resources, applies the others oldest first, and
@@ -389,7 +400,8 @@ impl Bound {
         for pod in pods {
             self.apply(pod).await;
         }
-        // Only an API server can confirm that a pod is gone. The offline cache cannot.
+        // Only an API server can confirm that a pod was deleted. While the node is offline, the
+        // list comes from a local cache, which may be outdated.
         self.end_orphans(|uid| !is_static(uid) && !is_offline);
         self.follow_statics().await;
         self.inputs.node.pods.mark_known();
@@ -437,7 +449,7 @@ impl Bound {
                 spec: Some(Default::default()),
                 status: None,
             };
-            self.begin(uid, PodUpdate::new(Arc::new(pod), true), None);
+            self.start_actor(uid, PodUpdate::new(Arc::new(pod), true), None);
         }
     }
 }

@@ -20,7 +20,9 @@ use crate::pod::steps::status_writer::MIRROR;
 
 const SOURCE: &str = "kubernetes.io/config.source";
 const HASH: &str = "kubernetes.io/config.hash";
-/// The first digit of a UID encodes the pod's source, which the runtime does not record.
+/// The first digit of a static pod's UID says whether it came from the URL or from a file. After a
+/// restart, the daemon needs to know that for pods that it finds in the runtime, which does not
+/// record it.
 const OF_URL: char = 'e';
 const OF_FILE: char = 'f';
 /// The fields of a pod's spec that name API objects. Static pods may not use them.
@@ -30,8 +32,9 @@ const REFERENCES: [&str; 4] = [
     "serviceAccount",
     "serviceAccountName",
 ];
-/// The fields that hold one of several sources, each with the members that need no API object. Any other member is refused, so that a
-/// new kind of source is too.
+/// The fields of a spec that choose between several kinds of source, each with the space-separated
+/// keys that need no API object. Any other key is refused, so a kind of source that Kubernetes adds
+/// later is refused too.
 const SOURCES: [(&str, &str); 4] = [
     (
         "volumes",
@@ -90,7 +93,7 @@ fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, InvalidPod> {
     if let Some(field) = REFERENCES
         .into_iter()
         .find(is_set)
-        .or_else(|| foreign_source(&spec, None))
+        .or_else(|| source_needing_api(&spec, None))
     {
         return Err(InvalidPod::Reference(field.to_owned()));
     }
@@ -120,16 +123,19 @@ fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, InvalidPod> {
     Ok(pod)
 }
 
-/// The first source in `value` that may need an API object. `allowed` lists the members that `value` itself may have.
-fn foreign_source<'a>(value: &'a Value, allowed: Option<&str>) -> Option<&'a str> {
+/// Searches `value` recursively, and returns the first key that names a source which may need an
+/// API object. `allowed` lists the keys that `value` itself may have, if they are restricted.
+fn source_needing_api<'a>(value: &'a Value, allowed: Option<&str>) -> Option<&'a str> {
     match value {
-        Value::Array(items) => items.iter().find_map(|item| foreign_source(item, allowed)),
+        Value::Array(items) => items
+            .iter()
+            .find_map(|item| source_needing_api(item, allowed)),
         Value::Object(members) => members.iter().find_map(|(name, member)| {
             if allowed.is_some_and(|allowed| allowed.split(' ').all(|field| field != name)) {
                 return Some(name.as_str());
             }
             let inner = SOURCES.iter().find(|(field, _)| field == name);
-            foreign_source(member, inner.map(|(_, allowed)| *allowed))
+            source_needing_api(member, inner.map(|(_, allowed)| *allowed))
         }),
         _ => None,
     }
@@ -141,7 +147,7 @@ mod tests {
     use caravel_node_state::pods::is_static;
     use serde_json::json;
 
-    fn made(container: Value, node: &str) -> Result<Pod, InvalidPod> {
+    fn static_pod(container: Value, node: &str) -> Result<Pod, InvalidPod> {
         let pod = json!({"metadata": {"name": "web"}, "spec": {"nodeSelector": {"secret": "yes"}, "containers": [container]}});
         for_node(serde_json::from_value(pod).unwrap(), node, "file")
     }
@@ -149,7 +155,7 @@ mod tests {
     #[test]
     fn the_uid_follows_the_manifest_and_the_node() {
         let uid = |image, node| {
-            made(json!({"name": "c", "image": image}), node)
+            static_pod(json!({"name": "c", "image": image}), node)
                 .unwrap()
                 .metadata
                 .uid
@@ -162,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_url_protects_only_its_own_pods() {
+    fn a_pod_counts_as_removed_only_once_its_own_source_was_read() {
         let wanted = DesiredPods {
             has_files: true,
             ..DesiredPods::default()
@@ -175,8 +181,8 @@ mod tests {
     }
 
     #[test]
-    fn objects_of_the_api_are_refused_by_name() {
-        let refusal = made(
+    fn the_error_names_the_field_that_refers_to_an_api_object() {
+        let refusal = static_pod(
             json!({"name": "c", "envFrom": [{"configMapRef": {"name": "m"}}]}),
             "n",
         );

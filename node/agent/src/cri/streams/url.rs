@@ -28,10 +28,11 @@ use tonic::Status;
 const MAX_STREAMS: usize = 128;
 /// How long an unused URL is valid, as in containerd.
 const LIFETIME: Duration = Duration::from_secs(60);
-/// The limit on connections to one URL's port that have not sent a request yet. Any local user can open them, so a further connection
-/// closes the oldest. `HEADERS` is the time that each has to send its request.
+/// The limit on connections to one URL's port that have not sent a request yet. Any local user can
+/// open them, so a further connection closes the oldest.
 const MAX_WAITING: usize = 16;
-const HEADERS: Duration = Duration::from_secs(30);
+/// How long a connection may take to send its request.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct Urls {
     permits: Arc<Semaphore>,
@@ -77,7 +78,8 @@ impl Urls {
 
 fn listen() -> io::Result<TcpListener> {
     let socket = TcpSocket::new_v4()?;
-    // With `route_localnet`, which network plugins set, pods and neighbours can send to 127.0.0.1 (CVE-2020-8558).
+    // Network plugins set the sysctl `route_localnet`, with which pods and other hosts on the LAN
+    // can send to 127.0.0.1 (CVE-2020-8558). Binding to the loopback device keeps them out.
     socket.bind_device(Some(b"lo"))?;
     socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
     socket.listen(16)
@@ -105,7 +107,7 @@ async fn serve_once(
     });
     let mut http = hyper::server::conn::http1::Builder::new();
     http.timer(TokioTimer::new())
-        .header_read_timeout(HEADERS)
+        .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(16 << 10);
     let mut connections = FuturesUnordered::new();
     let mut by_age = VecDeque::new();
@@ -134,7 +136,7 @@ async fn serve_once(
     }
     drop(listener);
     // Keep polling the connections until the response has been written.
-    let _ = tokio::time::timeout(HEADERS, connections.count()).await;
+    let _ = tokio::time::timeout(HEADER_TIMEOUT, connections.count()).await;
 }
 
 #[cfg(test)]
@@ -171,7 +173,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_oldest_idle_connection_to_a_streaming_url_makes_way() {
+    async fn the_oldest_idle_connection_is_closed_at_the_limit() {
         let urls = Urls::default();
         let url = offer(&urls).unwrap().url;
         let (address, path) = url.trim_start_matches("http://").split_once('/').unwrap();

@@ -16,8 +16,9 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 const PERIOD: Duration = Duration::from_secs(10);
-const RESPONDS_WITHIN: Duration = Duration::from_secs(5);
-/// Keeps the annotation small. The scheduler treats further directories as unknown.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most directories that are published, to keep the annotation small. The scheduler treats the
+/// free space of further directories as unknown.
 const MAX_DIRECTORIES: usize = 64;
 
 #[derive(Clone)]
@@ -33,12 +34,15 @@ impl FreeSpace {
     pub async fn run(self) -> Infallible {
         let mut published = Disks::new();
         loop {
-            let round = caravel_supervisor::busy();
+            // The supervisor reports a stall if this guard is held for too long.
+            let stall_guard = caravel_supervisor::busy();
             let all = self.classes.state();
-            let own = all.iter().filter(|class| class.provisioner == LOCAL_PATH);
-            let paths = own.filter_map(|class| Some(local_path_parameters(class).ok()?.node_path));
+            let local_classes = all.iter().filter(|class| class.provisioner == LOCAL_PATH);
+            let paths = local_classes
+                .filter_map(|class| Some(local_path_parameters(class).ok()?.node_path));
+            // The empty path stands for the default location, in the node's data directory.
             let paths = BTreeSet::from_iter(paths.chain([String::new()]));
-            let each = paths.into_iter().take(MAX_DIRECTORIES).map(|path| {
+            let measurements = paths.into_iter().take(MAX_DIRECTORIES).map(|path| {
                 let last = published.get(&path).copied().flatten();
                 let this = &self;
                 async move {
@@ -46,15 +50,20 @@ impl FreeSpace {
                     (path, now.map(|now| smoothed(last, now)))
                 }
             });
-            published = Disks::from_iter(futures::future::join_all(each).await);
+            published = Disks::from_iter(futures::future::join_all(measurements).await);
             self.annotations
                 .set(FREE_SPACE, serde_json::to_string(&published).ok());
-            drop(round);
+            drop(stall_guard);
             let _ = timeout(PERIOD, self.classes_changed.notified()).await;
         }
     }
 
-    /// Measures the disk of one directory. Returns `None` if the directory is missing, read-only or does not respond.
+    /// Measures the disk of one directory. Returns `None` if the directory is missing, read-only or
+    /// does not respond. `is_new` means that there is no earlier measurement, in which case
+    /// unfinished deletions of volumes are resumed too.
+    ///
+    /// `detached` runs each file system call on its own thread, so that a hung disk blocks nothing
+    /// else.
     async fn measure(&self, node_path: &str, is_new: bool) -> Option<Disk> {
         let parent = match node_path {
             "" => self.data_dir.clone(),
@@ -62,18 +71,20 @@ impl FreeSpace {
         };
         let root = parent.join(local_path::DIRECTORY);
         if is_new && !node_path.is_empty() {
-            let own = root.clone();
+            let directory = root.clone();
             drop(detached(Operation::Purge, &root, move || {
-                resume_purge(&own)
+                resume_purge(&directory)
             }));
         }
-        // The disk may be mounted at the volumes' root or at its parent.
-        let own = root.clone();
+        // If the directory of the volumes does not exist yet, measure its parent.
+        let directory = root.clone();
         let machine = self.machine.clone();
         let measured = detached(Operation::FreeSpace, &root, move || {
-            machine.space(&own).or_else(|_| machine.space(&parent))
+            machine
+                .space(&directory)
+                .or_else(|_| machine.space(&parent))
         });
-        let space = timeout(RESPONDS_WITHIN, measured).await.ok()??.ok()?;
+        let space = timeout(MEASURE_TIMEOUT, measured).await.ok()??.ok()?;
         (!space.read_only).then_some(Disk {
             device: space.device,
             capacity: space.bytes.total,

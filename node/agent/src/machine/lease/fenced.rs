@@ -1,7 +1,12 @@
-//! Renews the Lease on a node with fenced pods, which may run only while the node keeps renewing (ADR 90).
+//! Renews the Lease on a node with fenced pods. A *fenced* pod has opted in to run only while its
+//! node keeps renewing its Lease. The *ledger* has each such pod's deadline, at which the pod is
+//! killed (ADR 90).
 //!
 //! The renewal lists the fenced pods in an annotation of the Lease, and extends their deadlines if it succeeds. It is conditional on the
 //! Lease's resource version, so that a delayed request cannot bring back an older list.
+//!
+//! If the node stays silent for too long, the control plane's leader *revokes* the listed pods: it
+//! records them in another annotation, and deletes them so that they can run elsewhere.
 
 use std::time::Duration;
 
@@ -23,6 +28,7 @@ pub(super) struct FencedRenewal<'a> {
     pub api: &'a Api,
     pub node: &'a str,
     pub ledger: &'a Ledger,
+    /// The timeout of the machine's watchdog device, or zero if it has none.
     pub watchdog: Duration,
     /// The timeout of each request.
     pub timeout: Duration,
@@ -56,6 +62,8 @@ impl FencedRenewal<'_> {
     async fn renew_at(&self, version: &str) -> kube::Result<Lease> {
         let renewal = self.ledger.begin(self.watchdog);
         let now = time::now_micro();
+        // This promises the leader that the pods will have stopped `seconds` after this renewal,
+        // unless another one follows.
         let coverage = Coverage {
             pods: renewal.listed.clone(),
             seconds: renewal.seconds,
@@ -84,13 +92,13 @@ impl FencedRenewal<'_> {
         Ok(lease)
     }
 
-    /// Reads each unconfirmed pod from the API server and passes it to the ledger. Pods that are not read in time wait for the next
-    /// renewal.
+    /// Reads each pod from the API server, so that the ledger can confirm that it still belongs to
+    /// this node before it starts. Pods that are not read in time wait for the next renewal.
     async fn confirm(&self, renewal: &Renewal, pods: Vec<(String, ObjectName)>) {
         let reads = futures::stream::iter(pods).for_each_concurrent(READS_AT_ONCE, |(uid, name)| async move {
             let pod = match self.api.namespaced::<Pod>(&name.namespace).get_opt(&name.name).await {
                 Ok(pod) => pod,
-                // A node may read only its own pods.
+                // A node may read only its own pods, so 403 means that it no longer has this one.
                 Err(error) if code(&error) == Some(403) => None,
                 Err(error) => return tracing::warn!(pod = %name, %error, "fenced pod not read"),
             };

@@ -79,22 +79,24 @@ mod tests {
     }
 
     #[test]
-    fn only_an_outage_falls_back_on_the_last_objects() {
+    fn the_remembered_objects_are_used_only_during_an_outage() {
         let environments = Environments::default();
-        for (story, uid, fetched, expected) in [
+        // The cases run in order. Each has the pod's UID, the result of the fetch, and the number
+        // of Secrets that are returned, or `None` for an error.
+        for (case, uid, fetched, expected) in [
             ("nothing is known yet", "u", failure(None), None),
             ("the first start", "u", secrets(&["a"]), Some(1)),
             ("no server", "u", failure(None), Some(1)),
             ("no quorum", "u", failure(Some(503)), Some(1)),
             ("a busy server", "u", failure(Some(429)), Some(1)),
-            ("a refusal", "u", failure(Some(403)), None),
+            ("access is denied", "u", failure(Some(403)), None),
             ("another pod", "v", failure(None), None),
             ("the Secret was deleted", "u", secrets(&[]), Some(0)),
-            ("and stays deleted", "u", failure(None), Some(0)),
+            ("an outage after the deletion", "u", failure(None), Some(0)),
         ] {
             let resolved = environments.resolve(uid, "main", fetched);
             let count = resolved.ok().map(|objects| objects.secrets.len());
-            assert_eq!(count, expected, "{story}");
+            assert_eq!(count, expected, "{case}");
         }
         environments.forget("u");
         assert!(!environments.has("u", "main"));

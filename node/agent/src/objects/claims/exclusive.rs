@@ -23,14 +23,16 @@ pub(crate) enum ExclusiveError {
     InUse(String),
 }
 
-/// The exclusive claims that pods were allowed to set up, as the pod's UID and the claim's name. A pod that has started a container
-/// holds its claims even without an entry, so nothing is lost when the daemon restarts.
+/// The `ReadWriteOncePod` claims that are taken, each as the pod's UID and the claim's name. This
+/// set is only in memory. That is safe across a restart of the daemon, because a pod that has
+/// started a container counts as holding its claims even without an entry.
 #[derive(Default)]
 pub(crate) struct ExclusiveClaims(Mutex<BTreeSet<(String, String)>>);
 
 impl ExclusiveClaims {
-    /// Takes all of the pod's exclusive claims until it is cleaned up, or none. `pods` lists the node's pods; it returns `None`
-    /// while those from before the daemon's start are not known.
+    /// Takes all of the pod's `ReadWriteOncePod` claims, or fails and takes none. The pod holds
+    /// them until it is cleaned up. `pods` lists the node's pods, and returns `None` while a
+    /// restarted daemon is still recovering them.
     pub fn take(
         &self,
         pod: &Pod,
@@ -105,7 +107,8 @@ mod tests {
         }
     }
 
-    fn takes(all: &ExclusiveClaims, mode: &str, who: &PodView, pods: &[&PodView]) -> bool {
+    /// Whether `pod` can take the claim `data` with this access mode, on a node that has `pods`.
+    fn try_take(exclusive: &ExclusiveClaims, mode: &str, pod: &PodView, pods: &[&PodView]) -> bool {
         let claim = Arc::new(from_value(json!({"spec": {"accessModes": [mode]}})).unwrap());
         let claims = BTreeMap::from([(
             "data".into(),
@@ -115,20 +118,22 @@ mod tests {
             },
         )]);
         let pods = pods.iter().map(|view| Arc::new((*view).clone()));
-        all.take(&who.pod, &claims, || Some(pods.collect())).is_ok()
+        exclusive
+            .take(&pod.pod, &claims, || Some(pods.collect()))
+            .is_ok()
     }
 
     #[test]
     fn the_second_pod_waits_until_the_first_is_cleaned_up() {
         let all = ExclusiveClaims::default();
         let (mut first, second, other) = (view("1", "a"), view("2", "a"), view("3", "b"));
-        assert!(takes(&all, MODE, &first, &[&first, &second]));
-        assert!(!takes(&all, MODE, &second, &[&first, &second]));
-        assert!(takes(&all, MODE, &first, &[&first, &second]));
-        assert!(takes(&all, MODE, &other, &[&first, &second, &other]));
-        assert!(takes(&all, "ReadWriteOnce", &second, &[&first, &second]));
+        assert!(try_take(&all, MODE, &first, &[&first, &second]));
+        assert!(!try_take(&all, MODE, &second, &[&first, &second]));
+        assert!(try_take(&all, MODE, &first, &[&first, &second]));
+        assert!(try_take(&all, MODE, &other, &[&first, &second, &other]));
+        assert!(try_take(&all, "ReadWriteOnce", &second, &[&first, &second]));
         first.cleaned = true;
-        assert!(takes(&all, MODE, &second, &[&first, &second]));
+        assert!(try_take(&all, MODE, &second, &[&first, &second]));
     }
 
     #[test]
@@ -136,8 +141,8 @@ mod tests {
         let all = ExclusiveClaims::default();
         let (mut first, second) = (view("1", "a"), view("2", "a"));
         first.containers.insert("c".into(), Default::default());
-        assert!(!takes(&all, MODE, &second, &[&first, &second]));
-        assert!(takes(&all, MODE, &first, &[&first, &second]));
+        assert!(!try_take(&all, MODE, &second, &[&first, &second]));
+        assert!(try_take(&all, MODE, &first, &[&first, &second]));
     }
 
     #[test]
@@ -147,7 +152,7 @@ mod tests {
         first.containers.insert("c".into(), Default::default());
         let spec = Arc::make_mut(&mut first.pod).spec.as_mut().unwrap();
         spec.containers[0].volume_mounts = None;
-        assert!(takes(&all, MODE, &second, &[&first, &second]));
-        assert!(!takes(&all, MODE, &first, &[&first, &second]));
+        assert!(try_take(&all, MODE, &second, &[&first, &second]));
+        assert!(!try_take(&all, MODE, &first, &[&first, &second]));
     }
 }

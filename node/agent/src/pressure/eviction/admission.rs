@@ -1,7 +1,9 @@
 //! Rejects new pods while the node is under pressure. Pure; follows `Admit` of `pkg/kubelet/eviction`.
 //!
-//! The pressure taints do not keep out DaemonSet pods or pods that set `spec.nodeName`. Without this check, each replacement would be the
-//! next pod to be evicted, and eviction would never reach the pod that causes the pressure.
+//! The pressure taints do not keep out DaemonSet pods or pods that set `spec.nodeName`. Without
+//! this check, an evicted pod of that kind would be replaced on this node at once. The replacement
+//! would be the next pod to be evicted, and eviction would never reach the pod that causes the
+//! pressure.
 
 use caravel_node_state::health::Pressures;
 use caravel_node_state::pods::is_static;
@@ -22,9 +24,9 @@ pub(crate) fn refusal(pod: &Pod, pressures: Pressures) -> Option<Refusal> {
         effect: "NoSchedule".into(),
         ..Taint::default()
     };
-    let bears_memory_pressure = qos::class(spec) != "BestEffort"
+    let tolerates_memory_pressure = qos::class(spec) != "BestEffort"
         || is_tolerated(&taint, spec.tolerations.as_deref().unwrap_or_default());
-    if !pressures.disk && !pressures.pids && (!pressures.memory || bears_memory_pressure) {
+    if !pressures.disk && !pressures.pids && (!pressures.memory || tolerates_memory_pressure) {
         return None;
     }
     let conditions = [

@@ -1,4 +1,5 @@
-//! Compares what is available with the thresholds over time. Pure; follows `synchronize` of `pkg/kubelet/eviction`.
+//! Compares the node's available resources with the eviction thresholds over time. Pure; follows
+//! `synchronize` of `pkg/kubelet/eviction`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,14 +9,16 @@ use tokio::time::Instant;
 
 use crate::config::eviction::{EvictionPolicy, Signal};
 
+/// One measurement of a signal's resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Level {
     pub available: i64,
     pub capacity: i64,
 }
 
-/// The measurements of all signals. A signal that cannot be read is absent, and causes no pressure. A signal with several levels meets a
-/// threshold if any of them does.
+/// The measurements of all signals. A signal that cannot be read is absent, and causes no pressure.
+/// Memory can be measured twice, for the machine and for the cgroup of all pods. A threshold is met
+/// if either level meets it.
 pub(super) type Levels = Vec<(Signal, Level)>;
 
 /// A threshold that has been met for its whole grace period, so that a pod must be evicted.
@@ -107,7 +110,7 @@ mod tests {
     #[test]
     fn default_thresholds() {
         const GIB: i64 = 1 << 30;
-        for (signal, available, capacity, short) in [
+        for (signal, available, capacity, evicts) in [
             (Signal::Memory, (100 << 20) - 1, GIB, true),
             (Signal::Memory, 100 << 20, GIB, false),
             (Signal::NodeFs, 7 * GIB, 80 * GIB, true),
@@ -122,7 +125,7 @@ mod tests {
             let levels = levels(signal, available, capacity);
             let due =
                 History::default().observe(&EvictionPolicy::default(), &levels, Instant::now());
-            assert_eq!(!due.is_empty(), short, "{levels:?}");
+            assert_eq!(!due.is_empty(), evicts, "{levels:?}");
         }
     }
 
@@ -132,6 +135,8 @@ mod tests {
             hard: [(Signal::Memory, Amount::Percent(10.0, i64::MAX))].into(),
             ..EvictionPolicy::default()
         };
+        // The machine has a capacity of 1000, and the cgroup of all pods one of 500. Each row has
+        // their available amounts, and the threshold that is met.
         for (machine, pods, expected) in [(90, 60, Some(100)), (200, 40, Some(50)), (200, 60, None)]
         {
             let mut both = levels(Signal::Memory, machine, 1000);
@@ -153,6 +158,8 @@ mod tests {
         };
         let (mut history, start) = (History::default(), Instant::now());
         let (hard, soft) = (Some(false), Some(true));
+        // Each step has the time in seconds, the available amount, the kind of threshold that calls
+        // for an eviction, and whether DiskPressure is set.
         for (at, available, expected, condition) in [
             (0, 52, None, false),
             (10, 40, None, true),

@@ -35,7 +35,9 @@ mod tests {
 
     #[test]
     fn eviction_order() {
-        let of_manifest = "0123456789abcdef0123456789abcdef";
+        let static_uid = "0123456789abcdef0123456789abcdef";
+        // A pod is `(UID, priority, used, requested)`. The expected value is the pod that is
+        // evicted.
         for (pods, expected) in [
             (
                 vec![("within", 0, 90, 100), ("above", 5, 2, 1)],
@@ -49,7 +51,7 @@ mod tests {
             (
                 vec![
                     ("critical", CRITICAL, 9, 0),
-                    (of_manifest, 0, 9, 0),
+                    (static_uid, 0, 9, 0),
                     ("idle", 0, 0, 0),
                 ],
                 None,
@@ -62,7 +64,7 @@ mod tests {
                 requested,
             };
             let chosen = first(pods.into_iter().map(candidate).collect());
-            assert_eq!(chosen.map(|one| one.uid).as_deref(), expected);
+            assert_eq!(chosen.map(|candidate| candidate.uid).as_deref(), expected);
         }
     }
 }

@@ -1,4 +1,6 @@
-//! Decides which pods of the offline cache may run. The cache can be seconds out of date, so the node's own records must agree with it.
+//! Decides which pods may run while the node is offline. The *offline cache* is a local, read-only
+//! copy of API objects, which lets a node run its pods without an API server. The cache can be
+//! seconds out of date, so a pod runs only if the node's own records agree with it.
 //!
 //! Any other pod is left as it is, neither started nor cleaned up, until a server is reachable.
 
@@ -12,16 +14,20 @@ use super::Bound;
 /// What the node's disk records about a pod.
 #[derive(Clone, Copy, Debug)]
 struct Records {
-    /// The marker is removed when the pod has been deleted.
+    /// Whether the pod still has its *marker*, a symlink that is removed once the pod has been
+    /// deleted.
     has_marker: bool,
-    /// The container records are removed once the API has the pod's final status.
+    /// Whether the runtime has records of its containers. They are removed once the API has the
+    /// pod's final status.
     has_containers: bool,
+    /// The IP address that is allocated to the pod.
     address: Option<IpAddr>,
 }
 
 impl Bound {
     pub(super) fn may_resume(&self, pod: &Pod) -> bool {
         let uid = pod.metadata.uid();
+        // The pod is already running.
         if self.actors.contains_key(uid) {
             return true;
         }

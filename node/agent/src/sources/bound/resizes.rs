@@ -1,5 +1,8 @@
-//! Admits in-place resizes one at a time, like new pods. An actor's pod always has the resources that the node has allocated to it, and a
-//! resize that does not fit waits here. Follows pkg/kubelet/allocation.
+//! Admits in-place resizes one at a time, like new pods. Follows pkg/kubelet/allocation.
+//!
+//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. It always gets the pod
+//! with the resources that the node has allocated, which may differ from the spec in the API. A
+//! resize that does not fit waits here.
 
 use std::sync::Arc;
 
@@ -22,7 +25,7 @@ impl Bound {
         current: &PodUpdate,
     ) -> PodUpdate {
         let pending = (differs(&current.pod, &desired) && !self.refused.contains(uid))
-            .then(|| self.obstacle(uid, &desired, &current.pod))
+            .then(|| self.why_pending(uid, &desired, &current.pod))
             .flatten();
         if let Some(pending) = pending.as_ref().filter(|new| {
             current
@@ -88,9 +91,10 @@ impl Bound {
     }
 
     /// Why the resize from `old` to `new` does not fit beside the other pods, or `None` if it does.
-    fn obstacle(&self, uid: &str, new: &Pod, old: &Pod) -> Option<Pending> {
+    fn why_pending(&self, uid: &str, new: &Pod, old: &Pod) -> Option<Pending> {
         let others = self.actors.iter().filter(|(other, _)| *other != uid);
-        let others = Vec::from_iter(others.filter_map(|(uid, actor)| self.counts(uid, actor)));
+        let others =
+            Vec::from_iter(others.filter_map(|(uid, actor)| self.pod_using_resources(uid, actor)));
         let others: Vec<&Pod> = others.iter().map(AsRef::as_ref).collect();
 
         admission::admit_resize(new, old, &self.node(), &others).err()
@@ -101,6 +105,7 @@ fn differs(a: &Pod, b: &Pod) -> bool {
     (a.spec.as_ref().zip(b.spec.as_ref())).is_some_and(|(a, b)| is_resized(a, b))
 }
 
+/// Returns a copy of `pod` with the resources of `other`.
 fn with_resources_of(pod: &Pod, other: &Pod) -> Pod {
     let mut pod = pod.clone();
     if let Some((spec, other)) = pod.spec.as_mut().zip(other.spec.as_ref()) {

@@ -1,7 +1,9 @@
-//! Runs static pods while the node is standalone, which lasts until an API server has registered it. Their actors then continue, so no
-//! container restarts.
+//! Runs static pods while the node is *standalone*: it has started without an API server, and none
+//! has registered it yet. After registration, the same *actors* (the tasks that run the pods)
+//! continue, so no container restarts.
 //!
-//! This never touches a pod from the API, and rejects no pod permanently: one that cannot start yet waits for a server.
+//! This code never touches a pod from the API, and rejects no pod permanently. A pod that cannot
+//! start yet waits for a server.
 
 use std::sync::Arc;
 
@@ -54,7 +56,7 @@ impl Bound {
         while self.inputs.connectivity.is_standalone() {
             for (uid, pod) in self.end_removed_statics().pods {
                 if !self.actors.contains_key(&uid)
-                    && !self.has_ending(&pod)
+                    && !self.has_terminating_predecessor(&pod)
                     && let Err(reason) = self.start_standalone(&pod, saved).await
                 {
                     tracing::info!(
@@ -66,7 +68,7 @@ impl Bound {
             }
             tokio::select! {
                 () = self.inputs.connectivity.until_standalone_ends() => {}
-                Some(ended) = self.running.join_next() => self.ended(ended).await,
+                Some(exit) = self.running.join_next() => self.actor_exited(exit).await,
                 Ok(()) = self.inputs.statics.changed() => {}
                 Ok(()) = network.changed() => {}
             }
@@ -83,6 +85,8 @@ impl Bound {
             .spec
             .as_ref()
             .and_then(|spec| spec.restart_policy.as_deref());
+        // The pod has been on this node before, but the runtime no longer has its containers, so it
+        // may have run to completion.
         if policy != Some("Always")
             && self.leftovers.contains_key(uid)
             && !self.containers.contains_key(uid)
@@ -102,7 +106,7 @@ impl Bound {
         if let Some(refusal) = self.refusal(uid, &pod).await {
             return Err(Waiting::Refused(refusal));
         }
-        self.begin(uid.to_owned(), PodUpdate::new(Arc::new(pod), false), None);
+        self.start_actor(uid.to_owned(), PodUpdate::new(Arc::new(pod), false), None);
         Ok(())
     }
 }
@@ -111,14 +115,14 @@ pub(crate) fn needs_address(pod: &Pod) -> bool {
     pod.spec.as_ref().and_then(|spec| spec.host_network) != Some(true)
 }
 
-/// Builds a status with the pod's existing addresses. The probes of a pod that is still running need them, and they normally come from its
-/// mirror pod.
+/// Builds a status with the pod's existing addresses. The probes of a pod that is still running
+/// need them, and with an API server they would come from its mirror pod.
 async fn status_with_addresses(network: &dyn Attacher, uid: &str) -> Option<PodStatus> {
     let (_, attached) = network
         .addresses()
         .await
         .into_iter()
-        .find(|(holder, _)| holder == uid)?;
+        .find(|(pod_uid, _)| pod_uid == uid)?;
     let all = std::iter::once(attached.ip).chain(attached.second_ip);
     Some(PodStatus {
         pod_ip: Some(attached.ip.to_string()),

@@ -1,4 +1,4 @@
-//! Starts and stops the actors of static pods.
+//! Starts and stops the *actors* of static pods, which are the tasks that run them.
 
 use std::sync::Arc;
 
@@ -25,22 +25,22 @@ impl Bound {
         self.follow_statics().await;
     }
 
-    /// Starts and stops actors to match the manifests. It does nothing before the first list of pods, so that admission counts the API's
-    /// pods.
+    /// Starts and stops actors to match the manifests. It does nothing until the node's pods have
+    /// been listed from the API, because admission must count their resources too.
     pub(super) async fn follow_statics(&mut self) {
         let Some(mirrors) = self.inputs.mirrors.borrow().clone() else {
             return;
         };
         let wanted = self.end_removed_statics();
         for (uid, pod) in &wanted.pods {
-            if self.has_ending(pod) {
+            if self.has_terminating_predecessor(pod) {
                 continue;
             }
             let mut pod = (**pod).clone();
             let mirror = mirrors
                 .values()
-                .find(|one| mirror::static_uid(one) == Some(uid));
-            pod.status = mirror.and_then(|mirror| remembered(mirror));
+                .find(|mirror| mirror::static_uid(mirror) == Some(uid));
+            pod.status = mirror.and_then(|mirror| status_from_mirror(mirror));
             pod.metadata.resource_version =
                 mirror.and_then(|mirror| mirror.metadata.resource_version.clone());
             self.apply(pod).await;
@@ -61,7 +61,7 @@ impl Bound {
 
     /// Whether an earlier pod of the same name is still terminating. The new pod waits for it, because they may use the same ports and
     /// files.
-    pub(super) fn has_ending(&self, pod: &Pod) -> bool {
+    pub(super) fn has_terminating_predecessor(&self, pod: &Pod) -> bool {
         let is_namesake = |update: &PodUpdate| {
             let other = &update.pod.metadata;
             (&other.namespace, &other.name) == (&pod.metadata.namespace, &pod.metadata.name)
@@ -74,16 +74,17 @@ impl Bound {
 }
 
 /// The part of a mirror pod's status that still applies to its static pod.
-fn remembered(mirror: &Pod) -> Option<PodStatus> {
+fn status_from_mirror(mirror: &Pod) -> Option<PodStatus> {
     let mut status = mirror.status.clone()?;
     let lists = [&status.init_container_statuses, &status.container_statuses];
     let containers = || lists.into_iter().flatten().flatten();
-    let runs = containers().any(|one| {
-        one.state
+    let runs = containers().any(|container| {
+        container
+            .state
             .as_ref()
             .is_some_and(|state| state.running.is_some())
     });
-    let ran = containers().any(|one| one.container_id.is_some());
+    let ran = containers().any(|container| container.container_id.is_some());
     if !is_terminal(mirror) || runs {
         // A running static pod cannot be terminated through the API, whatever phase is written to its mirror.
         status.phase = None;
@@ -100,8 +101,10 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn only_a_pod_that_has_ended_by_itself_stays_ended() {
+    fn a_final_phase_is_kept_only_if_the_containers_ran_and_exited() {
         let containers = |state: &str| json!([{"name": "c", "containerID": "c", "state": {state: {"exitCode": 0}}}]);
+        // The expected value is `None` if the whole status is dropped, and `Some(None)` if only the
+        // phase is.
         for (status, expected) in [
             (
                 json!({"phase": "Succeeded", "containerStatuses": containers("terminated")}),
@@ -113,9 +116,10 @@ mod tests {
             ),
             (json!({"phase": "Failed", "reason": "NodeAffinity"}), None),
         ] {
-            let kept = remembered(&serde_json::from_value(json!({"status": status})).unwrap());
+            let kept =
+                status_from_mirror(&serde_json::from_value(json!({"status": status})).unwrap());
             assert_eq!(
-                kept.as_ref().map(|it| it.phase.as_deref()),
+                kept.as_ref().map(|status| status.phase.as_deref()),
                 expected,
                 "{status}"
             );

@@ -80,11 +80,12 @@ impl MirrorPods {
             {
                 continue;
             }
-            let _round = caravel_supervisor::busy();
+            // The supervisor reports a stall if this guard is held for too long.
+            let _stall_guard = caravel_supervisor::busy();
             let pods = self.api.namespaced::<Pod>(pod.metadata.namespace());
             if let Err(error) = self
                 .api
-                .request(pods.create(&PostParams::default(), &of(pod, node)))
+                .request(pods.create(&PostParams::default(), &mirror_of(pod, node)))
                 .await
             {
                 settled = false;
@@ -105,7 +106,7 @@ impl MirrorPods {
 }
 
 /// Builds the mirror pod of a static pod. The Node owns it.
-fn of(pod: &Pod, node: &Node) -> Pod {
+fn mirror_of(pod: &Pod, node: &Node) -> Pod {
     let mut annotations = pod.metadata.annotations.clone().unwrap_or_default();
     annotations.insert(MIRROR.to_owned(), pod.metadata.uid().to_owned());
     let owner = OwnerReference {

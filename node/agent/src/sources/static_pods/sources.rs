@@ -20,9 +20,10 @@ use crate::config::{Manifests, NodeConfig};
 
 const FILES_EVERY: Duration = Duration::from_secs(3);
 const URL_EVERY: Duration = Duration::from_secs(20);
-const URL_WITHIN: Duration = Duration::from_secs(10);
+const URL_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_BYTES: usize = 1 << 20;
 const MAX_FILES: usize = 256;
+/// The name of the URL among the sources. Each other source is named by its file's path.
 const URL: &str = "--manifest-url";
 
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +44,8 @@ enum ManifestError {
 }
 
 impl From<reqwest::Error> for ManifestError {
-    /// The URL may hold a password, and the error goes into an Event.
+    /// Removes the URL from the error, because it may contain a password and the error goes into an
+    /// Event.
     fn from(error: reqwest::Error) -> Self {
         Self::Request(error.without_url().into())
     }
@@ -51,10 +53,11 @@ impl From<reqwest::Error> for ManifestError {
 
 type Content = Result<Vec<u8>, ManifestError>;
 
-/// One file, or the URL.
+/// The state of one source of manifests, which is a file or the URL.
 #[derive(Default)]
 struct Source {
-    /// The last content, or the text of the last read error. Each is handled once.
+    /// The last content, or the text of the last read error. It is kept so that unchanged content
+    /// is not decoded or reported again.
     seen: Option<Vec<u8>>,
     /// The pods of the last valid content.
     pods: Option<Vec<Arc<Pod>>>,
@@ -67,7 +70,8 @@ pub(crate) struct ManifestReader {
     manifests: Manifests,
     events: Events,
     desired: watch::Sender<DesiredPods>,
-    /// This survives a restart of the component, which must not stop the pods of a manifest that has become unreadable.
+    /// The sources by name. They survive a restart of this task, so that the pods of a manifest
+    /// that has become unreadable keep running.
     sources: Arc<Mutex<BTreeMap<String, Source>>>,
 }
 
@@ -90,7 +94,8 @@ impl ManifestReader {
         let mut url_due = Instant::now();
         let mut has_files = false;
         loop {
-            let round = caravel_supervisor::busy();
+            // The supervisor reports a stall if this guard is held for too long.
+            let stall_guard = caravel_supervisor::busy();
             let listed = directory.clone();
             let mut found = match spawn_blocking(move || files(&listed)).await {
                 Ok(files) => {
@@ -110,7 +115,7 @@ impl ManifestReader {
             let desired = all(&sources, has_files);
             self.desired
                 .send_if_modified(|known| std::mem::replace(known, desired) != *known);
-            drop(round);
+            drop(stall_guard);
             sleep(FILES_EVERY).await;
         }
     }
@@ -198,7 +203,7 @@ fn files(directory: &Path) -> io::Result<BTreeMap<String, Content>> {
 async fn fetch(url: &url::Url) -> Content {
     let client = caravel_http::client(&caravel_http::Tls::default())
         .map_err(|error| ManifestError::Client(error.into()))?
-        .timeout(URL_WITHIN)
+        .timeout(URL_TIMEOUT)
         .build()?;
     let response = caravel_http::send(|| client.get(url.clone())).await?;
     let (mut response, mut bytes) = (response.error_for_status()?, Vec::new());
