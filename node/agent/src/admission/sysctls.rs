@@ -41,71 +41,71 @@ mod tests {
 
     #[test]
     fn only_safe_or_allowlisted_sysctls_are_admitted() {
-        let safe_only = Sysctls::default();
+        let none = Sysctls::default();
         let names = [
             "net.core.*",
             "kernel.msgmax",
             "net/ipv4/conf/eth0.1/rp_filter",
         ];
-        let allowlist = Sysctls::allowing(&names.map(str::to_owned)).unwrap();
-        // Each row has the node's allowlist, the sysctl, the field that makes the pod share a
-        // namespace with the host, and the reason for the rejection.
-        for (allowed, name, host_namespace, refusal) in [
-            (&safe_only, "net.ipv4.tcp_syncookies", "", None),
-            (&safe_only, "net/ipv4/tcp_syncookies", "", None),
+        let some = Sysctls::allowing(&names.map(str::to_owned)).unwrap();
+        // Each row has the node's allowlist of unsafe sysctls, the sysctl, the field that makes the
+        // pod share a namespace with the host, and the reason for the rejection.
+        for (allowed, name, host, refusal) in [
+            (&none, "net.ipv4.tcp_syncookies", "", None),
+            (&none, "net/ipv4/tcp_syncookies", "", None),
             (&none, "net.ipv4.tcp_slow_start_after_idle", "", None),
             (&none, "net.ipv4.tcp_notsent_lowat", "", None),
             (
-                &safe_only,
+                &none,
                 "net.ipv4.tcp_syncookies",
                 "hostNetwork",
                 Some("\"net.ipv4.tcp_syncookies\" not allowed with host net enabled"),
             ),
             (
-                &safe_only,
+                &none,
                 "kernel.shm_rmid_forced",
                 "hostIPC",
                 Some("\"kernel.shm_rmid_forced\" not allowed with host ipc enabled"),
             ),
-            (&safe_only, "kernel.shm_rmid_forced", "hostNetwork", None),
+            (&none, "kernel.shm_rmid_forced", "hostNetwork", None),
             (
-                &safe_only,
+                &none,
                 "net.core.somaxconn",
                 "",
                 Some("\"net.core.somaxconn\" not allowlisted"),
             ),
             (
-                &safe_only,
+                &none,
                 "kernel.core_pattern",
                 "",
                 Some("\"kernel.core_pattern\" not allowlisted"),
             ),
-            (&allowlist, "net.core.somaxconn", "", None),
-            (&allowlist, "kernel.msgmax", "", None),
+            (&some, "net.core.somaxconn", "", None),
+            (&some, "kernel.msgmax", "", None),
             (
-                &allowlist,
+                &some,
                 "kernel.msgmnb",
                 "",
                 Some("\"kernel.msgmnb\" not allowlisted"),
             ),
-            (&allowlist, "net.ipv4.conf.eth0/1.rp_filter", "", None),
+            (&some, "net.ipv4.conf.eth0/1.rp_filter", "", None),
             (
-                &allowlist,
+                &some,
                 "kernel.core_pattern",
                 "",
                 Some("\"kernel.core_pattern\" not allowlisted"),
             ),
         ] {
             let mut spec = json!({"containers": [], "securityContext": {"sysctls": [{"name": name, "value": "1"}]}});
-            if !host_namespace.is_empty() {
-                spec[host_namespace] = true.into();
+            if !host.is_empty() {
+                spec[host] = true.into();
             }
             let got = allowed.admit(&serde_json::from_value(spec).unwrap());
             let expected = refusal.map(|why| Refusal {
                 reason: "SysctlForbidden".into(),
                 message: format!("forbidden sysctl: {why}"),
             });
-            assert_eq!(got.err(), expected, "{name} {host_namespace}");
+            assert_eq!(got.err(), expected, "{name} {host}");
         }
         for bad in [
             "",

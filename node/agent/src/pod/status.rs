@@ -357,9 +357,8 @@ fn states(
     }
 }
 
-/// Returns the stored status of an init container that has completed, if that status must be kept.
-/// Init containers run again after a reboot. But unless the pod's restart policy is Always, the API
-/// rejects a status that shows a completed one running again.
+/// Returns the stored status of an init container that has completed, if it must be kept. Unless the pod's policy is Always, the API
+/// rejects a status that shows such a container running again after a reboot.
 fn completed_for_good<'a>(
     pod: &'a Pod,
     spec: &Container,

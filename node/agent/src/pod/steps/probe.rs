@@ -140,13 +140,13 @@ pub(crate) async fn watch(mut watched: Watched) {
         if watched.pods.was_paused_since(uid, began) {
             continue;
         }
-        let result = run_once(&watched, &probe, timeout).await;
-        if result.is_ok() {
+        let answer = run_once(&watched, &probe, timeout).await;
+        if answer.is_ok() {
             starting_since = None;
         } else if is_early || watched.pods.was_paused_since(uid, began) {
             continue;
         }
-        if let Err(error) = &result {
+        if let Err(error) = &answer {
             let prefix = watched.which.event_prefix();
             let message = match error {
                 ProbeError::Failed(message) => format!("{prefix} failed: {message}"),
@@ -162,7 +162,7 @@ pub(crate) async fn watch(mut watched: Watched) {
                 message,
             );
         }
-        if matches!(result, Err(ProbeError::Errored(_))) {
+        if matches!(answer, Err(ProbeError::Errored(_))) {
             continue;
         }
         watched.pods.count_probe(
@@ -170,10 +170,10 @@ pub(crate) async fn watch(mut watched: Watched) {
             (
                 watched.container.name.clone(),
                 watched.which.title(),
-                result.is_ok(),
+                answer.is_ok(),
             ),
         );
-        let Some(healthy) = tally.count(result.is_ok()) else {
+        let Some(healthy) = tally.count(answer.is_ok()) else {
             continue;
         };
         if reported == Some(healthy) {
