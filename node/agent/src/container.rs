@@ -8,5 +8,6 @@ pub(crate) mod handler;
 pub(crate) mod hosts;
 pub(crate) mod label;
 pub(crate) mod node_info;
+mod non_root;
 pub(crate) mod qos;
 pub(crate) mod spec;

@@ -19,7 +19,7 @@ use crate::config::sysctls::dotted;
 use crate::container::env::Environment;
 use crate::container::expand::expand_all;
 use crate::container::label;
-use crate::container::label::pod_format;
+use crate::container::non_root;
 use crate::container::qos;
 
 /// Why a spec cannot be built. `reason` becomes the container's waiting reason.
@@ -115,7 +115,9 @@ pub(crate) fn container(
     let image = &parts.image.config;
     let args = command_line(container, image, &parts.env)?;
     let user = user(spec, container, image.user.clone());
-    check_non_root(pod, spec, container, &user)?;
+    if let Some(message) = non_root::violation(pod, container, &user) {
+        return Err(SpecError::config(message));
+    }
     let labels = container_labels(pod, container, &parts);
     let (env, binary_env) = environment(image, parts.env);
     let cwd = container
@@ -382,47 +384,6 @@ fn user(spec: &PodSpec, container: &Container, image: String) -> UserSpec {
         supplemental: groups.filter_map(|gid| u32::try_from(gid).ok()).collect(),
         strict_groups: pod.and_then(|context| context.supplemental_groups_policy.as_deref())
             == Some("Strict"),
-    }
-}
-
-/// Enforces `runAsNonRoot`, as far as that is possible without the image's passwd file.
-fn check_non_root(
-    pod: &Pod,
-    spec: &PodSpec,
-    container: &Container,
-    user: &UserSpec,
-) -> Result<(), SpecError> {
-    let own = container
-        .security_context
-        .as_ref()
-        .and_then(|context| context.run_as_non_root);
-    if own.or_else(|| {
-        spec.security_context
-            .as_ref()
-            .and_then(|context| context.run_as_non_root)
-    }) != Some(true)
-    {
-        return Ok(());
-    }
-    let location = format!(
-        "(pod: \"{}\", container: {})",
-        pod_format(pod),
-        container.name
-    );
-    match user.uid {
-        Some(0) => Err(SpecError::config(format!(
-            "container's runAsUser breaks non-root policy {location}"
-        ))),
-        Some(_) => Ok(()),
-        None => match user.image.split(':').next().unwrap_or_default() {
-            "" | "0" | "root" => Err(SpecError::config(format!(
-                "container has runAsNonRoot and image will run as root {location}"
-            ))),
-            name if name.parse::<u32>().is_err() => Err(SpecError::config(format!(
-                "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root {location}"
-            ))),
-            _ => Ok(()),
-        },
     }
 }
 

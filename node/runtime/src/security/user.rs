@@ -60,22 +60,19 @@ pub fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, U
         Some((user, group)) => (user, Some(group).filter(|group| !group.is_empty())),
         None => (spec.image.as_str(), None),
     };
-    let account = match spec.uid {
+    // A number is always an ID, even if the image has an account of that name. Otherwise an image
+    // could pass `runAsNonRoot` as `1000`, and map that name to root.
+    let numeric_uid = match image_user {
+        "" => Some(0),
+        user => user.parse().ok(),
+    };
+    let account = match spec.uid.or(numeric_uid) {
         Some(uid) => accounts(passwd)
             .find(|account| account.uid == uid)
             .ok_or(uid),
-        None if image_user.is_empty() => accounts(passwd).find(|account| account.uid == 0).ok_or(0),
-        None => match accounts(passwd).find(|account| account.name == image_user) {
-            Some(account) => Ok(account),
-            None => {
-                let uid = image_user
-                    .parse()
-                    .map_err(|_| UserError::NoUser(image_user.to_owned()))?;
-                accounts(passwd)
-                    .find(|account| account.uid == uid)
-                    .ok_or(uid)
-            }
-        },
+        None => Ok(accounts(passwd)
+            .find(|account| account.name == image_user)
+            .ok_or_else(|| UserError::NoUser(image_user.to_owned()))?),
     };
     let (uid, primary, name, home) = match &account {
         Ok(account) => (
@@ -90,12 +87,9 @@ pub fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, U
         (Some(gid), _) => gid,
         // The image's group belongs to the image's user only.
         (None, Some(wanted)) if spec.uid.is_none() => {
-            match groups(group).find(|(name, ..)| *name == wanted) {
-                Some((_, gid, _)) => gid,
-                None => wanted
-                    .parse()
-                    .map_err(|_| UserError::NoGroup(wanted.to_owned()))?,
-            }
+            let by_name = || Some(groups(group).find(|(name, ..)| *name == wanted)?.1);
+            let gid = wanted.parse().ok().or_else(by_name);
+            gid.ok_or_else(|| UserError::NoGroup(wanted.to_owned()))?
         }
         _ => primary,
     };
@@ -121,9 +115,9 @@ pub fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, U
 mod tests {
     use super::*;
 
-    const PASSWD: &str =
-        "root:x:0:0:root:/root:/bin/sh\nnginx:x:101:102::/var/nginx:/sbin/nologin\nbroken\n";
-    const GROUP: &str = "root:x:0:\nnginx:x:102:\ntape:x:26:nginx,root\nweb:x:33:\n";
+    // The account `1000` and the group `1001` are root under a name that looks like an ID.
+    const PASSWD: &str = "root:x:0:0:root:/root:/bin/sh\nnginx:x:101:102::/var/nginx:/sbin/nologin\nbroken\n1000:x:0:0::/:/bin/sh\n";
+    const GROUP: &str = "root:x:0:\nnginx:x:102:\ntape:x:26:nginx,root\nweb:x:33:\n1001:x:0:\n";
 
     #[test]
     fn cases() {
