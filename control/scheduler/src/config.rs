@@ -1,4 +1,6 @@
-//! Upstream's `KubeSchedulerConfiguration` file. Every field is either enforced or refused by name.
+//! Reads upstream's `KubeSchedulerConfiguration` file. A field that is not supported is refused
+//! with an error that names it. Fields that only concern a separate scheduler process are ignored
+//! with a notice.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -162,7 +164,8 @@ impl Config {
         })
     }
 
-    /// `None` for a pod of another scheduler.
+    /// The profile that the pod's `schedulerName` selects. `None` if the pod belongs to another
+    /// scheduler.
     pub fn profile(&self, pod: &Pod) -> Option<&Arc<Profile>> {
         self.profiles
             .iter()

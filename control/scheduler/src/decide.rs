@@ -17,11 +17,12 @@ const MIN_FEASIBLE_NODES: usize = 100;
 /// The plugin name that is reported when an extender rejects a node.
 pub const EXTENDER: &str = "Extender";
 
-/// Why a filter rejected one node. See [`Verdict`] for `unresolvable`.
+/// Why a filter rejected one node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Unfit {
     pub plugin: &'static str,
     pub reasons: Vec<Cow<'static, str>>,
+    /// Whether the node would be rejected even after preempting pods on it.
     pub unresolvable: bool,
 }
 
@@ -72,7 +73,8 @@ pub struct Refusal {
     /// The number of nodes in the cluster.
     pub nodes: usize,
     /// A reason that applies to the pod as a whole, found before any node was evaluated.
-    pub whole: Option<Cow<'static, str>>,
+    pub pod_reason: Option<Cow<'static, str>>,
+    /// Why each node was rejected, by the node's name.
     pub verdicts: BTreeMap<String, Unfit>,
     /// The number of nodes that were skipped because the pod's node affinity names others.
     pub left_out: usize,
@@ -128,20 +130,21 @@ pub fn search<'a>(
     if let Some(why) = &pod.volumes.refusal
         && profile.filters_by("VolumeBinding")
     {
-        refusal.whole = Some(Cow::Owned(why.clone()));
+        refusal.pod_reason = Some(Cow::Owned(why.clone()));
         return Err(refusal);
     }
     if let Some(why) = &pod.devices.refusal {
-        refusal.whole = Some(Cow::Owned(why.clone()));
+        refusal.pod_reason = Some(Cow::Owned(why.clone()));
         return Err(refusal);
     }
-    // The positions of the nodes that the pod names, if it does. Otherwise all are candidates.
+    // If the pod's node affinity lists nodes by name, only those are candidates, and this holds
+    // their positions in the cache.
     let mut named: Option<Vec<usize>> = None;
-    if let Some(only) = pod.nodes.only()
+    if let Some(only) = pod.node_rules.only()
         && profile.filters_by("NodeAffinity")
     {
         if only.is_empty() {
-            refusal.whole = Some(Cow::Borrowed("pod affinity terms conflict"));
+            refusal.pod_reason = Some(Cow::Borrowed("pod affinity terms conflict"));
             return Err(refusal);
         }
         named = Some(
@@ -202,8 +205,8 @@ fn enough(nodes: usize, percentage: usize) -> usize {
     (nodes * percentage / 100).max(MIN_FEASIBLE_NODES)
 }
 
-/// Returns the nominated node if it is feasible, and otherwise the one with the highest score. `pick` breaks ties:
-/// given their number, it returns an index.
+/// Returns the nominated node if it is feasible, and otherwise the one with the highest score.
+/// `pick` breaks ties: given the number of tied nodes, it returns the index of one.
 pub fn best<'a>(
     profile: &Profile,
     pod: &'a PodView,
@@ -219,10 +222,10 @@ pub fn best<'a>(
     {
         return node;
     }
-    let extended = |node: &NodeView| extender_result?.scores.get(&node.name).copied();
+    let extender_score = |node: &NodeView| extender_result?.scores.get(&node.name).copied();
     let mut totals: Vec<i64> = fitting
         .iter()
-        .map(|node| extended(node).unwrap_or(0))
+        .map(|node| extender_score(node).unwrap_or(0))
         .collect();
     for (plugin, weight) in &profile.scores {
         let Some(scoring) = &plugin.score else {
@@ -242,10 +245,10 @@ pub fn best<'a>(
         }
     }
     let highest = totals.iter().copied().max().unwrap_or(0);
-    let equals: Vec<usize> = (0..fitting.len())
+    let tied: Vec<usize> = (0..fitting.len())
         .filter(|index| totals[*index] == highest)
         .collect();
-    fitting[equals[pick(equals.len()).min(equals.len() - 1)]]
+    fitting[tied[pick(tied.len()).min(tied.len() - 1)]]
 }
 
 #[cfg(test)]

@@ -52,18 +52,21 @@ pub struct Devices {
     pub demand: Option<Arc<Demand>>,
 }
 
-/// Always equal, because pod views are compared before their devices are read.
+/// Always equal. This type is part of `PodView`, which is compared to detect changes of a pod. The
+/// devices are only read later, during an attempt, so they take no part in that comparison.
 impl PartialEq for Devices {
     fn eq(&self, _: &Devices) -> bool {
         true
     }
 }
 
+/// A pod's ResourceClaims, and the results of evaluating them on nodes during one attempt.
 #[derive(Debug)]
 pub struct Demand {
     pod: Arc<Pod>,
     classes: extended::Classes,
     allocated: Vec<Allocated>,
+    /// The claims that are not allocated yet.
     wanted: Vec<Arc<ClaimRequests>>,
     rules: Vec<Arc<DeviceTaintRule>>,
     found: Mutex<Progress>,
@@ -78,27 +81,33 @@ struct Allocated {
     has_failed: bool,
 }
 
-/// The claims to allocate on a node.
+/// The claims to allocate on a node: the pod's own, and a generated one for the extended resources
+/// that the node does not advertise.
 #[derive(Debug)]
 struct Plan {
     wanted: Vec<Arc<ClaimRequests>>,
+    /// The containers that use each request of the generated claim.
     mappings: Vec<ContainerExtendedResourceRequest>,
 }
 
 /// What this attempt has found so far.
 #[derive(Debug, Default)]
 struct Progress {
+    /// The search budget that this attempt has used, and its cache of selector results.
     effort: Effort,
     /// The plans, by the set of extended resources that a node does not advertise itself.
     plans: HashMap<Vec<String>, Arc<Plan>>,
+    /// The plan and the picked devices of each feasible node.
     nodes: HashMap<String, (Arc<Plan>, Vec<Pick>)>,
     /// The indexes of the allocated claims that made a node infeasible.
     unavailable: BTreeSet<usize>,
+    /// The error of a CEL selector, which fails the attempt on all nodes.
     error: Option<String>,
 }
 
 impl Devices {
-    /// Reads the pod's claims. `is_pending` says whether another pod's allocation of a claim is being written.
+    /// Reads the pod's claims. `is_pending` says whether a claim is being allocated for another
+    /// pod, with the write still in flight.
     pub fn read(
         pod: &Arc<Pod>,
         requests: &Amounts,
@@ -124,7 +133,7 @@ impl Devices {
 
     /// Whether the pod gets `resource` from a DeviceClass, because a node with this `allocatable` does not advertise
     /// it.
-    pub fn provide(&self, resource: &str, allocatable: &Amounts) -> bool {
+    pub fn class_provides(&self, resource: &str, allocatable: &Amounts) -> bool {
         self.classes.contains_key(resource) && allocatable.get(resource) == 0
     }
 
@@ -300,8 +309,8 @@ impl Demand {
         })
     }
 
-    /// The allocated claims that made a node infeasible, and those that an earlier attempt has left reserved for the
-    /// pod.
+    /// The claims to release if the pod is unschedulable: the allocated ones that made a node
+    /// infeasible, and those that an earlier attempt has left reserved for the pod.
     pub(crate) fn unavailable(&self) -> Vec<Arc<ResourceClaim>> {
         let (found, uid) = (self.found.lock(), self.pod.metadata.uid());
         let all = self

@@ -1,4 +1,5 @@
-//! The scheduling loop and its state: queues, reservations, binds in flight, and the writes that follow a decision.
+//! The scheduling loop and its state: the queues, the pods that wait for their volumes, and the API
+//! writes that follow a decision.
 
 pub(crate) mod executor;
 pub(crate) mod held_pod;

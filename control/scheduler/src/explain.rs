@@ -10,14 +10,15 @@ pub const NO_NODES: &str = "no nodes available to schedule pods";
 /// Introduces the outcome of preemption in a message.
 pub(crate) const PREEMPTION: &str = "preemption: ";
 
-/// `0/3 nodes are available: 1 Insufficient cpu, 2 node(s) were unschedulable. preemption: ...`
+/// Formats a message such as `0/3 nodes are available: 1 Insufficient cpu, 2 node(s) were
+/// unschedulable. preemption: ...`.
 pub fn explain(refusal: &Refusal, preemption: &str) -> String {
     if refusal.nodes == 0 {
         return NO_NODES.to_owned();
     }
     let mut message = format!("0/{} nodes are available:", refusal.nodes);
-    match &refusal.whole {
-        Some(whole) => message.push_str(&format!(" {whole}.")),
+    match &refusal.pod_reason {
+        Some(reason) => message.push_str(&format!(" {reason}.")),
         None => {
             let mut reasons: BTreeMap<&str, usize> = BTreeMap::new();
             for unfit in refusal.verdicts.values() {

@@ -15,7 +15,7 @@ use crate::decide::{ExtenderResult, Unfit};
 mod wire;
 use wire::{field, items, members, text};
 
-/// Extenders score from 0 to 10, plugins from 0 to 100.
+/// The factor from an extender's scores (0 to 10) to those of plugins (0 to 100).
 const SCALE: i64 = 10;
 
 /// One configured extender. A verb that is empty is not called.

@@ -31,7 +31,7 @@ pub enum Placement {
     Unknown(&'static str),
 }
 
-/// A pod that its controller would replace.
+/// A pod of the failed node, which its controller would replace.
 pub struct Displaced<'a> {
     pub pod: &'a Pod,
     /// Whether it stays `Terminating` beside its replacement, and so still counts for anti-affinity.
@@ -44,8 +44,8 @@ pub struct Simulation<'a> {
     deadline: Deadline,
     cluster: Cluster,
     budgets: Budgets,
-    /// The previous state of each pod that a simulated failure has changed. Copying the cache for each node instead
-    /// would cost the square of the cluster's size.
+    /// The previous state of each pod that a simulated failure has changed, with which the cache is
+    /// restored. Copying the cache for each simulated node instead would take quadratic time.
     undo: Vec<(ObjectName, Option<Arc<PodInfo>>)>,
 }
 
@@ -190,7 +190,9 @@ pub fn unreachable(effect: &str) -> Taint {
     }
 }
 
-/// The taint that a node gets when its fencing lease expires, which may be long before it is unreachable.
+/// The taint that a node gets once it has failed to renew its Lease for so long that it has had to
+/// stop its fenced pods, which are those that opt in to this. That may be long before the node is
+/// marked unreachable.
 pub fn fenced() -> Taint {
     Taint {
         key: caravel_pod::fencing::TAINT.to_owned(),

@@ -17,6 +17,7 @@ const MANY_ATTEMPTS: u32 = 15;
 
 pub struct Metrics {
     pub families: Families,
+    /// Counts the runs and panics of the scheduling loop.
     pub progress: Arc<progress::Progress>,
     pending: [Gauge; 4],
     incoming: IntCounterVec,
@@ -139,7 +140,8 @@ impl Tracker {
         });
     }
 
-    /// Records the start of an attempt. One that resumes after the extenders' response is not a new one.
+    /// Records the start of an attempt. An attempt that continues after the extenders have
+    /// responded is not counted again.
     pub fn begin(&mut self, pod: &ObjectName, profile: &Arc<Profile>) {
         if let Some(progress) = self
             .pods

@@ -58,13 +58,13 @@ pub fn explain(pod: &Pod, config: &Config, objects: &Snapshot) -> Result<Report,
         } else {
             phase(pod)
         };
-        let place = view
+        let on_node = view
             .info
             .node
             .map(|node| format!(" on node {node}"))
             .unwrap_or_default();
         report.notes.push(format!(
-            "it does not wait for the scheduler: it is {state}{place}; see kubectl describe pod"
+            "it does not wait for the scheduler: it is {state}{on_node}; see kubectl describe pod"
         ));
         return Ok(report);
     }
@@ -98,10 +98,10 @@ pub fn explain(pod: &Pod, config: &Config, objects: &Snapshot) -> Result<Report,
     let cluster = cluster(objects, Deadline::default())?;
     let filters = Filters::new(&profile, &view, &cluster);
     for node in cluster.nodes() {
-        let fuller = cluster.with_nominated(node, &view);
+        let with_nominated = cluster.with_nominated(node, &view);
         report.nodes.push(node_report(
             &view,
-            fuller.as_ref().unwrap_or(node),
+            with_nominated.as_ref().unwrap_or(node),
             &filters,
         ));
     }
@@ -131,7 +131,9 @@ fn notes(pod: &Pod, config: &Config) -> Vec<String> {
         let name = pod::scheduler_of(pod);
         notes.push(format!("it waits for scheduler {name:?}: check that it runs, or pass --scheduler-config if it is a profile; the default plugins are used below"));
     }
-    if let Some(message) = condition(pod, "PodScheduled").and_then(|said| said.message.as_ref()) {
+    if let Some(message) =
+        condition(pod, "PodScheduled").and_then(|scheduled| scheduled.message.as_ref())
+    {
         notes.push(format!("its status says: {message}"));
     }
     if let Some(node) = pod::nominated_node(pod) {
@@ -181,10 +183,10 @@ pub(crate) fn cluster(objects: &Snapshot, deadline: Deadline) -> Result<Cluster,
 }
 
 fn node_report(pod: &PodView, node: &NodeView, filters: &Filters<'_>) -> NodeReport {
-    let mut said = std::collections::HashSet::new();
+    let mut seen_advice = std::collections::HashSet::new();
     let refusals = filters.refusals(node).map(|(plugin, unfit)| {
         let mut advice = (plugin.advice)(pod, node);
-        advice.retain(|line| said.insert(line.clone()));
+        advice.retain(|line| seen_advice.insert(line.clone()));
         Finding {
             plugin: plugin.name,
             reason: unfit.reasons.join(", "),

@@ -72,7 +72,8 @@ pub struct Plugin {
     pub score: Option<Scoring>,
     /// The queueing hint: whether this change can help a pod that the filter rejected.
     pub helps: fn(&PodView, Change<'_>) -> bool,
-    /// Pods with equal inputs must get the same result from `helps` for any [`Change::Pod`].
+    /// Extracts the pod's fields that `helps` reads. Pods with equal inputs must get the same
+    /// result from `helps` for any [`Change::Pod`], because it is called for only one of them.
     pub hint_input: fn(&PodView) -> HintInput,
     /// Suggests what a user can do about a node that the filter rejected.
     pub advice: fn(&PodView, &NodeView) -> Vec<String>,
@@ -113,7 +114,7 @@ pub static PLUGINS: &[Plugin] = &[
         score: Some(Scoring {
             weight: 3,
             prepare: taint_toleration::score,
-            normalise: fewest_best,
+            normalise: normalise_lowest_best,
         }),
         helps: hints::taints,
         advice: advice::taints,
@@ -124,7 +125,7 @@ pub static PLUGINS: &[Plugin] = &[
         score: Some(Scoring {
             weight: 2,
             prepare: node_affinity::score,
-            normalise: most_best,
+            normalise: normalise_highest_best,
         }),
         helps: hints::labels,
         advice: advice::labels,
@@ -142,7 +143,7 @@ pub static PLUGINS: &[Plugin] = &[
         score: Some(Scoring {
             weight: 1,
             prepare: allocation::score,
-            normalise: as_it_is,
+            normalise: keep_scores,
         }),
         helps: hints::resources,
         hint_input: HintInput::resources,
@@ -196,7 +197,7 @@ pub static PLUGINS: &[Plugin] = &[
         score: Some(Scoring {
             weight: 2,
             prepare: dynamic_resources::score,
-            normalise: most_best,
+            normalise: normalise_highest_best,
         }),
         helps: dynamic_resources::helps,
         advice: dynamic_resources::advice,
@@ -206,16 +207,16 @@ pub static PLUGINS: &[Plugin] = &[
         score: Some(Scoring {
             weight: 1,
             prepare: balanced_allocation::score,
-            normalise: as_it_is,
+            normalise: keep_scores,
         }),
         ..plugin("NodeResourcesBalancedAllocation")
     },
 ];
 
-fn as_it_is(_: &mut [i64]) {}
+fn keep_scores(_: &mut [i64]) {}
 
 /// Upstream's `DefaultNormalizeScore`: scales the scores so that the highest becomes 100.
-fn most_best(scores: &mut [i64]) {
+fn normalise_highest_best(scores: &mut [i64]) {
     let max = scores.iter().copied().max().unwrap_or(0);
     if max > 0 {
         scores
@@ -224,8 +225,8 @@ fn most_best(scores: &mut [i64]) {
     }
 }
 
-/// The reverse of `most_best`: a score of 0 becomes 100, and the highest becomes 0.
-fn fewest_best(scores: &mut [i64]) {
+/// The reverse of `normalise_highest_best`: a score of 0 becomes 100, and the highest becomes 0.
+fn normalise_lowest_best(scores: &mut [i64]) {
     let max = scores.iter().copied().max().unwrap_or(0);
     scores.iter_mut().for_each(|score| {
         *score = if max == 0 {

@@ -46,11 +46,13 @@ pub(crate) fn candidates(
     if !pod.preempts {
         return Err("not eligible due to preemptionPolicy=Never.".to_owned());
     }
-    let crowded = refusal
+    let resolvable = refusal
         .verdicts
         .iter()
         .filter(|(_, unfit)| !unfit.unresolvable);
-    let nodes: Vec<&NodeView> = crowded.filter_map(|(name, _)| cluster.node(name)).collect();
+    let nodes: Vec<&NodeView> = resolvable
+        .filter_map(|(name, _)| cluster.node(name))
+        .collect();
     let (percentage, at_least) = pod.args.candidates;
     let enough = (nodes.len() * percentage / 100).max(at_least);
     let filters = Filters::new(profile, pod, cluster);
@@ -63,7 +65,7 @@ pub(crate) fn candidates(
                 within_budget |= victims.violations == 0;
                 found.push(victims);
             }
-            Err(these) => these
+            Err(node_reasons) => node_reasons
                 .into_iter()
                 .for_each(|reason| *reasons.entry(reason).or_default() += 1),
         }
@@ -107,6 +109,7 @@ fn victims(
         .cloned()
         .collect();
 
+    // Work on a copy of the node, which includes the pods that are nominated for it.
     let mut trial = cluster
         .with_nominated(node, pod)
         .unwrap_or_else(|| node.clone());
@@ -116,8 +119,8 @@ fn victims(
     if let Some(unfit) = filters.evaluate(&trial) {
         return Err(unfit.reasons);
     }
-    // The least important pods use up the disruptions that the budgets allow. A pod that is already terminating costs
-    // nothing.
+    // Find the pods that a budget protects. The disruptions that the budgets allow are given to the
+    // least important pods first. A pod that is already terminating uses none.
     lower.sort_by_key(|other| (other.terminating, Reverse(other.priority), other.created));
     lower.reverse();
     let mut lower: Vec<_> = budgets
@@ -126,6 +129,7 @@ fn victims(
         .zip(lower)
         .rev()
         .collect();
+    // Put back the protected pods first, and within each part the most important pods first.
     lower.sort_by_key(|(protected, _)| !protected);
     for (_, other) in lower {
         if pod.deadline.has_passed() {
@@ -136,17 +140,17 @@ fn victims(
             trial.trial_remove(&other.name);
         }
     }
-    if trial.gone.is_empty() {
+    if trial.removed_pods.is_empty() {
         return Err(vec![NO_VICTIMS.into()]);
     }
     Ok(Victims {
         node: trial.name,
         violations: budgets
-            .violations(&trial.gone)
+            .violations(&trial.removed_pods)
             .into_iter()
             .filter(|violates| *violates)
             .count(),
-        pods: trial.gone,
+        pods: trial.removed_pods,
     })
 }
 

@@ -8,7 +8,8 @@
 //! Rank (extenders) -> Reserve (volumes) -> Claim (devices) -> Bind
 //! ```
 //!
-//! A pod without a feasible node preempts others, or is parked until a change can help it.
+//! A pod without a feasible node preempts others, or is *parked*: set aside until a change in the
+//! cluster can make it schedulable.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -58,15 +59,20 @@ pub struct Scheduler {
     selecting_namespaces: HashMap<ObjectName, Arc<Entry>>,
     /// The position of the node at which the next search starts.
     start: usize,
+    /// The pods that have a node, and wait for their volumes.
     reservations: Reservations,
+    /// The pods that have a node, and wait for their devices.
     claiming: claiming::Claiming,
     /// Victims whose deletion is being written, by the uid of their preemptor.
     evicting: HashMap<String, Vec<Arc<PodInfo>>>,
     /// Whether an extender call is in flight. Extenders expect one pod at a time, but pods that need none do not wait
     /// for them.
     is_calling_extender: bool,
+    /// The steps that are waiting to be executed.
     due: VecDeque<Step>,
+    /// Records the metrics of the pending pods.
     tracker: Tracker,
+    /// The pods that have caused a panic, and are ignored for a while.
     pub quarantine: Quarantine,
     /// The pod that is being processed, which is blamed for a panic.
     pub suspect: Option<ObjectName>,
@@ -132,7 +138,8 @@ impl Scheduler {
         self.due.pop_front()
     }
 
-    /// Attempts the next pod, if one is ready. The caller then [charges](Self::charge) its namespace.
+    /// Attempts the next pod, if one is ready. The caller then passes the time that this took to
+    /// [`Self::charge`].
     pub fn attempt_next(&mut self, snapshot: &Snapshot, now: Instant) -> Option<ObjectName> {
         let name = self.queue.take(!self.is_calling_extender)?;
         self.parked.remove(&name);
@@ -147,6 +154,8 @@ impl Scheduler {
         Some(name)
     }
 
+    /// Counts the duration of an attempt against the namespace's fair share of the scheduler's
+    /// time.
     pub fn charge(&mut self, namespace: &str, took: Duration, now: Instant) {
         self.queue.charge(namespace, took, now);
     }
@@ -180,7 +189,7 @@ impl Scheduler {
             Outcome::Bound(Err(_)) | Outcome::Preempted | Outcome::Released => {
                 self.retry(&name, now)
             }
-            Outcome::Reported(Err(_)) => self.queue.wake(&name, ATTEMPT_FAILURE, now),
+            Outcome::Reported(Err(_)) => self.queue.requeue(&name, ATTEMPT_FAILURE, now),
             Outcome::Reserved(result) => self.reserved(&name, &result, snapshot, now),
             Outcome::Ranked(Ok(extender_result)) => {
                 self.attempt(&name, Some(&extender_result), snapshot, now)
@@ -199,8 +208,8 @@ impl Scheduler {
             .is_some_and(|view| view.uid == pod.uid())
     }
 
-    /// Runs one scheduling attempt. It runs again with the extenders' result, since other pods are placed while they
-    /// respond.
+    /// Runs one scheduling attempt. If extenders must be called, it runs a second time with their
+    /// result, because other pods may have been placed on the nodes in the meantime.
     fn attempt(
         &mut self,
         name: &ObjectName,
@@ -245,8 +254,8 @@ impl Scheduler {
             .metrics
             .extension_point("Filter", &profile.name, "Success", began);
         if found.is_err() && view.devices.demand.is_some() {
-            // The search for devices can be slow. Its retries must not delay newer pods, or run out of budget on the
-            // same nodes each time.
+            // The search for devices can be slow, so the pod's retries must not delay newer pods.
+            // The search also gives up after a few nodes, so the next one starts at other nodes.
             self.queue.demote(name, time::after(time::now(), 60));
             self.start = self.start.wrapping_add(devices::NODES_PER_ATTEMPT);
         }
@@ -280,6 +289,7 @@ impl Scheduler {
         self.tracker
             .metrics
             .extension_point("Score", &profile.name, "Success", began);
+        // Claims with `WaitForFirstConsumer` must be bound on this node before the pod is.
         let work = if view.volumes.are_open() && profile.filters_by("VolumeBinding") {
             let (actions, promised) = view.volumes.reserve(node.location());
             let until = now + view.args.volume_timeout;

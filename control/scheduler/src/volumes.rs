@@ -26,10 +26,11 @@ use k8s_openapi::api::storage::v1::StorageClass;
 
 use crate::cache::csi;
 
-const ELSEWHERE: &str = "node(s) had volume node affinity conflict";
+const AFFINITY_CONFLICT: &str = "node(s) had volume node affinity conflict";
 const NONE_TO_BIND: &str = "node(s) didn't find available persistent volumes to bind";
 pub(crate) const NO_ROOM: &str = "node(s) did not have enough free storage";
-const GONE: &str = "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
+const MISSING_VOLUME: &str =
+    "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
 /// The requirements of one pod's PersistentVolumeClaims.
@@ -40,14 +41,16 @@ pub struct Volumes {
     /// The node affinities of the bound volumes.
     bound: Vec<Bound>,
     /// Whether a claim is bound to a volume that does not exist.
-    gone: bool,
-    /// The claims that are bound once the pod has a node, smallest first.
+    has_missing_volume: bool,
+    /// The open claims, smallest first.
     open: Vec<Open>,
     /// The names of its `ReadWriteOncePod` claims, which no other pod may use.
     pub exclusive_claims: Vec<String>,
+    /// The CSI attach limits that apply to the pod's volumes.
     pub(crate) limits: Option<csi::Limits>,
-    /// The nodes' local-path space. Present only if an open claim uses the built-in provisioner.
-    ledger: Option<Arc<Ledger>>,
+    /// The sizes of the nodes' disks, and of the local-path volumes on them. Present only if an
+    /// open claim uses the built-in local-path provisioner.
+    disk_space: Option<Arc<Ledger>>,
 }
 
 /// A node's name and labels, which node selector terms are matched against.
@@ -127,7 +130,7 @@ impl Volumes {
         }
         found.limits = csi::Limits::read(&claims, cluster);
         if found.open.iter().any(|open| open.request.is_some()) {
-            found.ledger = Some(Arc::new(Ledger::read(&cluster.clone().into(), |_| true)));
+            found.disk_space = Some(Arc::new(Ledger::read(&cluster.clone().into(), |_| true)));
         }
         found
             .open
@@ -149,10 +152,10 @@ impl Volumes {
                 }
                 Some(volume) => self.bound.push(Bound {
                     claim: claim.metadata.name().to_owned(),
-                    topology: place(&volume),
+                    topology: topology_of(&volume),
                     node: only_node(&volume),
                 }),
-                None => self.gone = true,
+                None => self.has_missing_volume = true,
             }
             return Ok(());
         }
@@ -169,11 +172,12 @@ impl Volumes {
             .chain(indexes::free_volumes(&indexed, claim_class(&claim)))
             .filter(|volume| !is_taken(volume.metadata.name()));
         let mut volumes = matching::candidates(volumes, &claim, false);
-        // Unlike upstream's PersistentVolume controller, upstream's scheduler does not prefer fewer access modes.
+        // Prefer the smallest volume. Upstream's PersistentVolume controller prefers fewer access
+        // modes first, but its scheduler does not.
         volumes.sort_by_cached_key(|volume| matching::capacity(volume));
         let room = class
             .as_ref()
-            .map(|class| csi::room(&claim, class, cluster));
+            .map(|class| csi::nodes_with_capacity(&claim, class, cluster));
         let request = class.as_ref().and_then(|class| Request::of(&claim, class));
         self.open.push(Open {
             request: request.filter(|_| annotation(&claim.metadata, SELECTED_NODE).is_none()),
@@ -181,7 +185,7 @@ impl Volumes {
             selected: annotation(&claim.metadata, SELECTED_NODE).map(str::to_owned),
             volumes: volumes
                 .into_iter()
-                .map(|volume| (volume.clone(), place(&volume)))
+                .map(|volume| (volume.clone(), topology_of(&volume)))
                 .collect(),
             claim,
             class,
@@ -189,15 +193,16 @@ impl Volumes {
         Ok(())
     }
 
-    /// Drops the store's views, which keep old objects in memory. Called when the pod is parked.
+    /// Drops the references to the store's data, which would keep old objects in memory. It is
+    /// called when the pod is set aside as unschedulable.
     pub fn release_views(&mut self) {
         self.limits = None;
-        self.ledger = None;
+        self.disk_space = None;
     }
 
     /// Whether the claims place no constraint on the node.
-    pub fn are_free(&self) -> bool {
-        self.bound.is_empty() && !self.gone && self.open.is_empty()
+    pub fn allow_any_node(&self) -> bool {
+        self.bound.is_empty() && !self.has_missing_volume && self.open.is_empty()
     }
 
     /// Whether a claim must be bound before the pod is.
@@ -218,7 +223,7 @@ impl Volumes {
     pub fn refusals(&self, node: Location<'_>) -> Vec<&'static str> {
         let mut reasons = Vec::new();
         if self.unreachable(node).next().is_some() {
-            reasons.push(ELSEWHERE);
+            reasons.push(AFFINITY_CONFLICT);
         }
         let lacks_room = |(open, choice): &(&Open, Choice<'_>)| {
             let is_new = matches!(choice, Choice::Provision) && open.selected.is_none();
@@ -228,7 +233,9 @@ impl Volumes {
         match self.choose(node) {
             None => reasons.push(NONE_TO_BIND),
             Some(chosen) => {
-                // Actual free space is left to the provisioner, because a change of it does not requeue waiting pods.
+                // Reject the node only if the volumes' sizes would exceed its disk. Its actual free
+                // space is left for the provisioner to check, because a change of free space does
+                // not requeue an unschedulable pod.
                 let refuses = |(request, fit): &(&Request, Fit)| {
                     !request.overcommit && *fit == Fit::Overcommitted
                 };
@@ -237,18 +244,19 @@ impl Volumes {
                 }
             }
         }
-        if self.gone {
-            reasons.push(GONE);
+        if self.has_missing_volume {
+            reasons.push(MISSING_VOLUME);
         }
         reasons
     }
 
     /// Whether the pod needs a new local-path volume.
     pub fn need_space(&self) -> bool {
-        self.ledger.is_some()
+        self.disk_space.is_some()
     }
 
-    /// The worst fit among the pod's new local-path volumes on this node.
+    /// How well the pod's new local-path volumes fit on this node's disks: the worst result of any
+    /// of them.
     pub fn fit(&self, node: Location<'_>) -> Fit {
         let fits = self.fits(node, &self.choose(node).unwrap_or_default());
         fits.iter().map(|(_, fit)| *fit).max().unwrap_or(Fit::Fits)
@@ -264,9 +272,9 @@ impl Volumes {
             .filter(|(_, choice)| matches!(choice, Choice::Provision));
         let requests = Vec::from_iter(new.filter_map(|(open, _)| open.request.as_ref()));
         let fits = self
-            .ledger
+            .disk_space
             .as_ref()
-            .map(|ledger| ledger.fits(node.name, &requests));
+            .map(|disk_space| disk_space.fits(node.name, &requests));
         requests.into_iter().zip(fits.unwrap_or_default()).collect()
     }
 
@@ -286,11 +294,11 @@ impl Volumes {
                     matches!(choice, Choice::Existing(other) if other.metadata.name == volume.metadata.name)
                 })
             };
-            let there = open
+            let existing = open
                 .volumes
                 .iter()
-                .find(|(volume, place)| reaches(place, node) && !taken(volume));
-            let choice = match there {
+                .find(|(volume, topology)| reaches(topology, node) && !taken(volume));
+            let choice = match existing {
                 Some((volume, _)) => Choice::Existing(volume),
                 None if can_provision(open.class.as_deref()?, node) => Choice::Provision,
                 None => return None,
@@ -308,8 +316,8 @@ impl Volumes {
             match choice {
                 Choice::Existing(volume) => {
                     promised.extend(volume.metadata.name.clone());
-                    let tied = binding::volume_to_claim(volume, &open.claim);
-                    actions.extend(tied.iter().map(Action::update));
+                    let bound_volume = binding::volume_to_claim(volume, &open.claim);
+                    actions.extend(bound_volume.iter().map(Action::update));
                 }
                 Choice::Provision if open.selected.is_none() => {
                     let mut claim = (*open.claim).clone();
@@ -365,7 +373,7 @@ fn usable(
     Ok(claim)
 }
 
-fn place(volume: &PersistentVolume) -> VolumeTopology {
+fn topology_of(volume: &PersistentVolume) -> VolumeTopology {
     let required = volume
         .spec
         .as_ref()
@@ -396,9 +404,9 @@ pub fn only_node(volume: &PersistentVolume) -> Option<String> {
     )
 }
 
-fn reaches(place: &VolumeTopology, node: Location<'_>) -> bool {
-    place.is_empty()
-        || place
+fn reaches(topology: &VolumeTopology, node: Location<'_>) -> bool {
+    topology.is_empty()
+        || topology
             .iter()
             .any(|term| term.matches(node.name, node.labels))
 }

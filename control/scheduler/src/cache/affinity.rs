@@ -35,15 +35,15 @@ impl PodRules {
             return PodRules::default();
         };
         let mut rules = PodRules::default();
-        if let Some(near) = &affinity.pod_affinity {
-            let required = near
+        if let Some(attracting) = &affinity.pod_affinity {
+            let required = attracting
                 .required_during_scheduling_ignored_during_execution
                 .iter()
                 .flatten();
             rules.required_affinity = required
                 .map(|term| PodTerm::read(term, namespace))
                 .collect();
-            for term in near
+            for term in attracting
                 .preferred_during_scheduling_ignored_during_execution
                 .iter()
                 .flatten()
@@ -54,15 +54,15 @@ impl PodRules {
                 ));
             }
         }
-        if let Some(far) = &affinity.pod_anti_affinity {
-            let required = far
+        if let Some(repelling) = &affinity.pod_anti_affinity {
+            let required = repelling
                 .required_during_scheduling_ignored_during_execution
                 .iter()
                 .flatten();
             rules.required_anti_affinity = required
                 .map(|term| PodTerm::read(term, namespace))
                 .collect();
-            for term in far
+            for term in repelling
                 .preferred_during_scheduling_ignored_during_execution
                 .iter()
                 .flatten()
@@ -95,8 +95,8 @@ impl PodRules {
             .any(|term| term.namespace_selector.is_some() && !term.is_for_all_namespaces())
     }
 
-    /// Adds to each term the namespaces that its namespace selector matches, as `selected` lists
-    /// them.
+    /// Adds to each term the namespaces that its namespace selector matches. `selected` lists the
+    /// namespaces that match a selector.
     pub fn resolve(&mut self, selected: impl Fn(&Selector) -> Vec<String>) {
         let preferred = self.preferred.iter_mut().map(|(_, term)| term);
         for term in self

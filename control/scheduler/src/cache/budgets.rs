@@ -1,6 +1,7 @@
 //! Counts how many more pods each PodDisruptionBudget allows to be preempted.
 //!
-//! Upstream: `filterPodsWithPDBViolation`. An empty selector selects the whole namespace here, as it does for evictions.
+//! Upstream: `filterPodsWithPDBViolation`. Unlike there, a budget with an empty selector covers
+//! all pods of its namespace, as it does for evictions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -38,12 +38,13 @@ pub struct NodeView {
     /// The sum of its pods' requests.
     pub requested: Amounts,
     /// The same sum for scoring, with default amounts for containers that request no CPU or memory.
-    pub assumed: Amounts,
+    pub scoring_requested: Amounts,
     pub ports: Vec<HostPort>,
-    /// In a trial copy, the pods that were removed (`gone`) and the nominated pods that were added (`coming`).
-    /// Filters adjust their precomputed counts by them.
-    pub gone: Vec<Arc<PodInfo>>,
-    pub coming: Vec<Arc<PodInfo>>,
+    /// In a trial copy, the pods that were removed. Filters count pods once, on the real nodes, and
+    /// adjust those counts by this list and by `added_pods`.
+    pub removed_pods: Vec<Arc<PodInfo>>,
+    /// In a trial copy, the nominated pods that were added.
+    pub added_pods: Vec<Arc<PodInfo>>,
 }
 
 /// A change in the cluster that may make an unschedulable pod schedulable.
@@ -67,7 +68,7 @@ pub enum Change<'a> {
 }
 
 impl NodeView {
-    fn describe(&mut self, node: &Node) {
+    fn update_from(&mut self, node: &Node) {
         let spec = node.spec.as_ref();
         let list = node
             .status
@@ -113,24 +114,25 @@ impl NodeView {
 
     pub fn trial_remove(&mut self, name: &ObjectName) {
         let pod = self.take(name);
-        self.gone.extend(pod);
+        self.removed_pods.extend(pod);
     }
 
     pub fn trial_restore(&mut self, pod: Arc<PodInfo>) {
-        self.gone.retain(|other| other.name != pod.name);
+        self.removed_pods.retain(|other| other.name != pod.name);
         self.add(pod);
     }
 
     /// Returns by how much the sum of `count` over this trial copy's pods differs from the real node's.
-    pub fn correction(&self, count: impl Fn(&PodInfo) -> i64) -> i64 {
+    pub fn trial_delta(&self, count: impl Fn(&PodInfo) -> i64) -> i64 {
         let sum = |pods: &[Arc<PodInfo>]| pods.iter().map(|pod| count(pod)).sum::<i64>();
-        sum(&self.coming) - sum(&self.gone)
+        sum(&self.added_pods) - sum(&self.removed_pods)
     }
 
-    /// Adds a pod and its requests to the node, and returns the pod's shared key.
+    /// Adds a pod and its requests to the node. Returns the pod's key, so that other maps can share
+    /// it.
     fn add(&mut self, pod: Arc<PodInfo>) -> Arc<ObjectName> {
         self.requested.add(&pod.requests);
-        self.assumed.add(&pod.assumed_requests);
+        self.scoring_requested.add(&pod.scoring_requests);
         self.ports.extend(pod.ports.iter().cloned());
         *self.priorities.entry(pod.priority).or_default() += 1;
         let name = Arc::new(pod.name.clone());
@@ -145,7 +147,7 @@ impl NodeView {
             _ => _ = self.priorities.remove(&pod.priority),
         }
         self.requested.subtract(&pod.requests);
-        self.assumed.subtract(&pod.assumed_requests);
+        self.scoring_requested.subtract(&pod.scoring_requests);
         for port in &pod.ports {
             if let Some(index) = self.ports.iter().position(|other| other == port) {
                 self.ports.swap_remove(index);
@@ -158,11 +160,13 @@ impl NodeView {
 /// The cache: all nodes, with their placed and nominated pods.
 #[derive(Clone, Debug, Default)]
 pub struct Cluster {
-    /// The first `known` nodes exist. The others are only named by pods.
+    /// All nodes, with the `known` ones first. The Node objects of the rest do not exist, and their
+    /// entries only hold the pods that are bound to them.
     nodes: IndexMap<String, NodeView>,
+    /// The number of nodes whose Node object exists.
     known: usize,
     /// Every placed pod, by name.
-    places: HashMap<Arc<ObjectName>, Arc<PodInfo>>,
+    placed_pods: HashMap<Arc<ObjectName>, Arc<PodInfo>>,
     /// The UIDs of the assumed pods, whose binding the store does not show yet.
     assumed: HashMap<ObjectName, String>,
     /// The nominated node of each pod that has preempted others.
@@ -194,11 +198,12 @@ impl Cluster {
         self.nodes.get(name).filter(|node| node.known)
     }
 
-    /// Returns the nodes of the pods that `selects` accepts, each with a number of pods. A node may appear
-    /// several times.
+    /// Returns the nodes of the placed pods that `selects` accepts, each with a number of such
+    /// pods. A node may appear several times.
     ///
-    /// The index narrows the search, so `selects` is guaranteed to see only the pods that match `selector` in
-    /// `namespace`.
+    /// `selects` is called once for each [`Group`] of pods with the same namespace, labels and
+    /// affinity terms. An index skips most groups that do not match `selector` and `namespace`, but
+    /// not all, so `selects` must check those too.
     pub fn selected<F: Fn(&Group) -> bool>(
         &self,
         selector: &Selector,
@@ -211,7 +216,8 @@ impl Cluster {
             .flat_map(|placed| self.located(&placed.nodes))
     }
 
-    /// Placed pods with an affinity term that may select this pod, with their nodes.
+    /// The groups of placed pods with an affinity term that may select this pod, each with its
+    /// nodes and its number of pods there.
     pub fn with_terms_for(
         &self,
         pod: &PodInfo,
@@ -240,11 +246,11 @@ impl Cluster {
         }
         let view = &mut self.nodes[index];
         let before = view.clone();
-        view.describe(node);
+        view.update_from(node);
         (!view.is_same(&before)).then_some(before)
     }
 
-    /// Returns the node's index. A missing node is added as one that does not exist.
+    /// Returns the node's index. If there is no entry yet, it adds one that is not `known`.
     fn index_of(&mut self, name: &str) -> usize {
         self.nodes.get_index_of(name).unwrap_or_else(|| {
             let view = NodeView {
@@ -332,14 +338,15 @@ impl Cluster {
         nominee
     }
 
-    /// The pods nominated for a node, except those that are being bound and so count already.
+    /// The pods nominated for a node. Those that are already assumed are left out, because they
+    /// count as placed pods.
     pub fn nominees(&self, node: &str) -> impl Iterator<Item = &Arc<PodInfo>> {
         let nominees = self
             .nominees
             .get(node)
             .into_iter()
             .flat_map(BTreeMap::values);
-        nominees.filter(|pod| !self.places.contains_key(&pod.name))
+        nominees.filter(|pod| !self.placed_pods.contains_key(&pod.name))
     }
 
     /// The pod's nominated node.
@@ -350,36 +357,36 @@ impl Cluster {
     /// Returns a trial copy of the node with the other nominated pods whose priority is at least that of `pod`.
     /// `None` if there are none.
     pub fn with_nominated(&self, node: &NodeView, pod: &PodInfo) -> Option<NodeView> {
-        let mut promised = self
+        let mut nominees_to_add = self
             .nominees(&node.name)
             .filter(|other| other.priority >= pod.priority && other.name != pod.name)
             .peekable();
-        promised.peek()?;
-        let mut fuller = node.clone();
-        for other in promised {
-            fuller.add(other.clone());
-            fuller.coming.push(other.clone());
+        nominees_to_add.peek()?;
+        let mut trial = node.clone();
+        for other in nominees_to_add {
+            trial.add(other.clone());
+            trial.added_pods.push(other.clone());
         }
-        Some(fuller)
+        Some(trial)
     }
 
     pub fn placed(&self, name: &ObjectName) -> Option<&Arc<PodInfo>> {
-        self.places.get(name)
+        self.placed_pods.get(name)
     }
 
     fn put(&mut self, mut pod: PodInfo, node: &str) {
         if let Some(group) = self.groups.add(pod.group(), node) {
             pod.labels = group.labels.clone();
-            pod.pods = group.rules.clone();
+            pod.pod_affinity = group.rules.clone();
         }
         let pod = Arc::new(pod);
         let index = self.index_of(node);
         let name = self.nodes[index].add(pod.clone());
-        self.places.insert(name, pod);
+        self.placed_pods.insert(name, pod);
     }
 
     fn take(&mut self, name: &ObjectName) -> Option<Arc<PodInfo>> {
-        let pod = self.places.remove(name)?;
+        let pod = self.placed_pods.remove(name)?;
         let node = pod.node.as_deref()?;
         let view = self.nodes.get_mut(node)?;
         view.take(name);

@@ -63,6 +63,7 @@ impl Summary for NodeLimits {
     }
 }
 
+/// Where a PVC gets its volume from: the PersistentVolume that it names, or else its StorageClass.
 #[derive(Debug, PartialEq)]
 enum ClaimSource {
     Volume(ObjectName),
@@ -124,9 +125,12 @@ impl View for Attached {
     }
 }
 
-/// The attach limits for one pod. It shares the store's views, and reads them only for the nodes that are tested.
+/// The data that is needed to check one pod against the nodes' attach limits. The [`Summaries`] are
+/// maps that the store keeps up to date, with the few relevant fields of each object. They are
+/// shared and not copied, and are read only for the nodes that are checked.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Limits {
+    /// The pod's volumes whose driver has a limit on some node.
     own: BTreeSet<Volume>,
     nodes: Arc<Summaries<NodeLimits>>,
     claims: Arc<Summaries<ClaimSource>>,
@@ -194,7 +198,7 @@ impl Limits {
 
 /// Returns selectors for the nodes with enough CSIStorageCapacity for the claim, or `None` if its driver does not
 /// publish capacity.
-pub fn room(
+pub fn nodes_with_capacity(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
     snapshot: &Snapshot,
@@ -206,7 +210,7 @@ pub fn room(
     let resources = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref());
     let size = resources.and_then(|resources| resources.requests.as_ref()?.get("storage"));
     let size = size.and_then(|size| Quantity::try_from(size).ok());
-    let mut places = Vec::new();
+    let mut selectors = Vec::new();
     let of_class = snapshot.lookup(&CAPACITIES_BY_CLASS, None, &name_of(class).name);
     for capacity in decoded::<CSIStorageCapacity, _>(of_class) {
         let most = capacity
@@ -215,8 +219,8 @@ pub fn room(
             .or(capacity.capacity.as_ref());
         let most = most.and_then(|most| Quantity::try_from(most).ok());
         if most.is_some() && most >= size {
-            places.extend(Selector::from_label_selector(capacity.node_topology.as_ref()).ok());
+            selectors.extend(Selector::from_label_selector(capacity.node_topology.as_ref()).ok());
         }
     }
-    Ok(Some(places))
+    Ok(Some(selectors))
 }

@@ -1,8 +1,8 @@
-//! The time limit of one scheduling attempt. It is needed because a tenant chooses the number of its pod's affinity
-//! terms, constraints and selectors.
+//! The time limit of one attempt to schedule a pod. It is needed because a pod's author can give it
+//! any number of affinity terms, constraints and selectors, and so could block the scheduler.
 //!
-//! Loops over those, and over nodes, stop once the deadline has passed. Their results are then incomplete, and the
-//! attempt discards them.
+//! Loops over those, and over nodes, stop once the deadline has passed. Their results are then
+//! incomplete, and the attempt discards them.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,8 @@ impl Deadline {
         self.0.is_some_and(|deadline| Instant::now() >= deadline)
     }
 
-    /// Like [`Self::limit`], but reads the clock only at every eighth item, for items that cost less than reading it.
+    /// Like [`Self::limit`], but reads the clock only at every eighth item. Use it where processing
+    /// an item costs less than reading the clock.
     pub fn limit_nodes<I: IntoIterator>(self, nodes: I) -> impl Iterator<Item = I::Item> {
         let nodes = nodes.into_iter().enumerate();
         nodes

@@ -1,8 +1,9 @@
-//! Indexes placed pods for inter-pod affinity and topology spread.
+//! Indexes the *placed* pods, which are bound to a node or are being bound, for inter-pod affinity
+//! and topology spread.
 //!
 //! A *group* is the pods that no selector can distinguish: they have the same namespace, labels and affinity terms.
 //! It is counted by node, and indexed by label. A selector is then tested once for each group that the index
-//! offers, and not once for each pod:
+//! returns, and not once for each pod:
 //!
 //! ```text
 //! 100 replicas with app=web  ->  one group: {node-a: 60, node-b: 40}
@@ -19,7 +20,7 @@ use crate::cache::affinity::{PodRules, PodTerm};
 
 /// The wildcard in an index key, which stands for any label or any namespace.
 const ANY: u64 = 0;
-/// A requirement with more values is not used to index an affinity term.
+/// An affinity term is not indexed by a selector requirement that has more values than this.
 const MAX_INDEXED_VALUES: usize = 16;
 /// The most index entries that are counted to find the rarest label of an affinity term.
 const MAX_COUNTED: usize = 16;
@@ -33,13 +34,14 @@ pub struct Group {
     pub rules: Arc<PodRules>,
 }
 
+/// A group, and the nodes that its pods are on.
 #[derive(Clone, Debug)]
 pub struct Placed {
     pub group: Arc<Group>,
     /// The number of the group's pods on each node.
     pub nodes: IndexMap<String, i64>,
-    /// Its keys in `Groups::by_term`.
-    anchors: Vec<(u64, u64)>,
+    /// The group's keys in `Groups::by_term`, as hashes of label and namespace.
+    term_keys: Vec<(u64, u64)>,
 }
 
 /// An index of (label hash, namespace hash, group ID). A hash collision only adds a candidate.
@@ -84,8 +86,8 @@ impl Groups {
             self.by_label.0.insert((label, namespace, id));
         }
         let terms = group.rules.terms();
-        let anchors: Vec<_> = terms.flat_map(|term| self.anchors(term)).collect();
-        for &(label, namespace) in &anchors {
+        let term_keys: Vec<_> = terms.flat_map(|term| self.term_keys(term)).collect();
+        for &(label, namespace) in &term_keys {
             self.by_term.0.insert((label, namespace, id));
         }
         let group = Arc::new(group);
@@ -93,7 +95,7 @@ impl Groups {
         let placed = Placed {
             group,
             nodes: IndexMap::new(),
-            anchors,
+            term_keys,
         };
         self.placed.insert(id, placed);
         id
@@ -113,7 +115,7 @@ impl Groups {
         if !placed.nodes.is_empty() {
             return;
         }
-        for &(label, namespace) in &placed.anchors {
+        for &(label, namespace) in &placed.term_keys {
             self.by_term.0.remove(&(label, namespace, id));
         }
         let namespace = self.hasher.hash_one(&group.namespace);
@@ -137,8 +139,9 @@ impl Groups {
         if choices.is_empty() {
             choices.push(vec![ANY]);
         }
-        // Use the requirement that matches the fewest groups. The limit grows in rounds, so that no long list is
-        // read to its end.
+        // Use the requirement that matches the fewest groups. To find it without reading a long
+        // list to its end, read at most `limit` entries of each list, and raise the limit until one
+        // list ends.
         let mut limit = 8;
         loop {
             for labels in &choices {
@@ -176,12 +179,13 @@ impl Groups {
         ids.into_iter().filter_map(|id| self.placed.get(&id))
     }
 
-    /// Returns the index keys of a term, as hashes of label and namespace. Every pod that the term selects has one
-    /// of them.
-    fn anchors(&self, term: &PodTerm) -> Vec<(u64, u64)> {
+    /// Returns the index keys of a term, as hashes of label and namespace. Every pod that the term
+    /// selects matches one of these keys. Of the term's requirements, the one that the fewest other
+    /// terms are indexed by is used.
+    fn term_keys(&self, term: &PodTerm) -> Vec<(u64, u64)> {
         let namespace = term.only_namespace();
         let namespace = namespace.map_or(ANY, |name| self.hasher.hash_one(name));
-        let users = |labels: &Vec<u64>| {
+        let indexed_terms = |labels: &Vec<u64>| {
             let labels = labels.iter();
             let ids = labels.flat_map(|label| self.by_term.get(*label, Some(namespace)));
             ids.take(MAX_COUNTED).count()
@@ -189,7 +193,7 @@ impl Groups {
         let rarest = equalities(&term.selector)
             .filter(|requirement| requirement.values.len() <= MAX_INDEXED_VALUES)
             .map(|requirement| self.values(requirement))
-            .min_by_key(users);
+            .min_by_key(indexed_terms);
         let labels = rarest.unwrap_or_else(|| vec![ANY]).into_iter();
         labels.map(|label| (label, namespace)).collect()
     }
@@ -230,14 +234,14 @@ mod tests {
         }
     }
 
-    fn group(namespace: &str, app: &str, tier: &str, far: PodTerm) -> Group {
+    fn group(namespace: &str, app: &str, tier: &str, anti_affinity: PodTerm) -> Group {
         let labels = [("app", app), ("tier", tier)];
         Group {
             namespace: namespace.to_owned(),
             labels: Arc::new(labels.map(|(key, value)| (key.into(), value.into())).into()),
             terminating: false,
             rules: Arc::new(PodRules {
-                required_anti_affinity: vec![far],
+                required_anti_affinity: vec![anti_affinity],
                 ..PodRules::default()
             }),
         }
@@ -246,12 +250,12 @@ mod tests {
     fn random_group(random: &mut StdRng) -> Group {
         let selectors = ["", "app=a", "app in (a,b),tier=b", "app!=a", "tier", "x=y"];
         let namespaces: [&[&str]; 4] = [&[], &["a"], &["b"], &["a", "c"]];
-        let far = term(
+        let anti_affinity = term(
             selectors.choose(random).unwrap(),
             namespaces.choose(random).unwrap(),
         );
         let [namespace, app, tier] = [(); 3].map(|()| *["a", "b", "c"].choose(random).unwrap());
-        group(namespace, app, tier, far)
+        group(namespace, app, tier, anti_affinity)
     }
 
     #[test]
@@ -261,30 +265,30 @@ mod tests {
         let mut pods = Vec::new();
         for _ in 0..600 {
             if !pods.is_empty() && random.random_bool(0.4) {
-                let gone = pods.swap_remove(random.random_range(0..pods.len()));
-                groups.remove(&gone, "n");
+                let removed = pods.swap_remove(random.random_range(0..pods.len()));
+                groups.remove(&removed, "n");
             } else {
                 pods.push(random_group(random));
                 groups.add(pods[pods.len() - 1].clone(), "n");
             }
-            let asked = random_group(random);
-            let term = &asked.rules.required_anti_affinity[0];
+            let incoming = random_group(random);
+            let term = &incoming.rules.required_anti_affinity[0];
             let selects = |a: &Group, b: &Group| {
                 a.rules.required_anti_affinity[0].selects(&b.namespace, &b.labels)
             };
             let selected = groups
                 .candidates(&term.selector, term.only_namespace())
-                .filter(|placed| selects(&asked, &placed.group));
+                .filter(|placed| selects(&incoming, &placed.group));
             assert_eq!(
                 selected.map(|placed| placed.nodes["n"]).sum::<i64>(),
-                pods.iter().filter(|pod| selects(&asked, pod)).count() as i64
+                pods.iter().filter(|pod| selects(&incoming, pod)).count() as i64
             );
             let selecting = groups
-                .with_terms_for(&asked.namespace, &asked.labels)
-                .filter(|placed| selects(&placed.group, &asked));
+                .with_terms_for(&incoming.namespace, &incoming.labels)
+                .filter(|placed| selects(&placed.group, &incoming));
             assert_eq!(
                 selecting.map(|placed| placed.nodes["n"]).sum::<i64>(),
-                pods.iter().filter(|pod| selects(pod, &asked)).count() as i64
+                pods.iter().filter(|pod| selects(pod, &incoming)).count() as i64
             );
         }
         pods.iter().for_each(|pod| groups.remove(pod, "n"));
@@ -294,17 +298,17 @@ mod tests {
     #[test]
     fn unrelated_groups_are_not_candidates() {
         let mut groups = Groups::default();
-        let own = |namespace: &str, tier: &str| {
-            let far = term(&format!("app=web,tier={tier}"), &[namespace]);
-            group(namespace, "web", tier, far)
+        let self_avoiding_group = |namespace: &str, tier: &str| {
+            let anti_affinity = term(&format!("app=web,tier={tier}"), &[namespace]);
+            group(namespace, "web", tier, anti_affinity)
         };
         for number in 0..500 {
-            groups.add(own("a", &format!("t{number}")), "n");
-            groups.add(own(&format!("n{number}"), "t7"), "n");
+            groups.add(self_avoiding_group("a", &format!("t{number}")), "n");
+            groups.add(self_avoiding_group(&format!("n{number}"), "t7"), "n");
         }
-        let asked = own("a", "t7");
-        let selector = &asked.rules.required_anti_affinity[0].selector;
+        let incoming = self_avoiding_group("a", "t7");
+        let selector = &incoming.rules.required_anti_affinity[0].selector;
         assert_eq!(groups.candidates(selector, Some("a")).count(), 1);
-        assert!(groups.with_terms_for("a", &asked.labels).count() <= 2);
+        assert!(groups.with_terms_for("a", &incoming.labels).count() <= 2);
     }
 }

@@ -1,4 +1,5 @@
-//! Objects that `explain-pending` has listed from the API, as a snapshot like the one that the scheduler reads on a server.
+//! Builds a store snapshot from objects that were listed through the API. With it, the command
+//! `explain-pending` can run the scheduler's code outside a server.
 
 use std::collections::BTreeMap;
 

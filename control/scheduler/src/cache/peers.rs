@@ -49,14 +49,14 @@ fn peers(pod: &Pod, cluster: &Snapshot) -> Option<Selector> {
         labels: pod.metadata.labels.clone().unwrap_or_default().into(),
         ..Meta::default()
     };
-    let mut together = BTreeMap::new();
+    let mut service_labels = BTreeMap::new();
     for name in selecting::<Service>(&cluster.clone().into(), &meta) {
         let service = cluster.get::<Service>(&name).ok().flatten();
         let selector = service.and_then(|service| service.spec.as_ref()?.selector.clone());
-        together.extend(selector.unwrap_or_default());
+        service_labels.extend(selector.unwrap_or_default());
     }
-    let mut all = Selector::from_map(&together);
-    if let Some(owned) = owners(pod, cluster) {
+    let mut all = Selector::from_map(&service_labels);
+    if let Some(owned) = controller_selector(pod, cluster) {
         all.requirements.extend(owned.requirements);
     }
     (!all.is_empty()).then_some(all)
@@ -64,7 +64,7 @@ fn peers(pod: &Pod, cluster: &Snapshot) -> Option<Selector> {
 
 /// The selector of the pod's controller, if that is a ReplicaSet, a StatefulSet or a
 /// ReplicationController.
-fn owners(pod: &Pod, cluster: &Snapshot) -> Option<Selector> {
+fn controller_selector(pod: &Pod, cluster: &Snapshot) -> Option<Selector> {
     let owner = pod
         .metadata
         .owner_references

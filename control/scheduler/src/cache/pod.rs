@@ -31,7 +31,8 @@ pub struct PodView {
     pub info: PodInfo,
     /// Whether it may preempt other pods, which `preemptionPolicy: Never` forbids.
     pub preempts: bool,
-    pub nodes: NodeRules,
+    /// Its node selector and node affinity.
+    pub node_rules: NodeRules,
     pub tolerations: Vec<Toleration>,
     pub spread: Vec<SpreadRule>,
     /// Selects the pods of the same Services and controller, which are spread by default if the pod has no
@@ -78,7 +79,7 @@ impl PodView {
         PodView {
             deadline: Deadline::default(),
             preempts: spec.preemption_policy.as_deref() != Some("Never"),
-            nodes: NodeRules::read(spec),
+            node_rules: NodeRules::read(spec),
             tolerations: spec.tolerations.clone().unwrap_or_default(),
             spread: SpreadRule::read_all(spec, &labels),
             peers: None,
@@ -93,9 +94,9 @@ impl PodView {
                 node: spec.node_name.clone().filter(|node| !node.is_empty()),
                 terminating: metadata.deletion_timestamp.is_some(),
                 requests: resources::requests(spec),
-                assumed_requests: resources::assumed_requests(spec),
+                scoring_requests: resources::scoring_requests(spec),
                 ports,
-                pods: Arc::new(PodRules::read(spec, &namespace)),
+                pod_affinity: Arc::new(PodRules::read(spec, &namespace)),
                 claims: claims_of(pod).collect(),
                 name: ObjectName::new(namespace, metadata.name().to_owned()),
                 labels: Arc::new(labels),
@@ -103,7 +104,8 @@ impl PodView {
         }
     }
 
-    /// The requests that must fit on its node.
+    /// The pod's nonzero requests by resource name, without the extended resources that its profile
+    /// ignores.
     pub fn needs(&self) -> impl Iterator<Item = (&str, i64)> {
         let extended = self
             .requests
@@ -123,12 +125,14 @@ impl PodView {
         self.name.namespace == claim.namespace && self.resource_claims.contains(&claim.name)
     }
 
-    /// A DeviceClass can provide an extended resource too.
+    /// Whether the pod may need devices from DRA: it has a ResourceClaim, or it requests an
+    /// extended resource, which a DeviceClass can provide.
     pub fn may_need_devices(&self) -> bool {
         !self.resource_claims.is_empty()
             || self.requests.extended.keys().any(|name| name.contains('/'))
     }
 
+    /// Whether `other` uses one of this pod's `ReadWriteOncePod` claims.
     pub fn shares_exclusive_claim(&self, other: &PodInfo) -> bool {
         other.name.namespace == self.name.namespace
             && other.name != self.name
@@ -204,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn ports() {
+    fn host_ports_conflict_on_the_same_port_protocol_and_address() {
         let port = |ip: &str, protocol: &str, port| HostPort {
             ip: ip.into(),
             protocol: protocol.into(),

@@ -14,15 +14,17 @@ use crate::cache::resources::Amounts;
 pub struct PodInfo {
     pub name: ObjectName,
     pub uid: String,
-    /// The labels, and the affinity terms in `pods`, are shared with the pod's [`Group`] once it is placed.
+    /// The pod's labels. Once the pod is on a node, they and `pod_affinity` are shared with all
+    /// pods that have the same ones (its [`Group`]), to save memory.
     pub labels: Arc<BTreeMap<String, String>>,
-    pub pods: Arc<PodRules>,
+    pub pod_affinity: Arc<PodRules>,
     pub created: Option<Timestamp>,
     pub priority: i32,
     pub node: Option<String>,
     pub terminating: bool,
     pub requests: Amounts,
-    pub assumed_requests: Amounts,
+    /// The requests for scoring, with default amounts for containers that request no CPU or memory.
+    pub scoring_requests: Amounts,
     pub ports: Vec<HostPort>,
     /// The names of the PersistentVolumeClaims that it uses.
     pub claims: Vec<String>,
@@ -50,7 +52,7 @@ impl HostPort {
 impl PodInfo {
     /// Resolves the namespace selectors of its affinity terms.
     pub fn resolve_namespaces(&mut self, selected: impl Fn(&Selector) -> Vec<String>) {
-        Arc::make_mut(&mut self.pods).resolve(selected);
+        Arc::make_mut(&mut self.pod_affinity).resolve(selected);
     }
 
     pub fn group(&self) -> Group {
@@ -58,7 +60,7 @@ impl PodInfo {
             namespace: self.name.namespace.clone(),
             labels: self.labels.clone(),
             terminating: self.terminating,
-            rules: self.pods.clone(),
+            rules: self.pod_affinity.clone(),
         }
     }
 
@@ -78,6 +80,7 @@ impl PodInfo {
             .any(|port| other.ports.iter().any(|taken| port.conflicts(taken)))
     }
 
+    /// Whether `other` counts towards this pod's topology spread constraint `rule`.
     pub fn spreads_with(&self, rule: &SpreadRule, other: &PodInfo) -> bool {
         other.name.namespace == self.name.namespace
             && !other.terminating
@@ -89,19 +92,19 @@ impl PodInfo {
     }
 
     /// Whether this pod has required affinity terms, and `other` matches all of them.
-    pub fn wants(&self, other: &PodInfo) -> bool {
-        !self.pods.required_affinity.is_empty()
+    pub fn affinity_selects(&self, other: &PodInfo) -> bool {
+        !self.pod_affinity.required_affinity.is_empty()
             && self
-                .pods
+                .pod_affinity
                 .required_affinity
                 .iter()
                 .all(|term| other.matches(term))
     }
 
     /// The topology keys of this pod's required anti-affinity terms that match `other`.
-    pub fn avoids<'a>(&'a self, other: &'a PodInfo) -> impl Iterator<Item = &'a str> {
+    pub fn anti_affinity_keys<'a>(&'a self, other: &'a PodInfo) -> impl Iterator<Item = &'a str> {
         let terms = self
-            .pods
+            .pod_affinity
             .required_anti_affinity
             .iter()
             .filter(|term| other.matches(term));
@@ -110,6 +113,7 @@ impl PodInfo {
 
     /// The topology keys of either pod's required anti-affinity terms that match the other pod.
     pub fn conflicts<'a>(&'a self, other: &'a PodInfo) -> impl Iterator<Item = &'a str> {
-        self.avoids(other).chain(other.avoids(self))
+        self.anti_affinity_keys(other)
+            .chain(other.anti_affinity_keys(self))
     }
 }

@@ -77,7 +77,7 @@ pub fn requests(spec: &PodSpec) -> Amounts {
 }
 
 /// The pod's requests for scoring, with default CPU and memory for each container that requests none.
-pub fn assumed_requests(spec: &PodSpec) -> Amounts {
+pub fn scoring_requests(spec: &PodSpec) -> Amounts {
     let assumed = [
         ("cpu".to_owned(), Quantity::from_milli(ASSUMED_MILLI_CPU)),
         ("memory".to_owned(), Quantity::from_bytes(ASSUMED_MEMORY)),
@@ -91,12 +91,12 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn pods() {
+    fn effective_requests_of_a_pod() {
         let container = |cpu: &str| json!({"name": "c", "resources": {"requests": {"cpu": cpu}}});
-        let side_car = |cpu: &str| json!({"name": "s", "restartPolicy": "Always", "resources": {"requests": {"cpu": cpu}}});
+        let sidecar = |cpu: &str| json!({"name": "s", "restartPolicy": "Always", "resources": {"requests": {"cpu": cpu}}});
         let cases = [
             (
-                "containers together",
+                "containers add up",
                 json!({"containers": [container("1"), container("500m")]}),
                 1500,
             ),
@@ -111,13 +111,13 @@ mod tests {
                 1000,
             ),
             (
-                "a side car stays",
-                json!({"containers": [container("1")], "initContainers": [side_car("1"), container("2")]}),
+                "a sidecar runs beside later init containers",
+                json!({"containers": [container("1")], "initContainers": [sidecar("1"), container("2")]}),
                 3000,
             ),
             (
-                "a side car after init",
-                json!({"containers": [container("1")], "initContainers": [container("2"), side_car("3")]}),
+                "a sidecar adds to the containers",
+                json!({"containers": [container("1")], "initContainers": [container("2"), sidecar("3")]}),
                 4000,
             ),
             (
@@ -126,11 +126,11 @@ mod tests {
                 1250,
             ),
             (
-                "the pod's own",
+                "pod-level requests",
                 json!({"containers": [container("1")], "resources": {"requests": {"cpu": "4"}}}),
                 4000,
             ),
-            ("nothing", json!({"containers": [{"name": "c"}]}), 0),
+            ("no requests", json!({"containers": [{"name": "c"}]}), 0),
         ];
         for (name, spec, expected) in cases {
             let spec: PodSpec = serde_json::from_value(spec).unwrap();
@@ -138,7 +138,7 @@ mod tests {
         }
         let spec: PodSpec =
             serde_json::from_value(json!({"containers": [{"name": "c"}, container("1")]})).unwrap();
-        assert_eq!(assumed_requests(&spec).milli_cpu, 1100);
-        assert_eq!(assumed_requests(&spec).memory, 400 << 20);
+        assert_eq!(scoring_requests(&spec).milli_cpu, 1100);
+        assert_eq!(scoring_requests(&spec).memory, 400 << 20);
     }
 }

@@ -18,7 +18,8 @@ pub struct Args {
     pub scored: Vec<(String, i64)>,
     /// The node affinity that applies to every pod, in addition to its own.
     pub added_affinity: NodeRules,
-    /// The weight with which a placed pod's required affinity attracts the pods that it selects.
+    /// `hardPodAffinityWeight`: the score that a node gets for each existing pod whose required
+    /// affinity selects the incoming pod.
     pub hard_affinity_weight: i64,
     pub ignore_existing_preferences: bool,
     /// The spread constraints for pods without their own. `None` selects the system defaults.
@@ -35,7 +36,8 @@ pub struct Args {
 pub enum Strategy {
     LeastAllocated,
     MostAllocated,
-    /// Points of (utilization, score), both from 0 to 100, by rising utilization.
+    /// `RequestedToCapacityRatio`: points of (utilization, score), both from 0 to 100, sorted by
+    /// utilization.
     Shape(Vec<(i64, i64)>),
 }
 

@@ -1,4 +1,4 @@
-//! Checks that several parts of the configuration file share.
+//! Validation helpers for the scheduler's configuration file.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -26,7 +26,8 @@ pub fn unique<'a>(name: &str, values: impl Iterator<Item = &'a String>) -> Resul
     Ok(())
 }
 
-/// Deserializes a value, and refuses unknown fields. The API's types would drop those silently.
+/// Deserializes a value, and refuses unknown fields. The Kubernetes API types drop those silently,
+/// so they are found by serializing the result again and comparing it with the input.
 pub fn strictly<T: Serialize + DeserializeOwned>(name: &str, written: &Value) -> Result<T> {
     let read = T::deserialize(written).context(name.to_owned())?;
     all_kept(name, written, &serde_json::to_value(&read)?)?;

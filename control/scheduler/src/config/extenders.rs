@@ -1,4 +1,4 @@
-//! The file's `extenders`, each with its HTTP client.
+//! Reads the `extenders` of the scheduler's configuration file, and builds an HTTP client for each.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! A profile's `pluginConfig`, read field by field into [`Args`].
+//! Reads the `pluginConfig` of a scheduler profile into [`Args`], field by field.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! A profile's `plugins`: the default list, changed by `multiPoint` and then by each extension point.
+//! Computes the enabled plugins of a scheduler profile from its field `plugins`. The default list
+//! is changed first by `multiPoint`, and then by the entry of each extension point.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use super::check::{unique, within};
 use crate::config::profile::Profile;
 use crate::plugins::PLUGINS;
 
-/// Steps that upstream has as plugins and that are built in here, by extension point.
+/// Upstream's plugins whose work is built into this scheduler, as (extension point, name).
 const BUILT_IN: [(&str, &str); 6] = [
     ("preEnqueue", "SchedulingGates"),
     ("queueSort", "PrioritySort"),
@@ -18,7 +19,8 @@ const BUILT_IN: [(&str, &str); 6] = [
     ("preBind", "VolumeBinding"),
     ("bind", "DefaultBinder"),
 ];
-/// Upstream's default plugins that do not exist here: they can only be disabled.
+/// Upstream's default plugins that do not exist here. A file may list them as disabled, but not as
+/// enabled.
 const ABSENT: [&str; 2] = ["ImageLocality", "VolumeZone"];
 
 #[derive(Default, Deserialize)]
@@ -47,7 +49,8 @@ pub fn read(sets: &BTreeMap<String, PluginSet>) -> Result<Profile> {
     // A plugin's pre-filter or pre-score step is part of its filter or score here, so it cannot be
     // disabled separately.
     for (point, running) in [("preFilter", &filters), ("preScore", &scores)] {
-        // Earlier releases let DynamicResources be disabled at any point.
+        // DynamicResources is exempt, because earlier releases accepted files that disable it only
+        // here.
         for (name, _) in running
             .iter()
             .filter(|(name, _)| *name != crate::devices::PLUGIN)

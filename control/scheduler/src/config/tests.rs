@@ -1,4 +1,4 @@
-//! Which configuration files are accepted, and the errors for the others.
+//! Tests which scheduler configuration files are accepted, and the errors for invalid ones.
 
 use super::*;
 
@@ -35,14 +35,14 @@ fn an_extension_point_overrides_multi_point() {
 }
 
 #[test]
-fn the_file_of_a_separate_scheduler_is_taken() {
+fn the_file_of_a_standalone_kube_scheduler_is_accepted() {
     let text = "{apiVersion: kubescheduler.config.k8s.io/v1, kind: KubeSchedulerConfiguration,
         leaderElection: {leaderElect: false}, clientConnection: {kubeconfig: /etc/kubernetes/scheduler.conf}}";
     assert_eq!(Config::parse(text).unwrap().profiles.len(), 1);
 }
 
 #[test]
-fn what_is_not_enforced_is_refused_by_name() {
+fn invalid_and_unsupported_fields_are_refused_by_name() {
     let cases = "profile: [] => unknown field `profile`
 percentageOfNodesToScore: 101 => must be from 0 to 100, not 101
 podInitialBackoffSeconds: 11 => podMaxBackoffSeconds: must be from 11

@@ -1,4 +1,5 @@
-//! Tests of the decision: nodes and pods in, and the chosen node or the refusal's message out.
+//! Tests filtering, scoring and preemption. Each case gives the nodes, the pods on them and a
+//! pending pod, and expects the chosen node or the message for an unschedulable pod.
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use serde_json::{Value, json};
@@ -8,33 +9,33 @@ use crate::cache::budgets::Budgets;
 use crate::explain::explain;
 use crate::preemption::{candidates, cheapest};
 
-fn merged(mut base: Value, over: &Value) -> Value {
-    if let (Some(base), Some(over)) = (base.as_object_mut(), over.as_object()) {
-        for (key, value) in over {
+fn merged(mut base: Value, overrides: &Value) -> Value {
+    if let (Some(base), Some(overrides)) = (base.as_object_mut(), overrides.as_object()) {
+        for (key, value) in overrides {
             let merged = merged(base.remove(key).unwrap_or(Value::Null), value);
             base.insert(key.clone(), merged);
         }
         return Value::Object(base.clone());
     }
-    over.clone()
+    overrides.clone()
 }
 
-fn node(name: &str, over: Value) -> Node {
+fn node(name: &str, overrides: Value) -> Node {
     let base = json!({
         "apiVersion": "v1", "kind": "Node",
         "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}},
         "status": {"allocatable": {"cpu": "4", "memory": "8Gi", "pods": "10"}},
     });
-    serde_json::from_value(merged(base, &over)).unwrap()
+    serde_json::from_value(merged(base, &overrides)).unwrap()
 }
 
-fn pod(name: &str, over: Value) -> PodView {
+fn pod(name: &str, overrides: Value) -> PodView {
     let base = json!({
         "apiVersion": "v1", "kind": "Pod",
         "metadata": {"name": name, "namespace": "ns", "uid": name, "labels": {"app": "web"}},
         "spec": {"containers": [{"name": "c"}]},
     });
-    PodView::read(&serde_json::from_value::<Pod>(merged(base, &over)).unwrap())
+    PodView::read(&serde_json::from_value::<Pod>(merged(base, &overrides)).unwrap())
 }
 
 fn cpu(cpu: &str) -> Value {
@@ -52,6 +53,7 @@ fn cluster(nodes: &[Node], placed: &[PodView]) -> Cluster {
     cluster
 }
 
+/// Returns the node that is chosen for the pod, or else why it is unschedulable, with any victims.
 fn decided(pod: &PodView, cluster: &Cluster) -> String {
     let profile = Profile::default();
     match search(&profile, pod, cluster, 0, None) {
@@ -78,7 +80,7 @@ fn decided(pod: &PodView, cluster: &Cluster) -> String {
 
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
-fn refusals_read_as_upstreams() {
+fn unschedulable_messages_match_upstream() {
     let cordoned = json!({"spec": {"unschedulable": true, "taints": [{"key": "node.kubernetes.io/unschedulable", "effect": "NoSchedule"}]}});
     let tainted = json!({"spec": {"taints": [{"key": "k", "value": "v", "effect": "NoSchedule"}]}});
     let three = [
@@ -87,8 +89,11 @@ fn refusals_read_as_upstreams() {
         node("c", json!({})),
     ];
     let ssd = json!({"metadata": {"labels": {"disk": "ssd"}}});
-    let on = |name: &str, node: &str, over: Value| {
-        pod(name, merged(over, &json!({"spec": {"nodeName": node}})))
+    let on = |name: &str, node: &str, overrides: Value| {
+        pod(
+            name,
+            merged(overrides, &json!({"spec": {"nodeName": node}})),
+        )
     };
     let port = json!({"spec": {"containers": [{"name": "c", "ports": [{"containerPort": 80, "hostPort": 80}]}]}});
     let required = |terms: Value| json!({"spec": {"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}}});
@@ -107,21 +112,21 @@ fn refusals_read_as_upstreams() {
             "no nodes available to schedule pods",
         ),
         (
-            "nothing has so much",
+            "no node has that much CPU",
             three.to_vec(),
             vec![],
             cpu("100"),
             "0/3 nodes are available: 3 Insufficient cpu. preemption: 0/3 nodes are available: 3 Preemption is not helpful for scheduling.",
         ),
         (
-            "full, and nobody to preempt",
+            "the node is full, and has no pod of lower priority",
             vec![node("a", json!({}))],
             vec![on("x", "a", cpu("3"))],
             cpu("2"),
             "0/1 nodes are available: 1 Insufficient cpu. preemption: 0/1 nodes are available: 1 No preemption victims found for incoming pod.",
         ),
         (
-            "of every kind",
+            "each node has a different reason",
             vec![
                 node("a", cordoned.clone()),
                 node("b", tainted),
@@ -146,7 +151,7 @@ fn refusals_read_as_upstreams() {
              preemption: 0/1 nodes are available: 1 No preemption victims found for incoming pod.",
         ),
         (
-            "a daemon's pod names its node",
+            "a DaemonSet's pod names its node",
             three.to_vec(),
             vec![],
             merged(cpu("100"), &named("b")),
@@ -161,14 +166,14 @@ fn refusals_read_as_upstreams() {
             "0/1 nodes are available: 1 Too many pods. preemption: 0/1 nodes are available: 1 No preemption victims found for incoming pod.",
         ),
         (
-            "lower ones may go",
+            "a pod of lower priority is preempted",
             vec![node("a", json!({}))],
             vec![on("low", "a", cpu("2")), on("lower", "a", cpu("2"))],
             merged(cpu("2"), &json!({"spec": {"priority": 10}})),
             "0/1 nodes are available: 1 Insufficient cpu. (preempts lower on a)",
         ),
         (
-            "but not for one that does not want it",
+            "preemptionPolicy Never preempts nothing",
             vec![node("a", json!({}))],
             vec![on("low", "a", cpu("4"))],
             merged(
@@ -178,7 +183,7 @@ fn refusals_read_as_upstreams() {
             "0/1 nodes are available: 1 Insufficient cpu. preemption: not eligible due to preemptionPolicy=Never.",
         ),
         (
-            "far from others",
+            "anti-affinity to a pod on the node",
             vec![node("a", json!({}))],
             vec![on("x", "a", json!({}))],
             json!({"spec": {"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
@@ -187,7 +192,7 @@ fn refusals_read_as_upstreams() {
              preemption: 0/1 nodes are available: 1 No preemption victims found for incoming pod.",
         ),
         (
-            "near to others that are not there",
+            "affinity to pods that do not exist",
             vec![node("a", json!({}))],
             vec![],
             json!({"spec": {"affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
@@ -196,7 +201,7 @@ fn refusals_read_as_upstreams() {
              preemption: 0/1 nodes are available: 1 Preemption is not helpful for scheduling.",
         ),
         (
-            "spread evenly",
+            "a topology spread constraint",
             vec![
                 node("a", json!({})),
                 node("b", json!({"spec": {"unschedulable": true}})),
@@ -229,10 +234,13 @@ fn refusals_read_as_upstreams() {
 }
 
 #[test]
-fn the_best_node() {
+fn the_node_with_the_best_score_is_chosen() {
     let labelled = |name: &str, labels: Value| node(name, json!({"metadata": {"labels": labels}}));
-    let on = |name: &str, node: &str, over: Value| {
-        pod(name, merged(over, &json!({"spec": {"nodeName": node}})))
+    let on = |name: &str, node: &str, overrides: Value| {
+        pod(
+            name,
+            merged(overrides, &json!({"spec": {"nodeName": node}})),
+        )
     };
     let mut with_peers = pod("p", json!({}));
     with_peers.peers = Some(caravel_api::selector::Selector::parse("app=web").unwrap());
@@ -247,32 +255,33 @@ fn the_best_node() {
             json!({"metadata": {"labels": {"app": "cache"}}}),
         )
     };
-    let dislikes = json!({"spec": {"taints": [{"key": "k", "effect": "PreferNoSchedule"}]}});
+    let prefer_no_schedule =
+        json!({"spec": {"taints": [{"key": "k", "effect": "PreferNoSchedule"}]}});
     type Case = (&'static str, Vec<Node>, Vec<PodView>, PodView, &'static str);
     let cases: Vec<Case> = vec![
         (
-            "the emptier",
+            "the less allocated node",
             vec![node("a", json!({})), node("b", json!({}))],
             vec![on("x", "a", cpu("1"))],
             pod("p", cpu("1")),
             "b",
         ),
         (
-            "the preferred",
+            "the node that matches the preferred affinity",
             vec![node("a", json!({})), labelled("b", json!({"disk": "ssd"}))],
             vec![],
             pod("p", prefers),
             "b",
         ),
         (
-            "the one without a dislike",
-            vec![node("a", dislikes), node("b", json!({}))],
+            "the node without a PreferNoSchedule taint",
+            vec![node("a", prefer_no_schedule), node("b", json!({}))],
             vec![],
             pod("p", json!({})),
             "b",
         ),
         (
-            "the one without a peer",
+            "the node without a pod of the same Service",
             vec![node("a", json!({})), node("b", json!({}))],
             vec![
                 on("x", "a", json!({})),
@@ -282,7 +291,7 @@ fn the_best_node() {
             "b",
         ),
         (
-            "near the cache",
+            "the zone that the pod affinity requires",
             vec![
                 labelled("a", json!({"zone": "1"})),
                 labelled("b", json!({"zone": "2"})),
@@ -292,7 +301,7 @@ fn the_best_node() {
             "b",
         ),
         (
-            "the first of a group that wants to be near itself",
+            "the first pod that matches its own affinity",
             vec![labelled("a", json!({"zone": "1"}))],
             vec![],
             pod(
@@ -312,7 +321,7 @@ fn the_best_node() {
 }
 
 #[test]
-fn an_assumed_pod_holds_its_place_until_it_is_seen_or_forgotten() {
+fn an_assumed_pod_reserves_its_resources_until_it_is_forgotten() {
     let mut cluster = cluster(&[node("a", json!({}))], &[]);
     let (first, second) = (pod("first", cpu("3")), pod("second", cpu("3")));
     cluster.assume(&first, "a");
@@ -345,7 +354,7 @@ fn a_nomination_reserves_capacity_against_equal_or_lower_priority() {
 }
 
 #[test]
-fn a_part_of_many_nodes_is_enough() {
+fn in_a_large_cluster_the_search_stops_at_enough_feasible_nodes() {
     let cases = [
         (1, 1),
         (99, 99),

@@ -1,4 +1,5 @@
-//! Binding conditions: a pod is bound only when the driver reports its allocated devices ready.
+//! The binding conditions of DRA devices: a pod is bound only when the driver reports that its
+//! allocated devices are ready.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Consumable capacity: how much of a device a request takes, by the device's request policy.
+//! Consumable capacity in DRA: computes how much of a shared device a request consumes, according
+//! to the device's request policy.
 
 use std::collections::BTreeMap;
 
@@ -28,13 +29,15 @@ pub fn consumption(
         return None;
     }
     let each = device.capacity.iter().flatten().map(|(name, capacity)| {
-        let taken = rounded(requested.and_then(|requests| requests.get(name)), capacity)?;
-        let fits = !taken.is_negative() && taken <= amount(&capacity.value);
-        fits.then(|| (name.clone(), taken))
+        let consumed = rounded(requested.and_then(|requests| requests.get(name)), capacity)?;
+        let fits = !consumed.is_negative() && consumed <= amount(&capacity.value);
+        fits.then(|| (name.clone(), consumed))
     });
     each.collect()
 }
 
+/// Rounds the requested amount up to one that the request policy allows. Without a request, it is
+/// the policy's default, or else the whole capacity.
 fn rounded(requested: Option<&Written>, capacity: &DeviceCapacity) -> Option<Quantity> {
     let policy = capacity.request_policy.as_ref();
     let Some(requested) = requested.map(amount) else {
@@ -52,14 +55,14 @@ fn rounded(requested: Option<&Written>, capacity: &DeviceCapacity) -> Option<Qua
         return Some(requested);
     };
     let min = amount(&range.min);
-    let taken = match range.step.as_ref().map(|step| amount(step).value()) {
+    let consumed = match range.step.as_ref().map(|step| amount(step).value()) {
         _ if requested <= min => min,
         Some(step @ 1..) => {
-            let short = min.value().checked_sub(requested.value())?.rem_euclid(step);
-            Quantity::from_bytes(requested.value().checked_add(short)?)
+            let padding = min.value().checked_sub(requested.value())?.rem_euclid(step);
+            Quantity::from_bytes(requested.value().checked_add(padding)?)
         }
         _ => requested,
     };
-    let allowed = range.max.as_ref().is_none_or(|max| taken <= amount(max));
-    allowed.then_some(taken)
+    let allowed = range.max.as_ref().is_none_or(|max| consumed <= amount(max));
+    allowed.then_some(consumed)
 }

@@ -81,8 +81,9 @@ pub fn claim(
 /// A request's name, its number of devices, and the containers that use it.
 type Part<'a> = (String, i64, Vec<&'a str>);
 
-/// Each long-running container has its own request. An init container borrows from those that start after it, and
-/// all init containers share one request for the rest.
+/// Splits the pod's need for `resource` into device requests. Each container and sidecar has its
+/// own request. An init container reuses the devices of those that start after it, since they never
+/// run at the same time. If that is not enough, all init containers share one further request.
 fn split<'a>(pod: &'a Pod, resource: &str) -> Vec<Part<'a>> {
     let Some(spec) = &pod.spec else {
         return Vec::new();
@@ -95,13 +96,13 @@ fn split<'a>(pod: &'a Pod, resource: &str) -> Vec<Part<'a>> {
     let all = init
         .chain(spec.containers.iter().map(|container| (container, true)))
         .enumerate();
-    let all = all.filter_map(|(index, (container, lasting))| {
-        Some((index, lasting, part(index, container, resource)?))
+    let all = all.filter_map(|(index, (container, long_running))| {
+        Some((index, long_running, part(index, container, resource)?))
     });
-    let (mut lasting, brief): (Vec<_>, Vec<_>) = all.partition(|entry| entry.1);
+    let (mut long_running, init_containers): (Vec<_>, Vec<_>) = all.partition(|entry| entry.1);
     let mut rest: Option<Part<'a>> = None;
-    for (index, _, (name, mut missing, container)) in brief {
-        for (_, _, (_, count, users)) in lasting.iter_mut().filter(|entry| entry.0 > index) {
+    for (index, _, (name, mut missing, container)) in init_containers {
+        for (_, _, (_, count, users)) in long_running.iter_mut().filter(|entry| entry.0 > index) {
             if missing <= 0 {
                 break;
             }
@@ -116,13 +117,14 @@ fn split<'a>(pod: &'a Pod, resource: &str) -> Vec<Part<'a>> {
             }
         }
     }
-    lasting
+    long_running
         .into_iter()
         .map(|entry| entry.2)
         .chain(rest)
         .collect()
 }
 
+/// The device request of one container, if it requests `resource`.
 fn part<'a>(index: usize, container: &'a Container, resource: &str) -> Option<Part<'a>> {
     let requests = container.resources.as_ref()?.requests.as_ref()?;
     let count = Some(amount(requests.get(resource)?).value()).filter(|count| *count > 0)?;

@@ -1,4 +1,6 @@
-//! The writes that allocate and reserve a pod's ResourceClaims, or release them. Pure.
+//! Computes the writes that allocate and reserve a pod's ResourceClaims, or release them. This
+//! module does no I/O. A *grant* is one claim with the allocation that the scheduler has decided on
+//! for the pod.
 
 use caravel_api::ObjectMetaExt;
 use caravel_controllers::Action;
@@ -15,6 +17,7 @@ pub struct Grants {
     pub node: String,
     /// A claim for extended resources comes last, and has no name until it is created.
     pub claims: Vec<Grant>,
+    /// The containers that use each request of the claim for extended resources.
     pub mappings: Vec<ContainerExtendedResourceRequest>,
 }
 

@@ -13,10 +13,12 @@ use crate::volumes::Location;
 /// The names of a driver and of one of its pools.
 pub type PoolId = (String, String);
 
+/// The ResourceSlices of one pool.
 #[derive(Clone, Debug, Default)]
 struct Published {
     slices: BTreeMap<String, Arc<ResourceSlice>>,
-    /// Built on first use, since a driver publishes its slices one by one.
+    /// The pool that the slices form. It is built on first use, since a driver publishes its slices
+    /// one by one, and rebuilding it for each would be wasted.
     pool: OnceLock<Pool>,
 }
 
@@ -24,7 +26,7 @@ struct Published {
 pub struct Inventory {
     slices: HashMap<String, Arc<ResourceSlice>>,
     pools: HashMap<PoolId, Published>,
-    /// For each `nodeName`, the number of slices that each pool has with it.
+    /// The number of ResourceSlices, by their `spec.nodeName` and their pool.
     by_node: HashMap<Option<String>, BTreeMap<PoolId, usize>>,
     /// Stored allocations, by claim.
     allocations: HashMap<ObjectName, AllocationResult>,
@@ -78,7 +80,8 @@ impl Inventory {
         old.is_some_and(|old| self.usage.remove(&old))
     }
 
-    /// The pools that may have devices for a node, sorted by name. A faulty pool is included only if one of its slices
+    /// The pools that may have devices for a node, sorted by name. An incomplete or invalid pool
+    /// makes requests with `allocationMode: All` fail, so it is included only if one of its slices
     /// may serve the node.
     pub fn pools_of(&self, node: Location<'_>) -> Vec<(&PoolId, &Pool)> {
         let lists = [Some(node.name.to_owned()), None].map(|key| self.by_node.get(&key));
@@ -90,9 +93,9 @@ impl Inventory {
         let each = ids.into_iter().filter_map(|id| {
             let Published { slices, pool } = self.pools.get(id)?;
             let pool = pool.get_or_init(|| Pool::build(slices));
-            let concerns =
+            let is_relevant =
                 pool.fault.is_none() || slices.values().any(|slice| may_serve(slice, node));
-            concerns.then_some((id, pool))
+            is_relevant.then_some((id, pool))
         });
         each.collect()
     }

@@ -17,7 +17,7 @@ use crate::volumes::Location;
 
 #[derive(Clone, Debug, Default)]
 pub struct Pool {
-    /// Why nothing can be allocated from the pool, if that is so.
+    /// The reason why nothing can be allocated from the pool, if there is one.
     pub fault: Option<Fault>,
     /// The devices, ordered by slice name and then as the driver lists them.
     pub offers: Vec<Arc<Offer>>,
@@ -31,14 +31,17 @@ pub enum Fault {
     Invalid(String),
 }
 
-/// A published device.
+/// A device that a ResourceSlice publishes.
 #[derive(Debug)]
 pub struct Offer {
     pub id: DeviceId,
-    /// Indices into the pool's counters, with the amounts that it consumes.
+    /// The shared counters that the device consumes: the index of each in [`Pool::counters`], and
+    /// the amount.
     pub consumes: Vec<(usize, i128)>,
     slice: Arc<ResourceSlice>,
+    /// The device's position in `slice`.
     index: usize,
+    /// The node selector of the device, or else of its slice.
     terms: Option<Arc<[NodeTerm]>>,
     variable: OnceLock<device::Device>,
 }

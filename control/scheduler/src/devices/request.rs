@@ -1,4 +1,5 @@
-//! An unallocated claim, with the DeviceClasses of its requests.
+//! Resolves the device requests of an unallocated ResourceClaim: looks up their DeviceClasses, and
+//! lists the alternatives of each request.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Builds a claim's `status.allocation` from the picked devices.
+//! Builds a ResourceClaim's `status.allocation` from the devices that were chosen for it. Each
+//! [`Pick`] assigns one published device (its `offer`) to one of the claim's requests.
 
 use caravel_api::{generate, time};
 use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
@@ -17,8 +18,8 @@ pub fn allocation(wanted: &ClaimRequests, picks: &[&Pick], node: &str) -> Alloca
     AllocationResult {
         allocation_timestamp: Some(time::time(time::now())),
         devices: Some(DeviceAllocationResult {
-            config: listed(config(wanted, &chosen)),
-            results: listed(
+            config: non_empty(config(wanted, &chosen)),
+            results: non_empty(
                 picks
                     .iter()
                     .map(|pick| result(request(pick), pick))
@@ -29,7 +30,7 @@ pub fn allocation(wanted: &ClaimRequests, picks: &[&Pick], node: &str) -> Alloca
     }
 }
 
-fn listed<T>(items: Vec<T>) -> Option<Vec<T>> {
+fn non_empty<T>(items: Vec<T>) -> Option<Vec<T>> {
     Some(items).filter(|items| !items.is_empty())
 }
 
@@ -120,8 +121,8 @@ fn node_selector(picks: &[&Pick], node: &str) -> Option<NodeSelector> {
         }
     }
     let term = NodeSelectorTerm {
-        match_fields: listed(fields),
-        match_expressions: listed(expressions),
+        match_fields: non_empty(fields),
+        match_expressions: non_empty(expressions),
     };
     (term != NodeSelectorTerm::default()).then(|| NodeSelector {
         node_selector_terms: vec![term],

@@ -1,4 +1,5 @@
-//! Slices and claims in, allocations out. Objects are YAML in flow style.
+//! Tests the allocation of DRA devices. Each test is a script for [`play`] that publishes
+//! ResourceSlices and expects allocations. Objects are YAML in flow style.
 
 use caravel_api::Kind;
 use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, ResourceSlice};
@@ -8,7 +9,7 @@ use super::*;
 use crate::cache::cluster::NodeView;
 use crate::cache::listed::Listed;
 
-/// `base` with `spec` added to its spec.
+/// An object whose spec is `base`, overridden by the YAML fields in `spec`.
 fn object<K: Kind + serde::de::DeserializeOwned>(name: &str, mut base: Value, spec: &str) -> K {
     for (key, value) in
         caravel_yaml::from_str::<BTreeMap<String, Value>>(&format!("{{{spec}}}")).unwrap()
@@ -27,7 +28,16 @@ fn object<K: Kind + serde::de::DeserializeOwned>(name: &str, mut base: Value, sp
     .unwrap()
 }
 
-/// Plays lines of `slice SPEC`, `rule SPEC`, `class NAME SPEC` and `NODE CLAIM [& CLAIM] => EXPECTED`. Allocations stay.
+/// Runs a script, and returns all allocations that were made. Each line is one of:
+///
+/// - `slice SPEC`, `rule SPEC` or `class NAME SPEC`, which adds a ResourceSlice, a DeviceTaintRule
+///   or a DeviceClass. A slice is on the node `n1` unless it says otherwise.
+/// - `NODE CLAIM [& CLAIM] => EXPECTED`, which allocates the claims of one pod on that node.
+///   `EXPECTED` lists `REQUEST=DEVICE[:CAPACITY]`, or is an error, or is `none` if there are not
+///   enough devices. Allocated devices stay in use for the following lines.
+///
+/// In a claim, `ONE` stands for a request `r` for any one device, and `ANY` for the DeviceClass
+/// that selects all devices.
 fn play(script: &str) -> Vec<AllocationResult> {
     let (mut objects, mut inventory, mut all) =
         (Listed::default(), Inventory::default(), Vec::new());
@@ -42,7 +52,7 @@ fn play(script: &str) -> Vec<AllocationResult> {
                 let mut base = json!({"driver": "d.io", "pool": {"name": name, "generation": 1, "resourceSliceCount": 1}});
                 if !["allNodes", "nodeSelector", "perDevice"]
                     .iter()
-                    .any(|it| rest.contains(it))
+                    .any(|field| rest.contains(field))
                 {
                     base["nodeName"] = "n1".into();
                 }
@@ -66,7 +76,7 @@ fn play(script: &str) -> Vec<AllocationResult> {
                     all.extend(grants.new_allocations().cloned());
                     grants
                         .new_allocations()
-                        .for_each(|it| inventory.usage.add(it));
+                        .for_each(|allocation| inventory.usage.add(allocation));
                     grants
                         .new_allocations()
                         .map(show)
@@ -82,7 +92,7 @@ fn play(script: &str) -> Vec<AllocationResult> {
     all
 }
 
-/// In a claim, `ONE` is a request `r` for any device, and `ANY` the class that has them all.
+/// Allocates the claims of one line of a script.
 fn allocate(
     node: &str,
     claims: &str,
@@ -127,12 +137,12 @@ fn allocate(
 }
 
 fn show(allocation: &AllocationResult) -> String {
-    let each = claims::results(allocation).iter().map(|it| {
-        let consumed = it.consumed_capacity.iter().flatten();
+    let each = claims::results(allocation).iter().map(|result| {
+        let consumed = result.consumed_capacity.iter().flatten();
         let consumed: String = consumed
             .map(|(_, amount)| format!(":{}", amount.0))
             .collect();
-        format!("{}={}{consumed}", it.request, it.device)
+        format!("{}={}{consumed}", result.request, result.device)
     });
     each.collect::<Vec<_>>().join(" ")
 }
@@ -283,7 +293,7 @@ fn an_allocation_has_its_nodes_and_configuration() {
     let [everywhere, rack, slow] =
         [0, 1, 2].map(|index| serde_json::to_value(&all[index]).unwrap());
     assert_eq!(everywhere["nodeSelector"], Value::Null);
-    let terms = |it: &Value| it["nodeSelector"]["nodeSelectorTerms"].clone();
+    let terms = |allocation: &Value| allocation["nodeSelector"]["nodeSelectorTerms"].clone();
     assert_eq!(
         terms(&rack),
         json!([{"matchExpressions": [{"key": "rack", "operator": "In", "values": ["n1"]}]}])
@@ -299,6 +309,8 @@ fn an_allocation_has_its_nodes_and_configuration() {
             {"source": "FromClaim", "requests": ["s"], "opaque": {"driver": "d.io", "parameters": {"from": "claim"}}},
         ])
     );
+    // The device `slow` has binding conditions, and a timeout of 10 seconds. Each case is the
+    // condition that its driver reports, and the seconds since the allocation.
     let since = all[2].allocation_timestamp.clone().unwrap().0;
     for (condition, seconds, expected) in [
         ("Other", 4, Ok(Some(Duration::from_secs(6)))),
@@ -326,22 +338,22 @@ fn an_allocation_has_its_nodes_and_configuration() {
 
 #[test]
 fn init_containers_borrow_the_devices_of_an_extended_resource() {
-    let one = |name, count, more| {
+    let container = |name, count, more| {
         format!(
             "{{name: {name}, resources: {{requests: {{cpu: '1', e.com/gpu: '{count}'}}}}, {more}}}"
         )
     };
     let init = [
-        one("early", 4, ""),
-        one("side", 1, "restartPolicy: Always"),
-        one("late", 5, ""),
-        one("small", 1, ""),
+        container("early", 4, ""),
+        container("side", 1, "restartPolicy: Always"),
+        container("late", 5, ""),
+        container("small", 1, ""),
     ];
     let spec = format!(
         "initContainers: [{}], containers: [{}, {}]",
         init.join(", "),
-        one("main", 2, ""),
-        one("idle", 0, "")
+        container("main", 2, ""),
+        container("idle", 0, "")
     );
     let classes = [(
         "e.com/gpu".to_owned(),
@@ -354,8 +366,12 @@ fn init_containers_borrow_the_devices_of_an_extended_resource() {
         .iter()
         .flatten()
         .map(|request| {
-            let users = mappings.iter().filter(|it| it.request_name == request.name);
-            let users: Vec<_> = users.map(|it| it.container_name.as_str()).collect();
+            let users = mappings
+                .iter()
+                .filter(|mapping| mapping.request_name == request.name);
+            let users: Vec<_> = users
+                .map(|mapping| mapping.container_name.as_str())
+                .collect();
             format!(
                 "{} {} {}",
                 request.name,
@@ -363,6 +379,7 @@ fn init_containers_borrow_the_devices_of_an_extended_resource() {
                 users.join(",")
             )
         });
+    // Each line has a request's name, its number of devices, and the containers that use it.
     assert_eq!(
         requests.collect::<Vec<_>>(),
         [

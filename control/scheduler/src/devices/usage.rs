@@ -1,5 +1,6 @@
-//! Tracks which devices are allocated. Uses are reference-counted, so an allocation may be added both when it
-//! is decided and when it is stored.
+//! Tracks which DRA devices are allocated. Uses are reference-counted, because the same allocation
+//! is added twice: when the scheduler decides on it, and when the watch shows it in the stored
+//! claim.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,4 +1,5 @@
-//! Executes the scheduler's steps: API writes and calls to extenders.
+//! Executes the scheduler's *steps*. A step is the I/O that follows a decision about one pod: API
+//! writes, or a call to extenders.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,12 +25,15 @@ use crate::{engine::reporting, extender};
 
 mod claims;
 
+/// How long to wait for the local store to show a write.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// Longer than a webhook may take, so that its failure policy applies and its error is reported.
+/// The time limit of one write. It is longer than an admission webhook may take, so that the
+/// webhook's failure policy applies and its error is reported.
 const WRITE_DEADLINE: Duration = Duration::from_secs(65);
 const POLL: Duration = Duration::from_millis(50);
 
-/// Events name their profile, but every profile writes as the scheduler.
+/// Makes every write as the user of the default scheduler. It is used for Events, which name a
+/// pod's profile as their source, although a profile has no identity of its own.
 pub struct AsScheduler(pub Arc<dyn Executor>);
 
 #[async_trait]
@@ -45,11 +49,11 @@ pub struct StepExecutor {
     pub executor: Arc<dyn Executor>,
     pub config: Arc<Config>,
     pub metrics: Arc<Metrics>,
+    /// This leader's term. Writes carry it, so they are refused once there is another leader.
     pub epoch: Epoch,
     pub events: mpsc::Sender<EventRecord>,
-    pub turns: Arc<claims::Turns>,
-    /// Limits the concurrent steps of pods that are neither small nor large, with a fair share for
-    /// each namespace.
+    pub claim_locks: Arc<claims::ClaimLocks>,
+    /// Limits the concurrent steps of pods of medium size, with a fair share for each namespace.
     pub medium: Arc<FairSemaphore<String>>,
 }
 
@@ -60,6 +64,9 @@ impl StepExecutor {
             _ => &[],
         };
         let namespace = &pod.entry.meta.namespace;
+        // A decoded pod can take much memory. Steps with a large pod wait for a permit that the
+        // whole server shares, those with a medium one for a permit of the scheduler, and small
+        // pods are not limited.
         let (_turn, _permit);
         if victims.iter().chain([&pod]).any(|pod| pod.entry.is_large()) {
             _turn = large_object_turn("scheduler", namespace).await;
@@ -148,7 +155,7 @@ impl StepExecutor {
                 .map_err(ApiError::internal)?
                 .is_some()
         {
-            return self.until_bound(pod).await;
+            return self.wait_until_bound(pod).await;
         }
         let action = Action::Bind {
             pod: name_of(pod),
@@ -157,7 +164,8 @@ impl StepExecutor {
         };
         let result = self.write(action).await.map(drop);
         if result.as_ref().is_err_and(|error| error.code == 504) {
-            // The pod stays assumed on its node for as long as the binding may still be committed.
+            // The write timed out, and may still be committed. Wait until that is decided, so that
+            // the pod stays assumed on its node until then.
             self.store.await_undecided_writes().await;
         }
         result
@@ -165,7 +173,7 @@ impl StepExecutor {
 
     /// Waits until the store shows the binding. An extender that reports success without binding
     /// must not keep the pod assumed for ever.
-    async fn until_bound(&self, pod: &Pod) -> Result<(), ApiError> {
+    async fn wait_until_bound(&self, pod: &Pod) -> Result<(), ApiError> {
         let stored = || {
             self.store
                 .snapshot()

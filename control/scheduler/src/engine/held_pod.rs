@@ -1,4 +1,6 @@
-//! A pod that a step or a reservation holds. Thousands of those can wait, so a large pod is decoded only while it is used (ADR 96).
+//! A pod that the scheduler holds while it waits for a write or for its volumes. Thousands of pods
+//! can wait like this, and a decoded pod can take much memory. So only a small pod is kept decoded,
+//! and a larger one is decoded each time that it is used (ADR 96).
 
 use std::sync::Arc;
 
@@ -13,7 +15,7 @@ pub struct HeldPod {
     decoded: Option<Arc<Pod>>,
 }
 
-/// The largest decoded size of a small pod. An ordinary pod takes a third of this.
+/// The largest decoded size of a small pod, in bytes. An ordinary pod takes a third of this.
 const MAX_KEPT: usize = 128 << 10;
 
 impl HeldPod {

@@ -17,12 +17,13 @@ use crate::decide::Refusal;
 use crate::plugins::hint_input::HintInput;
 use crate::plugins::{PLUGINS, Plugin};
 
-/// A pod with more affinity terms and spread constraints is requeued without checking its hints. Only
-/// attempts are charged to its namespace, so hints must stay cheap.
+/// A pod with more affinity terms and spread constraints than this is requeued without checking its
+/// hints. The time of an attempt counts against a namespace's share of the scheduler, but the time
+/// of a hint does not, so hints must stay cheap.
 const HINTED_TERMS: usize = 64;
 
-/// The plugins that rejected a pod, with the inputs of their hints. It is `None` for a pod beyond
-/// [`HINTED_TERMS`].
+/// The plugins that rejected a pod, each with the pod's fields that its hint reads. It is `None`
+/// for a pod with more than [`HINTED_TERMS`] terms.
 type Class = Option<Vec<(&'static str, HintInput)>>;
 type Classes = HashMap<Class, BTreeSet<ObjectName>>;
 
@@ -33,8 +34,8 @@ struct Refused {
 
 impl Refused {
     fn is_hinted(&self) -> bool {
-        self.pod.pods.required_affinity.len()
-            + self.pod.pods.required_anti_affinity.len()
+        self.pod.pod_affinity.required_affinity.len()
+            + self.pod.pod_affinity.required_anti_affinity.len()
             + self.pod.spread.len()
             <= HINTED_TERMS
     }
@@ -64,6 +65,7 @@ pub struct Parked {
     /// The pods with required affinity or spread constraints, which another pod's arrival can help. They
     /// are kept apart, since arrivals are the most frequent change.
     dependent: Classes,
+    /// All other pods.
     others: Classes,
 }
 
@@ -88,7 +90,7 @@ impl Parked {
     }
 
     fn classes_of(&mut self, pod: &PodView) -> &mut Classes {
-        if pod.pods.required_affinity.is_empty() && pod.spread.is_empty() {
+        if pod.pod_affinity.required_affinity.is_empty() && pod.spread.is_empty() {
             &mut self.others
         } else {
             &mut self.dependent
@@ -129,6 +131,7 @@ impl Parked {
                 always_helps(&refused.pod, change, cluster) || refused.is_helped(change)
             });
         };
+        // The arrival of a pod (`before` is `None`) cannot help the pods in `others`.
         let others = before.iter().flat_map(|_| self.others.values());
         let helped = self.dependent.values().chain(others).filter(|class| {
             class
@@ -153,7 +156,7 @@ impl Parked {
 fn always_helps(pod: &PodView, change: Change<'_>, cluster: &Cluster) -> bool {
     match change {
         Change::NodeAdded(node) => pod
-            .nodes
+            .node_rules
             .only()
             .is_none_or(|only| only.contains(node.name.as_str())),
         Change::NodeRemoved(node) => cluster.nomination(&pod.name) == Some(node),

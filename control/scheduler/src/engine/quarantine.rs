@@ -1,5 +1,5 @@
-//! Quarantines the pods on which the scheduler has panicked: their changes are hidden from it until a back-off expires.
-//! Pure: the caller passes the time.
+//! Quarantines the pods on which the scheduler has panicked: their changes are hidden from it until
+//! a back-off expires. This module does no I/O, and the caller passes the time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,6 +20,7 @@ pub struct Quarantine {
     /// The pods that have caused a panic, by UID.
     offenders: BTreeMap<String, Offender>,
     paused_namespaces: BTreeMap<String, Instant>,
+    /// The latest version of each pod whose changes are being hidden.
     held: BTreeMap<ObjectName, Arc<Entry>>,
     next_due: Option<Instant>,
 }
@@ -71,8 +72,9 @@ impl Quarantine {
         self.offenders.insert(pod.meta.uid.to_string(), offender);
     }
 
-    /// Whether the scheduler must ignore this change. The pod is then kept until [`Self::release`].
-    pub fn holds(&mut self, pod: &Arc<Entry>, deleted: bool, now: Instant) -> bool {
+    /// If the scheduler must ignore this change for now, keeps the pod until [`Self::release`], and
+    /// returns true.
+    pub fn hold_back(&mut self, pod: &Arc<Entry>, deleted: bool, now: Instant) -> bool {
         if self.offenders.is_empty() {
             return false;
         }
@@ -99,14 +101,15 @@ impl Quarantine {
         self.next_due
     }
 
-    /// Returns all held pods, to be processed again. [`Self::holds`] takes back those whose back-off has not expired.
+    /// Returns all held pods, to be processed again. Those whose back-off has not expired are then
+    /// held back again.
     pub fn release(&mut self) -> Vec<Arc<Entry>> {
         self.next_due = None;
         std::mem::take(&mut self.held).into_values().collect()
     }
 }
 
-/// Tests name a pod after the stage at which it panics.
+/// Panics if the pod's name starts with `panic-in-STAGE`, which lets a test choose the stage.
 #[cfg(test)]
 pub fn inject_panic(stage: &str, pod: &ObjectName) {
     assert!(

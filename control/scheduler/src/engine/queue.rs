@@ -6,9 +6,9 @@
 //!                      +--no node--> unschedulable --cluster change--> back-off or active
 //! ```
 //!
-//! Active pods are ordered by priority, their namespace's share of time, and age. Back-off doubles from 1 s to
-//! 10 s, and an unschedulable pod is retried after 5 minutes even without a change. Upstream:
-//! `pkg/scheduler/backend/queue`.
+//! Active pods are ordered by priority, then by how little of the scheduler's time their namespace
+//! has used, then by age. Back-off doubles from 1 s to 10 s, and an unschedulable pod is retried
+//! after 5 minutes even without a change. Upstream: `pkg/scheduler/backend/queue`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -35,6 +35,7 @@ pub type Arrivals = BTreeMap<[&'static str; 2], u64>;
 /// The state of a pod in the scheduling queue.
 #[derive(Debug)]
 enum QueueState {
+    /// In the active queue.
     Ready,
     /// In back-off until this time.
     BackingOff(Instant),
@@ -50,7 +51,7 @@ struct Waiting {
     state: QueueState,
     attempts: u32,
     /// Whether extenders take part in its scheduling.
-    extended: bool,
+    uses_extenders: bool,
     /// The time of its last failed attempt.
     failed: Option<Instant>,
 }
@@ -80,9 +81,10 @@ impl Queue {
         name: &ObjectName,
         priority: i32,
         created: Option<Timestamp>,
-        extended: bool,
+        uses_extenders: bool,
         now: Instant,
     ) {
+        // A pod that was demoted keeps its later time.
         let age = created.max(
             self.waiting
                 .get(name)
@@ -105,7 +107,7 @@ impl Queue {
                 sort_key,
                 state: QueueState::Taken,
                 attempts,
-                extended,
+                uses_extenders,
                 failed,
             },
         );
@@ -114,7 +116,7 @@ impl Queue {
 
     pub fn remove(&mut self, name: &ObjectName) {
         if self.waiting.contains_key(name) {
-            self.leave(name);
+            self.remove_from_current_queue(name);
             self.waiting.remove(name);
         }
     }
@@ -148,10 +150,11 @@ impl Queue {
         *self.arrivals.entry([queue, event]).or_default() += 1;
     }
 
-    /// Takes the next active pod, skipping those that need extenders unless `extended_too`. The caller reports
-    /// the result with [`Queue::failed`], [`Queue::unschedulable`] or [`Queue::remove`].
-    pub fn take(&mut self, extended_too: bool) -> Option<ObjectName> {
-        let name = self.ready.take(extended_too)?;
+    /// Takes the next active pod. Pods that need extenders are skipped unless `with_extenders` is
+    /// set. The caller reports the result with [`Queue::failed`], [`Queue::unschedulable`] or
+    /// [`Queue::remove`].
+    pub fn take(&mut self, with_extenders: bool) -> Option<ObjectName> {
+        let name = self.ready.take(with_extenders)?;
         self.ready_count -= 1;
         let waiting = self.waiting.get_mut(&name)?;
         waiting.state = QueueState::Taken;
@@ -159,7 +162,8 @@ impl Queue {
         Some(name)
     }
 
-    /// Charges the duration of an attempt to the pod's namespace.
+    /// Adds the duration of an attempt to the time that the pod's namespace has used. A very long
+    /// attempt also pauses the namespace for a while.
     pub fn charge(&mut self, namespace: &str, took: Duration, now: Instant) {
         self.ready.charge(namespace, took, now);
     }
@@ -179,13 +183,13 @@ impl Queue {
             return;
         };
         waiting.failed = Some(now);
-        self.leave(name);
+        self.remove_from_current_queue(name);
         self.ready_or_back_off(name, ATTEMPT_FAILURE, now);
     }
 
     /// Records that no node is feasible for the pod. It then waits for a change in the cluster.
     pub fn unschedulable(&mut self, name: &ObjectName, now: Instant) {
-        self.leave(name);
+        self.remove_from_current_queue(name);
         let Some(waiting) = self.waiting.get_mut(name) else {
             return;
         };
@@ -196,13 +200,13 @@ impl Queue {
     }
 
     /// Requeues the pod if it is unschedulable, after a change that may help it.
-    pub fn wake(&mut self, name: &ObjectName, event: &'static str, now: Instant) {
+    pub fn requeue(&mut self, name: &ObjectName, event: &'static str, now: Instant) {
         if self
             .waiting
             .get(name)
             .is_some_and(|waiting| matches!(waiting.state, QueueState::Unschedulable(_)))
         {
-            self.leave(name);
+            self.remove_from_current_queue(name);
             self.ready_or_back_off(name, event, now);
         }
     }
@@ -225,7 +229,7 @@ impl Queue {
             .cloned()
             .filter(|(since, _)| *since + UNSCHEDULABLE_TIMEOUT <= now)
         {
-            self.leave(&name);
+            self.remove_from_current_queue(&name);
             self.ready_or_back_off(&name, "UnschedulableTimeout", now);
         }
     }
@@ -263,19 +267,19 @@ impl Queue {
     fn make_ready(&mut self, name: &ObjectName, event: &'static str) {
         if let Some(waiting) = self.waiting.get_mut(name) {
             waiting.state = QueueState::Ready;
-            self.ready.insert(&waiting.sort_key, waiting.extended);
+            self.ready.insert(&waiting.sort_key, waiting.uses_extenders);
             self.ready_count += 1;
             self.count(ACTIVE, event);
         }
     }
 
-    fn leave(&mut self, name: &ObjectName) {
+    fn remove_from_current_queue(&mut self, name: &ObjectName) {
         let Some(waiting) = self.waiting.get(name) else {
             return;
         };
         match &waiting.state {
             QueueState::Ready => {
-                self.ready.remove(&waiting.sort_key, waiting.extended);
+                self.ready.remove(&waiting.sort_key, waiting.uses_extenders);
                 self.ready_count -= 1;
             }
             QueueState::BackingOff(until) => {
@@ -353,28 +357,28 @@ mod tests {
         let mut queue = Queue::default();
         let now = Instant::now();
         let at = |seconds| now + Duration::from_secs(seconds);
-        for pod in ["failed", "hopeless"] {
+        for pod in ["failed", "unfit"] {
             queue.add(&name(pod), 0, None, false, now);
         }
-        assert_eq!(drain(&mut queue), "failed hopeless");
+        assert_eq!(drain(&mut queue), "failed unfit");
         queue.failed(&name("failed"), now);
-        queue.unschedulable(&name("hopeless"), now);
+        queue.unschedulable(&name("unfit"), now);
         assert_eq!(drain(&mut queue), "");
         assert_eq!(queue.next_due(), Some(at(1)));
         queue.flush(at(1));
         assert_eq!(drain(&mut queue), "failed");
-        queue.wake(&name("hopeless"), "NodeAdd", at(2));
-        assert_eq!(drain(&mut queue), "hopeless", "its back-off is over");
-        queue.unschedulable(&name("hopeless"), at(2));
-        queue.wake(&name("hopeless"), "NodeAdd", at(2));
+        queue.requeue(&name("unfit"), "NodeAdd", at(2));
+        assert_eq!(drain(&mut queue), "unfit", "its back-off is over");
+        queue.unschedulable(&name("unfit"), at(2));
+        queue.requeue(&name("unfit"), "NodeAdd", at(2));
         assert_eq!(drain(&mut queue), "", "it backs off first");
         queue.flush(at(4));
-        assert_eq!(drain(&mut queue), "hopeless");
-        queue.unschedulable(&name("hopeless"), at(4));
+        assert_eq!(drain(&mut queue), "unfit");
+        queue.unschedulable(&name("unfit"), at(4));
         queue.flush(at(303));
         assert_eq!(drain(&mut queue), "");
         queue.flush(at(304));
-        assert_eq!(drain(&mut queue), "hopeless");
+        assert_eq!(drain(&mut queue), "unfit");
     }
 
     #[test]

@@ -4,7 +4,9 @@
 //! and within a namespace the oldest pod. So a namespace with one pending pod does not wait behind another's backlog of
 //! thousands.
 //!
-//! Any tenant may use any PriorityClass, so a namespace can get only [`LEAD`] ahead of one that waits.
+//! Any tenant may use any PriorityClass, so priority alone would let one namespace starve the
+//! others. Once a namespace has used [`LEAD`] more time than another that is waiting, that one goes
+//! first whatever its priority.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -15,11 +17,13 @@ use jiff::Timestamp;
 use tokio::time::Instant;
 
 const LEAD: Duration = Duration::from_secs(1);
-/// An attempt cannot be interrupted for another pod. So a namespace is paused after an attempt that is longer than
-/// this, which leaves the scheduler mostly free for pods that have yet to arrive. A debug build is several times
-/// slower.
+/// An attempt to schedule a pod cannot be interrupted, so a pod that arrives during a long one has
+/// to wait. A namespace is therefore paused after an attempt that takes longer than this, which
+/// keeps the scheduler idle for most of the time. The value is higher in a debug build, which is
+/// several times slower.
 const LONG_ATTEMPT: Duration =
     Duration::from_millis(if cfg!(debug_assertions) { 500 } else { 100 });
+/// A pause lasts this many times as long as the attempt exceeded [`LONG_ATTEMPT`].
 const PAUSE_FACTOR: u32 = 4;
 const LONGEST_PAUSE: Duration = Duration::from_secs(8);
 
@@ -30,6 +34,7 @@ pub type SortKey = (Reverse<i32>, Option<Timestamp>, ObjectName);
 struct Namespace {
     /// Its active pods: those without extenders, and those with them.
     pods: [BTreeSet<SortKey>; 2],
+    /// The time that the scheduler has spent on its pods.
     used: Duration,
     is_paused: bool,
 }
@@ -46,8 +51,8 @@ struct Lane {
 pub struct Ready {
     namespaces: HashMap<String, Namespace>,
     lanes: [Lane; 2],
-    /// The least time that a waiting namespace has used. No namespace starts below it, so none saves up time while it
-    /// has no pods.
+    /// The least time that any waiting namespace has used. When a namespace gets a pod, its used
+    /// time is raised to this value, so that it cannot save up time while it has no pods.
     floor: Duration,
     /// Namespaces without pods, which are remembered until the floor reaches their used time.
     idle: BTreeSet<(Duration, String)>,
@@ -55,30 +60,31 @@ pub struct Ready {
 }
 
 impl Ready {
-    pub fn insert(&mut self, sort_key: &SortKey, extended: bool) {
+    pub fn insert(&mut self, sort_key: &SortKey, uses_extenders: bool) {
         let floor = self.floor;
         self.update(&sort_key.2.namespace, |namespace| {
             namespace.used = namespace.used.max(floor);
-            namespace.pods[usize::from(extended)].insert(sort_key.clone());
+            namespace.pods[usize::from(uses_extenders)].insert(sort_key.clone());
         });
     }
 
-    pub fn remove(&mut self, sort_key: &SortKey, extended: bool) {
+    pub fn remove(&mut self, sort_key: &SortKey, uses_extenders: bool) {
         self.update(&sort_key.2.namespace, |namespace| {
-            namespace.pods[usize::from(extended)].remove(sort_key);
+            namespace.pods[usize::from(uses_extenders)].remove(sort_key);
         });
     }
 
-    pub fn take(&mut self, extended_too: bool) -> Option<ObjectName> {
+    pub fn take(&mut self, with_extenders: bool) -> Option<ObjectName> {
         let lanes = || {
             self.lanes
                 .iter()
                 .zip([false, true])
-                .take(1 + usize::from(extended_too))
+                .take(1 + usize::from(with_extenders))
         };
-        let highest =
-            lanes().filter_map(|(lane, extended)| Some((lane.by_priority.first()?, extended)));
-        let least = lanes().filter_map(|(lane, extended)| Some((lane.by_time.first()?, extended)));
+        let highest = lanes()
+            .filter_map(|(lane, uses_extenders)| Some((lane.by_priority.first()?, uses_extenders)));
+        let least = lanes()
+            .filter_map(|(lane, uses_extenders)| Some((lane.by_time.first()?, uses_extenders)));
         let (Some(((_, used, highest), highest_lane)), Some(((floor, least), least_lane))) =
             (highest.min(), least.min())
         else {
@@ -86,14 +92,14 @@ impl Ready {
             self.forget_idle(Duration::MAX);
             return None;
         };
-        let (sort_key, extended) = if *used > *floor + LEAD {
+        let (sort_key, uses_extenders) = if *used > *floor + LEAD {
             (least.clone(), least_lane)
         } else {
             (highest.clone(), highest_lane)
         };
         self.floor = self.floor.max(*floor);
         self.forget_idle(self.floor);
-        self.remove(&sort_key, extended);
+        self.remove(&sort_key, uses_extenders);
         Some(sort_key.2)
     }
 
@@ -184,6 +190,8 @@ mod tests {
 
     #[test]
     fn a_namespaces_backlog_delays_another_by_its_lead_at_most() {
+        // Each case is the priority of the backlog, and how many of its attempts of 1 ms come
+        // before another namespace's pod of priority 0.
         for (priority, waits_for) in [(-1, 0..=0), (0, 0..=1), (1, 1000..=1001)] {
             let (mut ready, now) = (Ready::default(), Instant::now());
             add(&mut ready, "greedy", priority, 10_000);

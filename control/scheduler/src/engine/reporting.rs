@@ -133,16 +133,16 @@ mod tests {
             unscheduled(&updated, UNSCHEDULABLE, "why", None, at(2)),
             None
         );
-        let again = unscheduled(&updated, UNSCHEDULABLE, "another why", None, at(2)).unwrap();
+        let again = unscheduled(&updated, UNSCHEDULABLE, "another reason", None, at(2)).unwrap();
         let condition = &again.status.as_ref().unwrap().conditions.as_ref().unwrap()[0];
         assert_eq!(
             condition.last_transition_time,
             Some(time::time(at(1))),
-            "it was False before"
+            "the status is still False, so the transition time stays"
         );
         assert_eq!(
             (condition.reason.as_deref(), condition.message.as_deref()),
-            (Some("Unschedulable"), Some("another why"))
+            (Some("Unschedulable"), Some("another reason"))
         );
         assert_eq!(
             scheduled(&pod, "n").to_string(),

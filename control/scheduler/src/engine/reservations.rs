@@ -17,6 +17,7 @@ pub struct Reservation {
     pub volumes: Vec<String>,
     /// Whether the writes that bind its volumes, or select their node, have succeeded.
     written: bool,
+    /// When the wait for the volumes times out.
     until: Instant,
 }
 
@@ -42,7 +43,7 @@ impl Reservations {
         self.0.insert(name, reservation);
     }
 
-    pub fn written(&mut self, name: &ObjectName) {
+    pub fn mark_written(&mut self, name: &ObjectName) {
         if let Some(reservation) = self.0.get_mut(name) {
             reservation.written = true;
         }

@@ -1,6 +1,11 @@
-//! The scheduling loop: watches pods and nodes, schedules one pod at a time, and keeps several binds in flight.
+//! The scheduling loop: watches pods and nodes, schedules one pod at a time, and keeps several
+//! binds in flight. It runs only while this server is the leader, and is the only module of this
+//! crate that spawns tasks.
 //!
-//! Runs only while this replica leads, under that leadership's epoch. The only place of this crate that spawns.
+//! An *attempt* filters and scores the nodes for one pod. A *step* is the write or the extender
+//! call that follows, and runs as a task of its own. In each *round*, the loop processes the watch
+//! events and the finished steps, and then makes a limited number of attempts. The [`Window`]
+//! limits the steps in flight.
 
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
@@ -30,7 +35,8 @@ use crate::engine::window::Window;
 use crate::metrics::Metrics;
 use crate::scheduler::Scheduler;
 
-/// Steps in flight for pods that are neither small nor large.
+/// The most steps in flight for pods of medium size, which bounds the memory of their decoded
+/// copies. Small pods have no such limit, and large ones have a stricter one.
 const MEDIUM_STEPS: usize = 16;
 /// The most steps that a round starts, and its longest duration, before watch events are processed again.
 const MAX_ROUND_STEPS: usize = 128;
@@ -62,7 +68,7 @@ impl Runner {
             config: self.config,
             metrics: self.metrics,
             epoch,
-            turns: Arc::default(),
+            claim_locks: Arc::default(),
             medium: Arc::new(FairSemaphore::new(MEDIUM_STEPS)),
         };
         tasks.spawn("scheduling", schedule(context));
@@ -82,7 +88,8 @@ enum Source {
     Pods,
 }
 
-/// Rebuilds the scheduler's state whenever a watch expires or a pod causes a panic. Any other panic fails the component.
+/// Runs the scheduler, and rebuilds its state whenever a watch expires or a pod causes a panic. Any
+/// other panic is passed on to the supervisor.
 async fn schedule(context: StepExecutor) {
     let mut scheduler = Scheduler::new(context.config.clone(), context.metrics.clone());
     loop {
@@ -90,8 +97,9 @@ async fn schedule(context: StepExecutor) {
         let mut writes = JoinSet::new();
         let scheduling = until_watch_expires(&context, &mut scheduler, &mut writes);
         let result = AssertUnwindSafe(scheduling).catch_unwind().await;
-        // Wait for the claim writes in flight. An abandoned allocation could be committed after the next snapshot, and
-        // its devices be chosen again.
+        // Wait for the writes of ResourceClaims that are in flight. Otherwise an allocation could
+        // be committed after the next snapshot is taken, and its devices could be chosen for a
+        // second pod.
         let mut left = scheduler.claim_writes();
         while left > 0
             && let Some(ended) = writes.join_next().await
@@ -118,7 +126,7 @@ async fn until_watch_expires(
     scheduler: &mut Scheduler,
     writes: &mut JoinSet<StepResult>,
 ) {
-    let mut watches = match begin(context, scheduler).await {
+    let mut watches = match load_and_watch(context, scheduler).await {
         Ok(watches) => watches,
         Err(error) => {
             tracing::debug!(?error, "the scheduler cannot watch yet");
@@ -134,6 +142,7 @@ async fn until_watch_expires(
     }
 }
 
+/// Reports that a pod caused a panic, and hides it from the scheduler until a back-off expires.
 fn quarantine(context: &StepExecutor, scheduler: &mut Scheduler, name: &ObjectName) {
     let message = "the scheduler panicked on this pod; this is a bug";
     tracing::error!(pod = %name, "{message}");
@@ -165,11 +174,11 @@ fn retry_quarantined(context: &StepExecutor, scheduler: &mut Scheduler) {
 
 /// Loads the current objects, and opens the watches for later changes. Nodes come before pods, which are placed on
 /// them.
-async fn begin(
+async fn load_and_watch(
     context: &StepExecutor,
     scheduler: &mut Scheduler,
 ) -> Result<Vec<(Source, Watch)>, WatchError> {
-    let _round = caravel_supervisor::busy();
+    let _busy = caravel_supervisor::busy();
     let snapshot = context.store.snapshot();
     let watch = async |range| context.store.watch(range, snapshot.revision()).await;
     let mut watches = vec![(
@@ -218,8 +227,8 @@ async fn begin(
     Ok(watches)
 }
 
-/// The main loop. It waits on an async worker, but runs each round as blocking work, because tenants control how long
-/// attempts and changes take.
+/// The main loop. It waits asynchronously, but runs each round as blocking work, because the
+/// objects that users write determine how long a round takes.
 async fn work(
     context: &StepExecutor,
     scheduler: &mut Scheduler,
@@ -228,16 +237,16 @@ async fn work(
 ) -> Result<(), Gone> {
     let mut window = Window::new();
     let mut pacer = Pacer::new(INTERVAL);
-    let (mut change, mut wrote) = (None, None);
+    let (mut change, mut finished_step) = (None, None);
     loop {
         let idle = caravel_host::blocking(|| {
             // Process a received outcome first, so that it is not lost if a watch has expired.
-            if let Some(result) = wrote.take() {
-                ended(context, scheduler, &mut window, result);
+            if let Some(result) = finished_step.take() {
+                step_finished(context, scheduler, &mut window, result);
             }
             catch_up(context, scheduler, change.take(), watches)?;
             while let Some(result) = writes.try_join_next_with_id() {
-                ended(context, scheduler, &mut window, result);
+                step_finished(context, scheduler, &mut window, result);
             }
             retry_quarantined(context, scheduler);
             scheduler.flush(Instant::now());
@@ -249,12 +258,12 @@ async fn work(
             continue;
         }
         pacer.pause().await;
-        let opens = window.opens_at().filter(|_| !idle);
-        let due = (scheduler.next_due().into_iter().chain(opens).min())
+        let window_opens = window.opens_at().filter(|_| !idle);
+        let due = (scheduler.next_due().into_iter().chain(window_opens).min())
             .unwrap_or_else(|| Instant::now() + Duration::from_secs(3600));
         tokio::select! {
             next = next_change(watches) => change = Some(next?),
-            Some(result) = writes.join_next_with_id() => wrote = Some(result),
+            Some(result) = writes.join_next_with_id() => finished_step = Some(result),
             () = sleep_until(due) => {}
         }
     }
@@ -337,16 +346,21 @@ fn schedule_some(
     false
 }
 
-fn ended(
+fn step_finished(
     context: &StepExecutor,
     scheduler: &mut Scheduler,
     window: &mut Window<Id>,
-    wrote: Result<(Id, StepResult), JoinError>,
+    finished_step: Result<(Id, StepResult), JoinError>,
 ) {
-    window.finish(&wrote.as_ref().map_or_else(JoinError::id, |(id, _)| *id));
-    match wrote {
+    window.finish(
+        &finished_step
+            .as_ref()
+            .map_or_else(JoinError::id, |(id, _)| *id),
+    );
+    match finished_step {
         Ok((_, (pod, outcome))) => scheduler.on_pod(pod.name(), |scheduler| {
-            // A step that panicked has no outcome, and only a rebuild frees all that it holds.
+            // A step that panicked has no outcome. Pass the panic on, since only rebuilding the
+            // state frees everything that was reserved for the pod.
             let outcome = outcome.unwrap_or_else(|panic| resume_unwind(panic));
             scheduler.ended(&pod, outcome, &context.store.snapshot(), Instant::now());
         }),

@@ -17,13 +17,17 @@ pub struct Step {
 }
 
 pub enum Work {
+    /// Binds the pod to this node.
     Bind(String),
-    /// The pod has a node, but its PersistentVolumeClaims need these writes first.
+    /// Makes the writes that bind the pod's PersistentVolumeClaims, or that select the node for
+    /// provisioning them.
     Reserve(Vec<Action>),
-    /// The pod has a node and its volumes. Allocates and reserves its ResourceClaims.
+    /// Allocates the pod's ResourceClaims and reserves them for it. This follows once the pod has a
+    /// node and its volumes.
     Claim(Grants),
     /// Releases ResourceClaims, after which the pod is retried.
     Release(Vec<Action>),
+    /// Only emits an Event.
     Note(Box<EventRecord>),
     /// Reports a failed attempt: emits the Event, and writes the pod's status if it changed.
     Report(Box<EventRecord>, Vec<Action>),
@@ -50,9 +54,11 @@ pub enum Outcome {
     Reviewed(Result<Proposal, String>, String),
 }
 
+/// The outcome of [`Work::Claim`].
 pub struct Claimed {
+    /// The allocations that the step was to write.
     pub grants: Grants,
-    /// A revision at which the claims include every write of this step.
+    /// A store revision at which the claims include every write of this step.
     pub revision: Revision,
     /// The names of the pod's claims, or why they were not written.
     pub result: Result<BTreeSet<String>, String>,

@@ -1,6 +1,8 @@
-//! How many of the scheduler's writes may be in flight. Pure.
+//! Limits how many of the scheduler's writes are in flight. This module does no I/O.
 //!
-//! A write that waits for a slow webhook stops counting after a while, so that pods in other namespaces are still bound.
+//! A write that takes longer than [`STALLED_AFTER`], for example because of a slow webhook, is
+//! *stalled*. It no longer counts against the limit on recent writes, so that other pods are still
+//! bound.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -31,8 +33,9 @@ impl<Id: PartialEq> Window<Id> {
         self.total >= TOTAL || self.opens_at().is_some_and(|at| now < at)
     }
 
-    /// If only the limit on recent writes can block another one, returns when the oldest of them counts as stalled and
-    /// stops blocking.
+    /// If the limit on recent writes is reached, returns the time at which the oldest of them
+    /// becomes stalled and makes room for another. `None` if that limit is not reached, or if the
+    /// total limit is.
     pub fn opens_at(&self) -> Option<Instant> {
         let (_, oldest) = self.recent.front()?;
         (self.recent.len() >= RECENT && self.total < TOTAL).then(|| *oldest + STALLED_AFTER)

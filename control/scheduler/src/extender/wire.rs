@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 /// The maximum size of a response, which may repeat every node that was sent.
-const MAX_ANSWER: usize = 64 << 20;
+const MAX_RESPONSE: usize = 64 << 20;
 /// The most characters of an extender's own text that appear in conditions and Events.
 const MAX_TEXT: usize = 256;
 
@@ -21,8 +21,8 @@ pub async fn post(client: &reqwest::Client, url: &str, arguments: Value) -> Resu
     let mut bytes = Vec::new();
     while let Some(chunk) = response.chunk().await.map_err(causes)? {
         bytes.extend_from_slice(&chunk);
-        if bytes.len() > MAX_ANSWER {
-            return Err(format!("the response is longer than {MAX_ANSWER} bytes"));
+        if bytes.len() > MAX_RESPONSE {
+            return Err(format!("the response is longer than {MAX_RESPONSE} bytes"));
         }
     }
     let reply = serde_json::from_slice(&bytes)

@@ -45,7 +45,7 @@ fn for_taint(name: &str, taint: &Taint) -> String {
 
 pub fn labels(pod: &PodView, node: &NodeView) -> Vec<String> {
     let unmet = |rules: &caravel_pod::placement::NodeRules| rules.unmet(&node.name, &node.labels);
-    let own = unmet(&pod.nodes)
+    let own = unmet(&pod.node_rules)
         .into_iter()
         .map(|rule| format!("the pod requires {rule}: label the node, or change the pod"));
     let added = unmet(&pod.args.added_affinity).into_iter().map(|rule| {
@@ -72,7 +72,7 @@ pub fn resources(pod: &PodView, node: &NodeView) -> Vec<String> {
     for (name, wanted) in pod.needs() {
         let has = node.allocatable.get(name);
         let free = has.saturating_sub(node.requested.get(name));
-        if wanted <= free || pod.devices.provide(name, &node.allocatable) {
+        if wanted <= free || pod.devices.class_provides(name, &node.allocatable) {
             continue;
         }
         let show = |amount| match name {
@@ -96,7 +96,7 @@ pub fn resources(pod: &PodView, node: &NodeView) -> Vec<String> {
     }
     if !advice.is_empty() {
         advice.extend(
-            node.coming
+            node.added_pods
                 .iter()
                 .map(|other| format!("capacity here is reserved for nominated pod {}", other.name)),
         );
@@ -163,16 +163,20 @@ pub fn affinity(pod: &PodView, node: &NodeView) -> Vec<String> {
         return here.into_iter().collect();
     }
     if let Some(term) = pod
-        .pods
+        .pod_affinity
         .required_affinity
         .iter()
         .find(|term| !node.labels.contains_key(&term.topology_key))
     {
         return vec![format!("label the node with {}", term.topology_key)];
     }
-    let near = pod.pods.required_affinity.iter().map(|term| ("a", term));
+    let near = pod
+        .pod_affinity
+        .required_affinity
+        .iter()
+        .map(|term| ("a", term));
     let far = pod
-        .pods
+        .pod_affinity
         .required_anti_affinity
         .iter()
         .map(|term| ("no", term));

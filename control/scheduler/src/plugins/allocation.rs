@@ -12,12 +12,16 @@ pub fn score<'a>(pod: &'a PodView, _: &'a Cluster, _: &[&'a NodeView]) -> Option
     Some(Box::new(|node| {
         let (mut sum, mut weights) = (0, 0);
         for (name, weight) in &pod.args.scored {
-            let (wanted, has) = (pod.assumed_requests.get(name), node.allocatable.get(name));
+            let (wanted, has) = (pod.scoring_requests.get(name), node.allocatable.get(name));
             // An extended resource counts only for pods that use it.
             if has <= 0 || (wanted == 0 && name.contains('/')) {
                 continue;
             }
-            let used = node.assumed.get(name).saturating_add(wanted).clamp(0, has);
+            let used = node
+                .scoring_requested
+                .get(name)
+                .saturating_add(wanted)
+                .clamp(0, has);
             let percent = |amount: i64| amount.saturating_mul(MAX_SCORE) / has;
             let score = match &pod.args.strategy {
                 Strategy::LeastAllocated => percent(has - used),

@@ -5,7 +5,8 @@ use super::{Filter, Score, Verdict};
 use crate::cache::cluster::{Change, Cluster, NodeView};
 use crate::cache::pod::PodView;
 
-/// Every rejection is unresolvable, because preemption does not free devices, as upstream.
+/// Every rejection is `unresolvable`, which means that preemption is not tried. As in upstream,
+/// preemption does not free devices.
 pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> {
     let demand = pod.devices.demand.as_ref()?;
     Some(Box::new(|node| {
@@ -24,6 +25,7 @@ pub fn score<'a>(pod: &'a PodView, _: &'a Cluster, _: &[&'a NodeView]) -> Option
     Some(Box::new(|node| demand.score(&node.name)))
 }
 
+/// The queueing hint: whether a change can make a pod schedulable that this filter rejected.
 pub fn helps(_: &PodView, change: Change<'_>) -> bool {
     matches!(change, Change::Node { before, after }
         if before.labels != after.labels || before.allocatable != after.allocatable)

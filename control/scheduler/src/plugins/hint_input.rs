@@ -1,4 +1,6 @@
-//! Groups unschedulable pods, so that a change of a bound pod is checked against only one of each group.
+//! The key by which unschedulable pods are grouped for queueing hints. A plugin's *queueing hint*
+//! says whether a change in the cluster can make a pod schedulable. Pods with equal keys get the
+//! same answer, so a change of a bound pod is checked against only one pod of each group.
 
 use caravel_api::{ObjectName, Selector};
 
@@ -16,6 +18,7 @@ pub enum HintInput {
     Resources(Vec<(String, i64, bool)>),
     /// The pod's namespace, and the selectors of its `DoNotSchedule` constraints.
     Spread(String, Vec<Selector>),
+    /// The pod's namespace, labels and affinity terms.
     Affinity(Group),
     /// The hint depends on the pod's identity, so the pod is in a group of its own.
     Pod(ObjectName),
@@ -24,9 +27,13 @@ pub enum HintInput {
 impl HintInput {
     pub fn resources(pod: &PodView) -> Self {
         let none = Amounts::default();
-        let needs = pod
-            .needs()
-            .map(|(name, wanted)| (name.to_owned(), wanted, pod.devices.provide(name, &none)));
+        let needs = pod.needs().map(|(name, wanted)| {
+            (
+                name.to_owned(),
+                wanted,
+                pod.devices.class_provides(name, &none),
+            )
+        });
         Self::Resources(needs.collect())
     }
 

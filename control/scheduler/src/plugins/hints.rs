@@ -1,5 +1,6 @@
-//! Queueing hints: for each filter, whether a change can help a pod that it rejected. A false positive costs one
-//! attempt, and a false negative delays the pod by five minutes.
+//! Queueing hints: for each filter, whether a change in the cluster can make a pod schedulable that
+//! the filter rejected. A false positive costs one scheduling attempt. A false negative delays the
+//! pod until its periodic retry, after five minutes.
 
 use crate::cache::cluster::Change;
 use crate::cache::pod::PodView;
@@ -16,20 +17,20 @@ pub fn taints(pod: &PodView, change: Change<'_>) -> bool {
 
 pub fn labels(pod: &PodView, change: Change<'_>) -> bool {
     matches!(change, Change::Node { before, after }
-        if before.labels != after.labels && pod.nodes.allow(&after.name, &after.labels))
+        if before.labels != after.labels && pod.node_rules.allow(&after.name, &after.labels))
 }
 
 pub fn ports(pod: &PodView, change: Change<'_>) -> bool {
-    matches!(change, Change::Pod { before: Some(gone), after: None, .. } if pod.shares_port(gone))
+    matches!(change, Change::Pod { before: Some(deleted), after: None, .. } if pod.shares_port(deleted))
 }
 
 pub fn claims(pod: &PodView, change: Change<'_>) -> bool {
     match change {
         Change::Pod {
-            before: Some(gone),
+            before: Some(deleted),
             after: None,
             ..
-        } => pod.shares_exclusive_claim(gone),
+        } => pod.shares_exclusive_claim(deleted),
         Change::NodeRemoved(_) => true,
         _ => false,
     }
@@ -50,7 +51,7 @@ pub fn resources(pod: &PodView, change: Change<'_>) -> bool {
         _ => return false,
     };
     pod.needs().all(|(name, wanted)| {
-        wanted <= node.allocatable.get(name) || pod.devices.provide(name, &node.allocatable)
+        wanted <= node.allocatable.get(name) || pod.devices.class_provides(name, &node.allocatable)
     })
 }
 
@@ -74,7 +75,7 @@ pub fn affinity(pod: &PodView, change: Change<'_>) -> bool {
     match change {
         Change::Node { before, after } => before.labels != after.labels,
         Change::Pod { before, after, .. } => {
-            let wanted = |other| pod.wants(other);
+            let wanted = |other| pod.affinity_selects(other);
             let conflicts =
                 |other: Option<&PodInfo>| other.map_or(0, |other| pod.conflicts(other).count());
             // Removing the last matching pod helps too, because a pod that matches its own affinity may then go

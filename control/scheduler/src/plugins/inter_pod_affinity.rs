@@ -1,5 +1,5 @@
 //! `InterPodAffinity`: filters and scores nodes by the pod's affinity and anti-affinity terms, and by those of
-//! the pods that are already placed.
+//! the pods that are already on nodes.
 //!
 //! Upstream: `interpodaffinity/{filtering,scoring}.go`.
 
@@ -39,7 +39,7 @@ impl<'a> TopologyCounts<'a> {
     }
 
     /// Sums the counts of all topology domains that the node is in.
-    fn around(&self, node: &NodeView) -> i64 {
+    fn sum_for(&self, node: &NodeView) -> i64 {
         self.0.keys().map(|key| self.get(key, node)).sum()
     }
 }
@@ -60,7 +60,11 @@ fn present<'a>(node: &NodeView, keys: impl Iterator<Item = &'a str>) -> i64 {
 }
 
 pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> {
-    let [mut wanted, mut unwanted, mut repelled] = <[TopologyCounts<'a>; 3]>::default();
+    let [
+        mut affinity_counts,
+        mut anti_affinity_counts,
+        mut existing_anti_affinity_counts,
+    ] = <[TopologyCounts<'a>; 3]>::default();
     for (group, nodes) in cluster.with_terms_for(pod) {
         for term in group
             .rules
@@ -68,41 +72,58 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
             .iter()
             .filter(|term| pod.matches(term))
         {
-            repelled.add(term, 1, nodes.clone());
+            existing_anti_affinity_counts.add(term, 1, nodes.clone());
         }
     }
-    for term in pod.deadline.limit(&pod.pods.required_anti_affinity) {
-        unwanted.add(term, 1, selected(term, cluster));
+    for term in pod.deadline.limit(&pod.pod_affinity.required_anti_affinity) {
+        anti_affinity_counts.add(term, 1, selected(term, cluster));
     }
-    let near = &pod.pods.required_affinity;
-    for term in pod.deadline.limit(near) {
-        if !wanted.0.contains_key(term.topology_key.as_str()) {
+    let affinity_terms = &pod.pod_affinity.required_affinity;
+    for term in pod.deadline.limit(affinity_terms) {
+        if !affinity_counts.0.contains_key(term.topology_key.as_str()) {
             // A pod counts only if it matches all required affinity terms.
-            wanted.add(
+            affinity_counts.add(
                 term,
                 1,
                 cluster.selected(&term.selector, term.only_namespace(), |group| {
-                    !pod.deadline.has_passed() && near.iter().all(|term| selects(term, group))
+                    !pod.deadline.has_passed()
+                        && affinity_terms.iter().all(|term| selects(term, group))
                 }),
             );
         }
     }
-    let anywhere: i64 = wanted.0.values().flat_map(HashMap::values).sum();
-    let wants_itself = pod.wants(pod);
+    let total_matches: i64 = affinity_counts.0.values().flat_map(HashMap::values).sum();
+    let matches_itself = pod.affinity_selects(pod);
     Some(Box::new(move |node| {
-        // Subtract the preemption victims. Nominated pods may never arrive, so they satisfy no affinity.
-        let gone = node.gone.iter().filter(|other| pod.wants(other)).count() as i64;
+        // During preemption, `node` is a copy with victims removed and nominated pods added. The
+        // counts are those of the real cluster, so subtract the victims. Nominated pods may never
+        // arrive, so they satisfy no affinity.
+        let victims = node
+            .removed_pods
+            .iter()
+            .filter(|other| pod.affinity_selects(other))
+            .count() as i64;
         // A pod that matches its own affinity may go to any node while no other pod matches it.
-        let first = wants_itself && anywhere == gone * wanted.0.len() as i64;
-        let satisfied =
-            |key: &&str| node.labels.contains_key(*key) && (first || wanted.get(key, node) > gone);
-        if !wanted.0.keys().all(satisfied) {
+        let is_first_match =
+            matches_itself && total_matches == victims * affinity_counts.0.len() as i64;
+        let satisfied = |key: &&str| {
+            node.labels.contains_key(*key)
+                && (is_first_match || affinity_counts.get(key, node) > victims)
+        };
+        if !affinity_counts.0.keys().all(satisfied) {
             return Verdict::unresolvable("node(s) didn't match pod affinity rules");
         }
-        if unwanted.around(node) + node.correction(|other| present(node, pod.avoids(other))) > 0 {
+        // For anti-affinity, `trial_delta` accounts for both the victims and the nominated pods.
+        if anti_affinity_counts.sum_for(node)
+            + node.trial_delta(|other| present(node, pod.anti_affinity_keys(other)))
+            > 0
+        {
             return Verdict::unschedulable("node(s) didn't match pod anti-affinity rules");
         }
-        if repelled.around(node) + node.correction(|other| present(node, other.avoids(pod))) > 0 {
+        if existing_anti_affinity_counts.sum_for(node)
+            + node.trial_delta(|other| present(node, other.anti_affinity_keys(pod)))
+            > 0
+        {
             return Verdict::unschedulable(
                 "node(s) didn't satisfy existing pods anti-affinity rules",
             );
@@ -112,12 +133,12 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
 }
 
 pub fn score<'a>(pod: &'a PodView, cluster: &'a Cluster, _: &[&'a NodeView]) -> Option<Score<'a>> {
-    if pod.args.ignore_existing_preferences && pod.pods.preferred.is_empty() {
+    if pod.args.ignore_existing_preferences && pod.pod_affinity.preferred.is_empty() {
         return None;
     }
-    let mut places = TopologyCounts::default();
-    for (weight, term) in pod.deadline.limit(&pod.pods.preferred) {
-        places.add(term, *weight, selected(term, cluster));
+    let mut counts = TopologyCounts::default();
+    for (weight, term) in pod.deadline.limit(&pod.pod_affinity.preferred) {
+        counts.add(term, *weight, selected(term, cluster));
     }
     for (group, nodes) in cluster.with_terms_for(pod) {
         let preferred = group
@@ -134,13 +155,13 @@ pub fn score<'a>(pod: &'a PodView, cluster: &'a Cluster, _: &[&'a NodeView]) -> 
             .chain(required)
             .filter(|(_, term)| pod.matches(term))
         {
-            places.add(term, weight, nodes.clone());
+            counts.add(term, weight, nodes.clone());
         }
     }
-    if places.0.is_empty() {
+    if counts.0.is_empty() {
         return None;
     }
-    Some(Box::new(move |node| places.around(node)))
+    Some(Box::new(move |node| counts.sum_for(node)))
 }
 
 /// Scales the scores so that the lowest becomes 0 and the highest 100.

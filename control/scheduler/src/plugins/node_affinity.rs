@@ -7,13 +7,14 @@ use crate::cache::pod::PodView;
 
 pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
     let added = &pod.args.added_affinity;
-    if pod.nodes.are_free() && added.are_free() {
+    // Skip the filter if neither the pod nor its profile (`addedAffinity`) restricts the nodes.
+    if pod.node_rules.are_free() && added.are_free() {
         return None;
     }
     Some(Box::new(|node| {
         if !added.allow(&node.name, &node.labels) {
             Verdict::unresolvable("node(s) didn't match scheduler-enforced node affinity")
-        } else if pod.nodes.allow(&node.name, &node.labels) {
+        } else if pod.node_rules.allow(&node.name, &node.labels) {
             Verdict::Fits
         } else {
             Verdict::unresolvable("node(s) didn't match Pod's node affinity/selector")
@@ -23,11 +24,11 @@ pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
 
 pub fn score<'a>(pod: &'a PodView, _: &'a Cluster, _: &[&'a NodeView]) -> Option<Score<'a>> {
     let added = &pod.args.added_affinity.preferred;
-    if pod.nodes.preferred.is_empty() && added.is_empty() {
+    if pod.node_rules.preferred.is_empty() && added.is_empty() {
         return None;
     }
     Some(Box::new(|node| {
-        pod.nodes
+        pod.node_rules
             .preferred
             .iter()
             .chain(added.iter())

@@ -16,7 +16,7 @@ pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
         }
         for (name, wanted) in needs
             .iter()
-            .filter(|need| !pod.devices.provide(need.0, &node.allocatable))
+            .filter(|need| !pod.devices.class_provides(need.0, &node.allocatable))
         {
             lack.check(
                 name,

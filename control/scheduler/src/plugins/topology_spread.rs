@@ -32,15 +32,17 @@ fn peers<'a>(
 
 /// Whether a constraint counts this node, given its `nodeAffinityPolicy` and `nodeTaintsPolicy`.
 fn counts(rule: &SpreadRule, pod: &PodView, node: &NodeView) -> bool {
-    (!rule.honor_affinity || pod.nodes.allow(&node.name, &node.labels))
+    (!rule.honor_affinity || pod.node_rules.allow(&node.name, &node.labels))
         && (!rule.honor_taints || node.untolerated(pod).next().is_none())
 }
 
+/// The matching pods in each topology domain of one constraint.
 struct Domains<'a> {
     rule: &'a SpreadRule,
     pods: HashMap<&'a str, i64>,
     /// The two lowest numbers of matching pods in any domain.
     fewest: [i64; 2],
+    /// 1 if the incoming pod matches the constraint's selector, and otherwise 0.
     self_match: i64,
 }
 
@@ -51,12 +53,12 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
     }
     let mut domains = Vec::new();
     for rule in pod.deadline.limit(&rules) {
-        let place = |node: &'a NodeView| {
-            let complete =
+        let domain_of = |node: &'a NodeView| {
+            let has_all_keys =
                 rules.len() == 1 || rules.iter().all(|rule| node.labels.contains_key(&rule.key));
             node.labels
                 .get(&rule.key)
-                .filter(|_| complete && counts(rule, pod, node))
+                .filter(|_| has_all_keys && counts(rule, pod, node))
         };
         let mut pods: HashMap<&str, i64> = HashMap::new();
         let nodes = cluster.nodes().map(|node| (node, 0));
@@ -64,8 +66,8 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
             .deadline
             .limit_nodes(nodes.chain(peers(rule, pod, cluster)))
         {
-            if let Some(place) = place(node) {
-                *pods.entry(place).or_default() += count;
+            if let Some(domain_name) = domain_of(node) {
+                *pods.entry(domain_name).or_default() += count;
             }
         }
         let enough = rule
@@ -87,16 +89,17 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
     }
     Some(Box::new(move |node| {
         for domain in &domains {
-            let Some(place) = node.labels.get(&domain.rule.key) else {
+            let Some(domain_name) = node.labels.get(&domain.rule.key) else {
                 return Verdict::unresolvable(
                     "node(s) didn't match pod topology spread constraints (missing required label)",
                 );
             };
-            let there = domain.pods.get(place.as_str()).copied().unwrap_or(0);
-            let elsewhere = domain.fewest[usize::from(there == domain.fewest[0])];
-            let there =
-                there + node.correction(|other| pod.spreads_with(domain.rule, other).into());
-            if there + domain.self_match - elsewhere.min(there) > domain.rule.max_skew {
+            let here = domain.pods.get(domain_name.as_str()).copied().unwrap_or(0);
+            // The lowest count among the other domains.
+            let elsewhere = domain.fewest[usize::from(here == domain.fewest[0])];
+            // During preemption, victims are removed from `node`, and nominated pods are added.
+            let here = here + node.trial_delta(|other| pod.spreads_with(domain.rule, other).into());
+            if here + domain.self_match - elsewhere.min(here) > domain.rule.max_skew {
                 return Verdict::unschedulable(
                     "node(s) didn't match pod topology spread constraints",
                 );
@@ -111,8 +114,8 @@ pub fn score<'a>(
     cluster: &'a Cluster,
     fitting: &[&'a NodeView],
 ) -> Option<Score<'a>> {
-    let own = !pod.spread.is_empty();
-    let rules: Vec<SpreadRule> = if own {
+    let has_own_constraints = !pod.spread.is_empty();
+    let rules: Vec<SpreadRule> = if has_own_constraints {
         pod.spread
             .iter()
             .filter(|rule| !rule.hard)
@@ -126,42 +129,43 @@ pub fn score<'a>(
     }
     // The pod's own constraints score only nodes that have all their topology labels. The default ones use
     // whichever labels a node has.
-    let judged = move |rules: &[SpreadRule], node: &NodeView| {
-        !own || rules.iter().all(|rule| node.labels.contains_key(&rule.key))
+    let is_scored = move |rules: &[SpreadRule], node: &NodeView| {
+        !has_own_constraints || rules.iter().all(|rule| node.labels.contains_key(&rule.key))
     };
+    // Each constraint, with its weight and the matching pods in each domain.
     let mut prepared: Vec<(SpreadRule, f64, HashMap<&'a str, i64>)> = Vec::new();
     for rule in pod.deadline.limit(&rules) {
-        let judged_nodes = fitting.iter().filter(|node| judged(&rules, node));
+        let scored_nodes = fitting.iter().filter(|node| is_scored(&rules, node));
         let size = if rule.key == HOSTNAME {
-            judged_nodes.count()
+            scored_nodes.count()
         } else {
-            judged_nodes
+            scored_nodes
                 .filter_map(|node| node.labels.get(&rule.key))
                 .collect::<HashSet<_>>()
                 .len()
         };
         let mut pods: HashMap<&'a str, i64> = HashMap::new();
         for (node, count) in pod.deadline.limit_nodes(peers(rule, pod, cluster)) {
-            if let Some(place) = node.labels.get(&rule.key)
-                && judged(&rules, node)
+            if let Some(domain_name) = node.labels.get(&rule.key)
+                && is_scored(&rules, node)
                 && counts(rule, pod, node)
             {
-                *pods.entry(place).or_default() += count;
+                *pods.entry(domain_name).or_default() += count;
             }
         }
         prepared.push((rule.clone(), (size as f64 + 2.0).ln(), pods));
     }
     Some(Box::new(move |node| {
-        if !judged(&rules, node) {
+        if !is_scored(&rules, node) {
             return IGNORED;
         }
         let mut score = 0.0;
         for (rule, weight, pods) in &prepared {
-            let Some(place) = node.labels.get(&rule.key) else {
+            let Some(domain_name) = node.labels.get(&rule.key) else {
                 continue;
             };
-            let there = pods.get(place.as_str()).copied().unwrap_or(0);
-            score += there as f64 * weight + (rule.max_skew - 1) as f64;
+            let here = pods.get(domain_name.as_str()).copied().unwrap_or(0);
+            score += here as f64 * weight + (rule.max_skew - 1) as f64;
         }
         score.round() as i64
     }))
@@ -188,8 +192,8 @@ fn defaults(pod: &PodView) -> Vec<SpreadRule> {
 
 /// Scales the scores so that fewer matching pods give a higher one. An ignored node gets 0.
 pub fn normalise(scores: &mut [i64]) {
-    let judged = || scores.iter().copied().filter(|score| *score != IGNORED);
-    let (min, max) = (judged().min().unwrap_or(0), judged().max().unwrap_or(0));
+    let valid = || scores.iter().copied().filter(|score| *score != IGNORED);
+    let (min, max) = (valid().min().unwrap_or(0), valid().max().unwrap_or(0));
     for score in scores {
         *score = match *score {
             IGNORED => 0,

@@ -8,7 +8,7 @@ use crate::cache::pod::PodView;
 use crate::volumes::NO_ROOM;
 
 pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> {
-    if pod.volumes.are_free() {
+    if pod.volumes.allow_any_node() {
         return None;
     }
     let best = best_fit(pod, cluster);
@@ -27,11 +27,13 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
     }))
 }
 
-/// Returns the best fit of the pod's new local-path volumes among the otherwise feasible nodes. The filter rejects
-/// nodes with a worse fit. `None` if no node is to be rejected for it.
+/// Returns the best [`Fit`] that any otherwise feasible node has for the pod's new local-path
+/// volumes. A `Fit` says how well they fit on a node's disk, and a lower value is better. The
+/// filter rejects the nodes with a worse one. `None` means that no node is rejected for this.
 ///
-/// A volume never moves, so space for it outranks every score. But a pod whose volume fits nowhere still runs, if its
-/// class allows that.
+/// A local volume cannot follow its pod to another node, so disk space must outrank every score,
+/// and is checked in the filter. Comparing with the best node, and not with a fixed limit, lets a
+/// pod still run if its volume fits nowhere and its class allows overcommitting.
 fn best_fit(pod: &PodView, cluster: &Cluster) -> Option<Fit> {
     if !pod.volumes.need_space() {
         return None;

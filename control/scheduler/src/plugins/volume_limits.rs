@@ -20,6 +20,8 @@ pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
     }))
 }
 
+/// The queueing hint: whether a change can make a pod schedulable that this filter rejected. That
+/// is the removal of a pod that uses any PVC, or a change of a storage object other than a PVC.
 pub fn helps(_: &PodView, change: Change<'_>) -> bool {
     match change {
         Change::Pod { before, after, .. } => {

@@ -17,7 +17,9 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
     let placed = cluster.nodes().flat_map(|node| node.pods.values());
     let users: i64 = placed.map(|other| uses(other)).sum();
     Some(Box::new(move |node| {
-        if users + node.correction(uses) > 0 {
+        // During preemption, `node` is a copy with victims removed and nominated pods added, so
+        // adjust the count by those.
+        if users + node.trial_delta(uses) > 0 {
             Verdict::unschedulable(IN_USE)
         } else {
             Verdict::Fits

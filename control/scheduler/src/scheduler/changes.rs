@@ -1,4 +1,8 @@
 //! Applies watch events to the scheduler's state, and requeues the unschedulable pods that they can help.
+//!
+//! A pod is *placed* if the cache counts it on a node, because it is bound or is being bound. An
+//! unschedulable pod is *parked* until a change can help it. A pod with a *reservation* has been
+//! assigned a node, and waits for its volumes to be bound.
 
 use std::sync::Arc;
 
@@ -24,7 +28,7 @@ impl Scheduler {
     pub fn storage_changed(&mut self, entry: &Arc<Entry>, snapshot: &Snapshot, now: Instant) {
         let claims = PersistentVolumeClaim::resource_type().prefix(None);
         let claim = claims.contains(&entry.key).then(|| entry.key.object());
-        self.wake(Change::Storage(claim.as_ref()), now);
+        self.requeue(Change::Storage(claim.as_ref()), now);
         // A volume with a `claimRef` concerns only that claim's pods and the pod that it was chosen for.
         let is_volume = PersistentVolume::resource_type()
             .prefix(None)
@@ -33,14 +37,14 @@ impl Scheduler {
             .then(|| entry.decode::<PersistentVolume>().ok())
             .flatten();
         let claim = claim.or_else(|| claim_name(&*volume?));
-        let is_unrelated = [
+        let is_unrelated_to_binding = [
             VolumeAttachment::resource_type(),
             CSINode::resource_type(),
             CSIStorageCapacity::resource_type(),
         ]
         .iter()
         .any(|resource_type| resource_type.prefix(None).contains(&entry.key));
-        if is_unrelated {
+        if is_unrelated_to_binding {
             return;
         }
         for name in self.reservations.waiting() {
@@ -70,7 +74,7 @@ impl Scheduler {
                     self.give_up(&pod, &format!("node {name:?} not found"), now);
                 }
             }
-            return self.wake(Change::NodeRemoved(name), now);
+            return self.requeue(Change::NodeRemoved(name), now);
         }
         let node = match entry.decode::<Node>() {
             Ok(node) => node,
@@ -84,7 +88,7 @@ impl Scheduler {
             } else {
                 Change::NodeAdded(after)
             };
-            self.wake(change, now);
+            self.requeue(change, now);
         }
     }
 
@@ -103,7 +107,7 @@ impl Scheduler {
         snapshot: &Snapshot,
         now: Instant,
     ) {
-        if !self.quarantine.holds(entry, deleted, now) {
+        if !self.quarantine.hold_back(entry, deleted, now) {
             self.on_pod(entry.key.object(), |scheduler| {
                 scheduler.update_pod(entry, deleted, snapshot, now)
             });
@@ -118,7 +122,7 @@ impl Scheduler {
         self.tracker.gated.remove(&name);
         if !deleted {
             if let Some(info) = self.placed_as_before(&name, entry) {
-                return self.bound(&name, info, now);
+                return self.pod_bound(&name, info, now);
             }
             if self.awaits_another_scheduler(entry) {
                 return self.remove_pending(&name, now);
@@ -133,14 +137,14 @@ impl Scheduler {
             }
         };
         let mut view = PodView::read(&pod);
-        if view.pods.selects_namespaces_by_label() {
+        if view.pod_affinity.selects_namespaces_by_label() {
             self.selecting_namespaces
                 .insert(name.clone(), entry.clone());
         }
         view.info
             .resolve_namespaces(|selector| peers::namespaces(selector, snapshot));
         if view.node.is_some() {
-            return self.bound(&name, view.info, now);
+            return self.pod_bound(&name, view.info, now);
         }
         if view.terminating || self.config.profile(&pod).is_none() {
             return self.remove_pending(&name, now);
@@ -152,20 +156,23 @@ impl Scheduler {
         }
         match (self.waiting.get(&name), pod::nominated_node(&pod)) {
             (Some(old), _) if **old == view => return,
-            // Adopt an earlier leader's nomination. From here on, the pod's status follows this scheduler's cache.
+            // The pod is new to this scheduler, so an earlier leader has nominated it. Adopt that
+            // nomination. From now on the cache decides, and the pod's status is only written from
+            // it.
             (None, Some(node)) => self.cluster.nominate(&view, node),
             _ => {}
         }
-        let extended = self.config.extenders_of(&pod).next().is_some();
+        let uses_extenders = self.config.extenders_of(&pod).next().is_some();
         self.queue
-            .add(&name, view.priority, view.created, extended, now);
+            .add(&name, view.priority, view.created, uses_extenders, now);
         self.tracker.queued(&name);
         self.waiting.insert(name, Box::new(view));
     }
 
-    /// Updates a placed pod's cached fields after its binding or a change of its status or labels, without decoding it.
-    /// Returns `None` if it must be decoded. In its first generation, a pod's spec has not changed and it is not being
-    /// resized.
+    /// The fast path for a placed pod whose binding, status or labels have changed: returns its
+    /// updated cache entry without decoding the pod. Returns `None` if the pod must be decoded.
+    /// This applies only at `metadata.generation` 1, which shows that the spec has not changed and
+    /// that the pod is not being resized.
     fn placed_as_before(&self, name: &ObjectName, entry: &Entry) -> Option<PodInfo> {
         let meta = &entry.meta;
         let before = self.cluster.placed(name)?;
@@ -173,7 +180,7 @@ impl Scheduler {
             && meta.uid.as_str() == before.uid
             && meta.node.as_deref() == before.node.as_deref()
             && meta.is_terminating() == before.terminating
-            && !before.pods.selects_namespaces_by_label()
+            && !before.pod_affinity.selects_namespaces_by_label()
             && !mentions::terminal_phase(entry);
         let mut info = is_same.then(|| PodInfo::clone(before))?;
         if *meta.labels != *info.labels {
@@ -182,7 +189,8 @@ impl Scheduler {
         Some(info)
     }
 
-    /// Whether an unbound pod belongs to another scheduler, judged without decoding it. False if in doubt.
+    /// Whether an unbound pod belongs to another scheduler, judged from its JSON without decoding
+    /// it. Returns false if in doubt.
     fn awaits_another_scheduler(&self, entry: &Entry) -> bool {
         if entry.meta.node.is_some() || mentions::word(entry, pod::SCHEDULER) {
             return false;
@@ -197,7 +205,7 @@ impl Scheduler {
         })
     }
 
-    fn bound(&mut self, name: &ObjectName, info: PodInfo, now: Instant) {
+    fn pod_bound(&mut self, name: &ObjectName, info: PodInfo, now: Instant) {
         self.tracker.bound(name);
         self.place(name, now, |cluster| cluster.set_pod(info));
         self.remove_pending(name, now);
@@ -220,7 +228,7 @@ impl Scheduler {
             .end(name)
             .is_some_and(|held| !held.volumes.is_empty())
         {
-            self.wake(Change::Storage(None), now);
+            self.requeue(Change::Storage(None), now);
         }
         self.release_devices(name, now);
         self.place(name, now, |cluster| cluster.forget(name));
@@ -235,7 +243,7 @@ impl Scheduler {
             .placed(name)
             .is_none_or(|placed| placed.node != nominee.node)
         {
-            self.wake_for_pod(Some(&nominee), None, now);
+            self.requeue_for_pod(Some(&nominee), None, now);
         }
     }
 
@@ -252,14 +260,14 @@ impl Scheduler {
         match (before.as_deref(), after.as_deref()) {
             (Some(before), Some(after)) if std::ptr::eq(before, after) => {}
             (Some(before), Some(after)) if before.node != after.node => {
-                self.wake_for_pod(Some(before), None, now);
-                self.wake_for_pod(None, Some(after), now);
+                self.requeue_for_pod(Some(before), None, now);
+                self.requeue_for_pod(None, Some(after), now);
             }
-            (before, after) => self.wake_for_pod(before, after, now),
+            (before, after) => self.requeue_for_pod(before, after, now),
         }
     }
 
-    fn wake_for_pod(&mut self, before: Option<&PodInfo>, after: Option<&PodInfo>, now: Instant) {
+    fn requeue_for_pod(&mut self, before: Option<&PodInfo>, after: Option<&PodInfo>, now: Instant) {
         let Some(node) = before
             .or(after)
             .and_then(|pod| self.cluster.node(pod.node.as_ref()?))
@@ -272,13 +280,13 @@ impl Scheduler {
             after,
         };
         for name in self.parked.helped(change, &self.cluster) {
-            self.queue.wake(&name, event(change), now);
+            self.queue.requeue(&name, event(change), now);
         }
     }
 
-    fn wake(&mut self, change: Change<'_>, now: Instant) {
+    fn requeue(&mut self, change: Change<'_>, now: Instant) {
         for name in self.parked.helped(change, &self.cluster) {
-            self.queue.wake(&name, event(change), now);
+            self.queue.requeue(&name, event(change), now);
         }
     }
 }

@@ -1,8 +1,9 @@
-//! Tracks a pod's ResourceClaims from the decision to the binding: holds the devices, writes the claims, and waits for
-//! their binding conditions.
+//! Tracks a pod's ResourceClaims from the choice of a node to the pod's binding: holds the devices,
+//! writes the claims, and waits for their binding conditions.
 //!
-//! A chosen device counts as allocated from the decision until the watch shows the outcome of the write, so it is never
-//! chosen twice.
+//! [`Grants`] are the claims of one pod, with the devices that were chosen for them. These devices
+//! are *held*: they count as allocated from the decision until the watch shows the outcome of the
+//! write, so that they are never chosen twice.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -34,7 +35,8 @@ pub struct Claiming {
     decided: HashMap<ObjectName, Grants>,
     /// Claims whose allocation is decided and not yet stored.
     pending: HashSet<ObjectName>,
-    /// Allocations that were written, by revision. Their devices are held until the watch reaches it.
+    /// The allocations that were written, by the store revision of the write. Their devices are
+    /// held until the watch reaches that revision.
     written: BTreeMap<Revision, Vec<Grants>>,
     /// The newest revision of a claim that the watch has reported.
     watched: Revision,
@@ -44,6 +46,7 @@ pub struct Claiming {
     unready: HashMap<ObjectName, Unready>,
 }
 
+/// A pod whose claims are allocated, and whose devices are not ready yet.
 struct Unready {
     pod: HeldPod,
     node: String,
@@ -63,6 +66,7 @@ impl Claiming {
 }
 
 impl Scheduler {
+    /// The number of pods whose claims are being written.
     pub fn claim_writes(&self) -> usize {
         self.claiming.writing
     }
@@ -88,7 +92,7 @@ impl Scheduler {
             let slice = entry.decode().ok().filter(|_| !deleted);
             self.cluster.devices.set_slice(&entry.meta.name, slice);
         }
-        self.wake_if(now, PodView::may_need_devices);
+        self.requeue_if(now, PodView::may_need_devices);
     }
 
     fn claim_changed(
@@ -105,11 +109,11 @@ impl Scheduler {
         let name = entry.key.object();
         let allocation = claims::allocation(&claim).filter(|_| !deleted);
         let freed = self.cluster.devices.set_claim(&name, allocation);
-        self.wake_if(now, |pod| {
+        self.requeue_if(now, |pod| {
             (freed && pod.may_need_devices()) || pod.has_claim(&name)
         });
         self.claiming.watched = self.claiming.watched.max(entry.revision);
-        self.drop_watched(now);
+        self.stop_holding_watched(now);
         let unready = self.claiming.unready.iter();
         let concerned = unready.filter(|(pod, unready)| {
             pod.namespace == name.namespace && unready.claims.contains(&name.name)
@@ -119,9 +123,9 @@ impl Scheduler {
         }
     }
 
-    fn wake_if(&mut self, now: Instant, wanted: impl Fn(&PodView) -> bool) {
+    fn requeue_if(&mut self, now: Instant, wanted: impl Fn(&PodView) -> bool) {
         for name in self.parked.take_if(wanted) {
-            self.queue.wake(&name, "DeviceChange", now);
+            self.queue.requeue(&name, "DeviceChange", now);
         }
     }
 
@@ -162,18 +166,18 @@ impl Scheduler {
         self.claiming.unready.remove(name);
         if let Some(grants) = self.claiming.decided.remove(name) {
             self.end_pending(&grants, now);
-            self.unhold(&grants, now);
+            self.stop_holding(&grants, now);
         }
     }
 
     fn end_pending(&mut self, grants: &Grants, now: Instant) {
         for claim in new_claims(grants) {
             self.claiming.pending.remove(&claim);
-            self.wake_if(now, |pod| pod.has_claim(&claim));
+            self.requeue_if(now, |pod| pod.has_claim(&claim));
         }
     }
 
-    fn unhold(&mut self, grants: &Grants, now: Instant) {
+    fn stop_holding(&mut self, grants: &Grants, now: Instant) {
         let usage = &mut self.cluster.devices.usage;
         if grants
             .new_allocations()
@@ -181,22 +185,23 @@ impl Scheduler {
             .count()
             > 0
         {
-            self.wake_if(now, PodView::may_need_devices);
+            self.requeue_if(now, PodView::may_need_devices);
         }
     }
 
     /// Stops holding the devices whose writes the watch has reported. The stored claims account for them from now on.
-    fn drop_watched(&mut self, now: Instant) {
+    fn stop_holding_watched(&mut self, now: Instant) {
         while let Some(first) = self.claiming.written.first_entry()
             && *first.key() <= self.claiming.watched
         {
             first
                 .remove()
                 .iter()
-                .for_each(|grants| self.unhold(grants, now));
+                .for_each(|grants| self.stop_holding(grants, now));
         }
     }
 
+    /// Handles the result of writing a pod's claims.
     pub(super) fn claimed(
         &mut self,
         pod: &HeldPod,
@@ -217,13 +222,13 @@ impl Scheduler {
             .entry(revision)
             .or_default()
             .push(grants);
-        self.drop_watched(now);
+        self.stop_holding_watched(now);
         if !self.is_waiting(&name, pod) {
             return;
         }
         let claims = match result {
             Ok(claims) => claims,
-            Err(why) => return self.fail(pod, &pre_bind(&why), now),
+            Err(why) => return self.fail(pod, &pre_bind_message(&why), now),
         };
         let timeout = self
             .config
@@ -270,7 +275,7 @@ impl Scheduler {
                 unready.until = now + left;
                 self.claiming.unready.insert(name.clone(), unready);
             }
-            Err(why) => self.fail(&unready.pod, &pre_bind(&why), now),
+            Err(why) => self.fail(&unready.pod, &pre_bind_message(&why), now),
         }
     }
 
@@ -281,7 +286,7 @@ impl Scheduler {
             .values()
             .filter(|unready| unready.until <= now);
         for pod in late.map(|unready| unready.pod.clone()).collect::<Vec<_>>() {
-            self.fail(&pod, &pre_bind("device binding timeout"), now);
+            self.fail(&pod, &pre_bind_message("device binding timeout"), now);
         }
     }
 
@@ -329,7 +334,8 @@ impl Scheduler {
         found
     }
 
-    /// Parks a pod whose CEL selector failed. It would fail in the same way until a claim, a class or a slice changes.
+    /// Marks a pod as unschedulable because a CEL selector failed. It is not retried after a
+    /// back-off, since it would fail in the same way until a claim, a class or a slice changes.
     pub(super) fn selector_failed(
         &mut self,
         pod: &HeldPod,
@@ -355,7 +361,7 @@ fn new_claims(grants: &Grants) -> impl Iterator<Item = ObjectName> {
     new.map(|grant| name_of(&*grant.claim))
 }
 
-fn pre_bind(why: &str) -> String {
+fn pre_bind_message(why: &str) -> String {
     format!("running PreBind plugin {PLUGIN:?}: {why}")
 }
 

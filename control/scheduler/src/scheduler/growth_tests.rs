@@ -1,4 +1,5 @@
-//! Checks that the number of entries read to schedule a pod does not grow with unrelated objects.
+//! Checks that the number of store entries that are read to schedule a pod does not grow with the
+//! number of unrelated objects.
 
 use std::time::Duration;
 
@@ -10,7 +11,9 @@ use serde_json::Value;
 
 use super::*;
 
-/// `@` stands for the tenant. The one named `own` is scheduled, and has one node that is full of pods of lower priority.
+/// The objects of one tenant, where `@` stands for its name. Each tenant has one node, which a pod
+/// of low priority fills. The new pod belongs to the tenant `own`, and all other tenants are
+/// unrelated.
 const TENANT: &str = "
 {apiVersion: v1, kind: Namespace, metadata: {name: @, labels: {team: @}}}
 {apiVersion: v1, kind: Node, metadata: {name: @, labels: {host: @}, annotations: {caravel.io/local-path-space: '{\"\": {\"device\": 1, \"capacity\": 100, \"available\": 100}}'}}, status: {allocatable: {pods: '9', cpu: '1'}}}
@@ -38,7 +41,8 @@ async fn put(store: &Store, lines: &str) {
     }
 }
 
-/// The entries read for one pod by a new scheduler, and its step.
+/// Schedules the pending pod with a new scheduler. Returns the number of store entries that this
+/// read, and the scheduler's next action.
 fn schedule(snapshot: &Snapshot) -> (u64, &'static str) {
     let mut scheduler = Scheduler::default();
     let now = Instant::now();
@@ -63,18 +67,18 @@ fn schedule(snapshot: &Snapshot) -> (u64, &'static str) {
 }
 
 #[tokio::test]
-async fn scheduling_reads_only_what_concerns_the_pod() {
+async fn scheduling_reads_no_unrelated_objects() {
     let claim = |name: &str| {
         format!(
             "containers: [], volumes: [{{name: v, persistentVolumeClaim: {{claimName: {name}}}}}]"
         )
     };
-    let near = "containers: [], affinity: {podAffinity: {requiredDuringSchedulingIgnoredDuringExecution: \
+    let with_affinity = "containers: [], affinity: {podAffinity: {requiredDuringSchedulingIgnoredDuringExecution: \
         [{topologyKey: host, labelSelector: {matchLabels: {app: own}}, namespaces: [ns], namespaceSelector: {matchLabels: {team: own}}}]}}";
     let preempts = "priority: 9, nodeSelector: {host: own}, containers: [{name: c, resources: {requests: {cpu: '1'}}}]";
     let cases = [
         ("containers: []".to_owned(), "bind"),
-        (near.to_owned(), "bind"),
+        (with_affinity.to_owned(), "bind"),
         (claim("own"), "bind"),
         (claim("new-csi"), "reserve"),
         (claim("new-local"), "reserve"),

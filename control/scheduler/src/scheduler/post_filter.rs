@@ -1,4 +1,5 @@
-//! PostFilter: an unschedulable pod preempts others, or is parked until a change can help it.
+//! The PostFilter phase: a pod without a feasible node preempts others. If that is not possible, it
+//! is *parked*: set aside until a change in the cluster can make it schedulable.
 
 use std::sync::Arc;
 
@@ -20,6 +21,7 @@ use crate::extender::Proposal;
 use crate::preemption::{Victims, candidates, cheapest};
 
 impl Scheduler {
+    /// Handles a pod for which every node was rejected.
     pub(super) fn refused(
         &mut self,
         pod: &HeldPod,
@@ -56,12 +58,12 @@ impl Scheduler {
                 .extension_point("PostFilter", &profile.name, status, began);
             self.tracker.metrics.preemptions.inc();
         }
-        let reviewed = self
+        let needs_review = self
             .config
             .extenders_of(&pod.decode())
             .any(|extender| !extender.preempt_verb.is_empty());
         match found {
-            Ok(found) if reviewed => {
+            Ok(found) if needs_review => {
                 let proposal = found.into_iter().map(|victims| {
                     let uids = victims.pods.iter().map(|pod| pod.uid.clone()).collect();
                     (victims.node, (uids, victims.violations))
@@ -87,8 +89,9 @@ impl Scheduler {
         }
     }
 
-    /// Continues a preemption with the candidates that the extenders accepted. A node is dropped if a victim is
-    /// not on it, or not of lower priority.
+    /// Continues a preemption with the candidate nodes and victims that the extenders returned. A
+    /// node is dropped if one of its victims is not on that node, or does not have a lower priority
+    /// than the pod.
     pub(super) fn reviewed(
         &mut self,
         pod: &HeldPod,
@@ -147,7 +150,7 @@ impl Scheduler {
             .filter(|other| other.priority < view.priority);
         for other in outranked.cloned().collect::<Vec<_>>() {
             self.drop_nomination(&other.name, now);
-            self.queue.wake(&other.name, "ForceActivate", now);
+            self.queue.requeue(&other.name, "ForceActivate", now);
         }
         self.cluster.nominate(&view, &node);
         self.tracker.finish(&name, "unschedulable");

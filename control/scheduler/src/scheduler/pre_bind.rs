@@ -1,4 +1,5 @@
-//! PreBind: a pod that has been assigned a node is bound once its PersistentVolumeClaims are.
+//! The PreBind phase for volumes. A pod that has been assigned a node keeps a *reservation* of that
+//! node, and is bound once all its PersistentVolumeClaims are bound.
 
 use caravel_api::{ApiError, ObjectName};
 use caravel_store::Snapshot;
@@ -20,7 +21,7 @@ impl Scheduler {
         match result {
             _ if self.reservations.get(name).is_none() => {}
             Ok(()) => {
-                self.reservations.written(name);
+                self.reservations.mark_written(name);
                 self.check_volumes(name, snapshot, now);
             }
             // The decision was based on stale objects.
@@ -29,6 +30,8 @@ impl Scheduler {
         }
     }
 
+    /// Continues towards binding if the pod's claims are all bound, and fails the attempt if one
+    /// cannot be bound. Otherwise the pod keeps waiting.
     pub(super) fn check_volumes(&mut self, name: &ObjectName, snapshot: &Snapshot, now: Instant) {
         let Some(reservation) = self.reservations.get(name) else {
             return;

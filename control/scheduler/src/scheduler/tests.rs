@@ -1,4 +1,6 @@
-//! Objects in, steps out, on a clock that the test controls. No step is executed.
+//! Tests the scheduler's state machine with scripts that change objects and expect *steps*: the
+//! writes or extender calls that the scheduler decides on. No step is executed, and the test
+//! controls the clock.
 
 use std::time::Duration;
 
@@ -10,25 +12,33 @@ use serde_json::{Value, json};
 
 use super::*;
 
-struct Rig {
+struct Fixture {
     store: Store,
     scheduler: Scheduler,
     now: Instant,
 }
 
-impl Rig {
-    async fn new(config: &str) -> Rig {
+impl Fixture {
+    async fn new(config: &str) -> Fixture {
         let text = format!(
             "apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\n{config}"
         );
-        Rig {
+        Fixture {
             store: Store::memory().await.unwrap(),
             scheduler: Scheduler::new(Config::parse(&text).unwrap().into(), Arc::default()),
             now: Instant::now(),
         }
     }
 
-    /// Plays lines of `node|pod NAME CPU YAML`, `budget NAME ALLOWED`, `namespace NAME TEAM`, `delete POD` and `= EXPECTED STEPS`.
+    /// Runs a script. Each line is one of:
+    ///
+    /// - `node NAME CPU YAML` or `pod NAME CPU YAML`, which creates or updates the object with
+    ///   these further fields.
+    /// - `budget APP ALLOWED`, a PodDisruptionBudget for the pods with this label `app`.
+    /// - `namespace NAME TEAM`, a Namespace with the label `team`.
+    /// - `delete POD`.
+    /// - `= STEPS`, which runs the scheduler and expects these steps, such as `p on a` for a
+    ///   binding. A bare `=` expects that no pod is attempted.
     async fn play(&mut self, script: &str) {
         for (index, line) in script.lines().enumerate() {
             let mut words = line.trim().splitn(4, ' ');
@@ -85,7 +95,7 @@ impl Rig {
                 name(&pod),
                 victims.iter().map(name).collect::<Vec<_>>().join(" ")
             ),
-            Work::Rank(_) => format!("{} asks", name(&pod)),
+            Work::Rank(_) => format!("{} calls extenders", name(&pod)),
             _ => format!("{} waits", name(&pod)),
         });
         lines.collect::<Vec<_>>().join(", ")
@@ -96,13 +106,15 @@ impl Rig {
         found.unwrap().0
     }
 
-    fn end(&mut self, name: &str, outcome: Outcome) {
+    fn finish_step(&mut self, name: &str, outcome: Outcome) {
         self.scheduler
             .ended(&self.pod(name), outcome, &self.store.snapshot(), self.now);
     }
 }
 
-/// A pod's label `app` is its name without digits.
+/// Builds the object of a script's line. A pod's label `app` is its name without digits, and a
+/// node's label `host` is its name. In the YAML, `REQUIRED` abbreviates the field of required
+/// affinity terms, and `DB` selects the pods with `app=db` on the same host.
 fn object(kind: &str, name: &str, amount: &str, more: &str) -> Value {
     let mut object = match kind {
         "node" => {
@@ -142,12 +154,12 @@ fn object(kind: &str, name: &str, amount: &str, more: &str) -> Value {
 /// Each paragraph is played on a new scheduler.
 async fn play(config: &str, scripts: &str) {
     for script in scripts.trim().split("\n\n") {
-        Rig::new(config).await.play(script).await;
+        Fixture::new(config).await.play(script).await;
     }
 }
 
 #[tokio::test]
-async fn only_a_change_that_can_help_wakes_a_pod() {
+async fn only_a_change_that_can_help_requeues_a_pod() {
     let scripts = "
         node a 2
         pod x 2 nodeName: a
@@ -282,7 +294,7 @@ async fn preemption_sees_affinity_and_spreading() {
 }
 
 #[tokio::test]
-async fn a_stored_nomination_keeps_its_room_and_takes_no_more_victims() {
+async fn a_stored_nomination_reserves_its_node_and_preempts_no_more_pods() {
     let start = "
         node a 2
         node b 2
@@ -333,45 +345,49 @@ async fn each_profile_has_its_own_settings() {
 }
 
 #[tokio::test]
-async fn a_failed_bind_frees_its_room() {
-    let mut rig = Rig::new("").await;
-    rig.play("node a 1\npod p2 1\n= p2 on a\npod p1 1\n= p1 waits")
+async fn a_failed_bind_frees_the_pods_resources() {
+    let mut fixture = Fixture::new("").await;
+    fixture
+        .play("node a 1\npod p2 1\n= p2 on a\npod p1 1\n= p1 waits")
         .await;
-    rig.end(
+    fixture.finish_step(
         "p2",
         Outcome::Bound(Err(caravel_api::ApiError::internal("no"))),
     );
-    rig.play("= p1 on a, p2 waits").await;
+    fixture.play("= p1 on a, p2 waits").await;
 }
 
 #[tokio::test]
 async fn a_slow_extender_delays_only_its_own_pods() {
-    let mut rig = Rig::new("extenders: [{urlPrefix: 'http://a.invalid', filterVerb: f, managedResources: [{name: a/gpu, ignoredByScheduler: true}]}]").await;
+    let mut fixture = Fixture::new("extenders: [{urlPrefix: 'http://a.invalid', filterVerb: f, managedResources: [{name: a/gpu, ignoredByScheduler: true}]}]").await;
     let gpu = "containers: [{name: c, resources: {requests: {cpu: '1', a/gpu: '1'}}}]";
-    rig.play(&format!(
-        "node a 1\npod g1 1 {gpu}\npod g2 1 {gpu}\npod p 1\n= g1 asks, p on a"
-    ))
-    .await;
-    let opinion = ExtenderResult {
+    fixture
+        .play(&format!(
+            "node a 1\npod g1 1 {gpu}\npod g2 1 {gpu}\npod p 1\n= g1 calls extenders, p on a"
+        ))
+        .await;
+    let extender_result = ExtenderResult {
         scores: [("a".to_owned(), 0)].into(),
         ..ExtenderResult::default()
     };
-    rig.end("g1", Outcome::Ranked(Ok(opinion)));
-    rig.play("= g1 waits, g2 waits\ndelete p\n= g1 asks").await;
+    fixture.finish_step("g1", Outcome::Ranked(Ok(extender_result)));
+    fixture
+        .play("= g1 waits, g2 waits\ndelete p\n= g1 calls extenders")
+        .await;
 }
 
 #[tokio::test]
 async fn advice_for_each_node() {
-    let mut rig = Rig::new("").await;
+    let mut fixture = Fixture::new("").await;
     let script = "node a 2 taints: [{key: node.kubernetes.io/unreachable, effect: NoSchedule}, {key: node.kubernetes.io/unreachable, effect: NoExecute}]
         node b 2 taints: [{key: k, value: v, effect: NoSchedule}]
         pod x 1500m nodeName: b
         pod p 1 nodeSelector: {host: a}";
-    rig.play(script).await;
+    fixture.play(script).await;
     let report = crate::pending::explain(
-        &rig.pod("p").decode(),
+        &fixture.pod("p").decode(),
         &Config::default(),
-        &rig.store.snapshot(),
+        &fixture.store.snapshot(),
     )
     .unwrap();
     let advice: Vec<_> = report
@@ -391,10 +407,10 @@ async fn advice_for_each_node() {
 
 #[tokio::test]
 async fn metrics_follow_the_attempts_and_the_queues() {
-    let mut rig = Rig::new("").await;
+    let mut fixture = Fixture::new("").await;
     let registry = caravel_exporter::Registry::new();
     registry
-        .register(rig.scheduler.tracker.metrics.families.clone())
+        .register(fixture.scheduler.tracker.metrics.families.clone())
         .unwrap();
     let script = "pod a 1
         = a waits
@@ -407,9 +423,9 @@ async fn metrics_follow_the_attempts_and_the_queues() {
         = high evicts a
         pod gated 1 schedulingGates: [{name: g}]
         pod new 1";
-    rig.play(script).await;
-    rig.end("high", Outcome::Preempted);
-    rig.scheduler.publish_metrics();
+    fixture.play(script).await;
+    fixture.finish_step("high", Outcome::Preempted);
+    fixture.scheduler.publish_metrics();
     let text = || String::from_utf8(registry.text().unwrap()).unwrap();
     for line in [
         r#"pending_pods{queue="active"} 1"#,
@@ -428,12 +444,12 @@ async fn metrics_follow_the_attempts_and_the_queues() {
         assert!(text().contains(&format!("scheduler_{line}\n")), "{line}");
     }
     assert!(!text().contains(r#"result="error""#));
-    drop(rig);
+    drop(fixture);
     assert!(text().contains(r#"scheduler_pending_pods{queue="gated"} 0"#));
 }
 
 #[tokio::test]
-async fn a_bound_pod_of_the_first_generation_is_followed_without_its_spec() {
+async fn a_bound_pod_at_generation_1_is_updated_without_reading_its_spec() {
     // The first script changes a spec without raising its generation, which shows that the spec is not read.
     let scripts = "
         node a 2
@@ -461,17 +477,19 @@ async fn a_bound_pod_of_the_first_generation_is_followed_without_its_spec() {
 }
 
 #[tokio::test]
-async fn a_bound_pod_is_checked_against_one_of_equivalent_pods() {
+async fn a_deletion_is_checked_against_only_one_of_each_set_of_equivalent_pending_pods() {
     use crate::engine::parked::CHECKS;
-    let mut rig = Rig::new("").await;
-    rig.play("node a 2\npod x 2 nodeName: a\npod p1 1\npod p2 1")
+    let mut fixture = Fixture::new("").await;
+    fixture
+        .play("node a 2\npod x 2 nodeName: a\npod p1 1\npod p2 1")
         .await;
     for number in 0..20 {
-        rig.play(&format!("pod huge{number} 5 labels: {{id: i{number}}}"))
+        fixture
+            .play(&format!("pod huge{number} 5 labels: {{id: i{number}}}"))
             .await;
     }
-    assert_eq!(rig.steps().matches("waits").count(), 22);
+    assert_eq!(fixture.steps().matches("waits").count(), 22);
     CHECKS.set(0);
-    rig.play("delete x\n= p1 on a, p2 on a").await;
+    fixture.play("delete x\n= p1 on a, p2 on a").await;
     assert_eq!(CHECKS.get(), 2);
 }

@@ -1,4 +1,5 @@
-//! The cache against a plain model, under random changes.
+//! Applies random changes of pods and nodes to the scheduler's cache, and compares it with a simple
+//! model.
 
 use std::collections::BTreeSet;
 
@@ -43,12 +44,16 @@ fn nodes_and_priorities_stay_exact_and_replicas_share_their_labels() {
             let priorities = BTreeSet::from_iter(node.pods.values().map(|pod| pod.priority));
             assert!(node.priorities.keys().eq(&priorities));
         }
-        let copies =
-            BTreeSet::from_iter(cluster.places.values().map(|pod| Arc::as_ptr(&pod.labels)));
+        let copies = BTreeSet::from_iter(
+            cluster
+                .placed_pods
+                .values()
+                .map(|pod| Arc::as_ptr(&pod.labels)),
+        );
         assert!(copies.len() <= 1);
     }
     assert!(
         size_of::<PodInfo>() <= 304,
-        "the cache has one for each pod"
+        "PodInfo must stay small, because the cache has one for each pod"
     );
 }

@@ -1,5 +1,9 @@
-//! Checks whether a device can be added to the search's picks, and accounts for what picking it
-//! consumes.
+//! The checks of the depth-first search that allocates DRA devices on one node. A *candidate* is a
+//! device on the node, and its `offer` is what its ResourceSlice publishes. A *pick* assigns a
+//! candidate to a request, and is undone when the search backtracks.
+//!
+//! In these methods, `at` is the request that is being satisfied, and `index` identifies a
+//! candidate.
 
 use std::ptr;
 
@@ -84,6 +88,7 @@ impl<'a> Search<'a> {
         let capacities = capacities.map_or(0, |all| all.len() * (1 + candidate.picks.len()));
         let checks =
             at.request.constraints.len() + candidate.offer.consumes.len() + self.rules.len();
+        // Charge the search's budget in proportion to the work of the checks below.
         self.step(capacities + checks / 2)?;
         Ok(self.is_tolerated(at, index)
             && self.meets_constraints(at, index)
@@ -159,8 +164,8 @@ impl<'a> Search<'a> {
             })
     }
 
-    /// Whether picking the device consumes its counters. It consumes them only once, however many
-    /// claims share it.
+    /// Whether picking the device consumes its pool's shared counters. A device consumes them only
+    /// once, however many claims share it.
     fn charges_counters(&self, index: usize) -> bool {
         let candidate = &self.candidates[index];
         !candidate.offer.consumes.is_empty()
@@ -195,6 +200,8 @@ impl<'a> Search<'a> {
             .all(|&(counter, wanted)| wanted <= left[counter]))
     }
 
+    /// Subtracts the device's consumption from its pool's counters if `sign` is 1, and gives it
+    /// back if `sign` is -1.
     fn charge_counters(&mut self, index: usize, sign: i128) {
         let candidate = &self.candidates[index];
         if self.charges_counters(index)

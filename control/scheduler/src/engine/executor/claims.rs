@@ -1,4 +1,6 @@
-//! Writes a pod's allocations and reservations. Each write is decided on the stored claim, which others change too.
+//! Allocates a pod's ResourceClaims and reserves them for it, as the scheduler has decided in
+//! [`Grants`]. Others change these claims too, so each write is computed from the currently stored
+//! claim.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
@@ -19,26 +21,26 @@ use crate::devices::grant::Grants;
 use crate::engine::step::Claimed;
 
 /// The most writes to one object. Two are needed without conflicts, and the rest are retries.
-const WRITES: u32 = 12;
-/// The most retries, a second apart, of a write that timed out. A leader that commits nothing for that long has been
-/// replaced, and its writes are fenced.
-const SETTLING_WRITES: u32 = 120;
+const MAX_WRITES: u32 = 12;
+/// The most retries, a second apart, of a write that timed out. If this leader commits nothing for
+/// that long, another one has replaced it, and its writes can no longer take effect.
+const MAX_TIMEOUT_RETRIES: u32 = 120;
 
 /// A lock for each ResourceClaim. Pods that share a claim write it one at a time, or all but one of their writes would
 /// conflict.
 #[derive(Default)]
-pub struct Turns(parking_lot::Mutex<HashMap<ObjectName, Weak<Mutex<()>>>>);
+pub struct ClaimLocks(parking_lot::Mutex<HashMap<ObjectName, Weak<Mutex<()>>>>);
 
-impl Turns {
+impl ClaimLocks {
     async fn take(&self, claim: &ObjectName) -> OwnedMutexGuard<()> {
-        let turn = {
+        let claim_lock = {
             let mut all = self.0.lock();
             all.retain(|_, lock| lock.strong_count() > 0);
-            let turn = all.get(claim).and_then(Weak::upgrade).unwrap_or_default();
-            all.insert(claim.clone(), Arc::downgrade(&turn));
-            turn
+            let claim_lock = all.get(claim).and_then(Weak::upgrade).unwrap_or_default();
+            all.insert(claim.clone(), Arc::downgrade(&claim_lock));
+            claim_lock
         };
-        turn.lock_owned().await
+        claim_lock.lock_owned().await
     }
 }
 
@@ -80,15 +82,15 @@ impl StepExecutor {
                 let stored = entry
                     .decode::<ResourceClaim>()
                     .map_err(|error| error.to_string())?;
-                waiting(pod, snapshot)?;
+                pending_pod(pod, snapshot)?;
                 grant.next_write(&stored, pod)
             };
-            let _turn = self.turns.take(&name).await;
+            let _guard = self.claim_locks.take(&name).await;
             self.converge(&name, next).await?;
             names.insert(name.name);
         }
         let next = |snapshot: &Snapshot| {
-            let mut pod = Pod::clone(&*waiting(pod, snapshot)?);
+            let mut pod = Pod::clone(&*pending_pod(pod, snapshot)?);
             let status = &mut pod
                 .status
                 .get_or_insert_default()
@@ -102,7 +104,8 @@ impl StepExecutor {
 
     async fn create(&self, claim: &ResourceClaim) -> Result<String, String> {
         let created = self.apply(Action::create(claim)).await;
-        let created = created.map_err(|it| format!("create claim for extended resources: {it}"))?;
+        let created =
+            created.map_err(|error| format!("create claim for extended resources: {error}"))?;
         let _ = self
             .store
             .at_least(created.revision, Instant::now() + DEADLINE)
@@ -118,13 +121,14 @@ impl StepExecutor {
     ) -> Result<(), String> {
         let mut writes = 0;
         while let Some(action) = { next(&self.store.snapshot())? } {
-            if writes == WRITES {
+            if writes == MAX_WRITES {
                 return Err(format!("{name} keeps being modified"));
             }
             writes += 1;
-            let line = action.to_string();
+            let description = action.to_string();
             match self.write_until_decided(action).await {
-                // Until this replica shows the write, its devices must stay held.
+                // Wait until the local store shows the write. Before that, the scheduler must keep
+                // treating the chosen devices as in use.
                 Ok(revision) => {
                     while self
                         .store
@@ -140,20 +144,21 @@ impl StepExecutor {
                     sleep(Duration::from_millis(pause)).await;
                     let _ = self.store.fresh_snapshot().await;
                 }
-                Err(error) => return Err(format!("{line}: {error}")),
+                Err(error) => return Err(format!("{description}: {error}")),
             }
         }
         Ok(())
     }
 
-    /// Writes `action`, and repeats it after a timeout. A write that timed out may still be committed, and only another
-    /// one at the same revision that reaches the store settles that.
+    /// Writes `action`, and repeats it after a timeout. A write that timed out may still be
+    /// committed later. The repeated write has the same resourceVersion, so once it succeeds or
+    /// conflicts, the first one can no longer change anything.
     async fn write_until_decided(&self, action: Action) -> Result<Revision, ApiError> {
         let mut result = self.write(action.clone()).await;
         if !result.as_ref().is_err_and(is_undecided) {
             return result;
         }
-        for _ in 0..SETTLING_WRITES {
+        for _ in 0..MAX_TIMEOUT_RETRIES {
             sleep(Duration::from_secs(1)).await;
             result = self.write(action.clone()).await;
             let is_decided = !result
@@ -168,7 +173,7 @@ impl StepExecutor {
 }
 
 /// Returns the stored pod, or an error if it no longer needs a node.
-fn waiting(pod: &Pod, snapshot: &Snapshot) -> Result<Arc<Pod>, String> {
+fn pending_pod(pod: &Pod, snapshot: &Snapshot) -> Result<Arc<Pod>, String> {
     let stored = snapshot
         .by_uid(uid_of(pod))
         .and_then(|entry| entry.decode::<Pod>().ok());

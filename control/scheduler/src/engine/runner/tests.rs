@@ -7,14 +7,14 @@ use serde_json::{Value, json};
 
 use super::*;
 
-struct Lab {
+struct TestCluster {
     store: Store,
     executor: Arc<FakeExecutor>,
     running: tokio::task::JoinHandle<TaskEnded>,
 }
 
-impl Lab {
-    async fn start() -> Lab {
+impl TestCluster {
+    async fn start() -> TestCluster {
         let store = Store::memory().await.unwrap();
         let executor = Arc::new(FakeExecutor::new(store.clone()));
         let runner = Runner {
@@ -24,7 +24,7 @@ impl Lab {
             metrics: Arc::default(),
         };
         let running = caravel_host::spawn(runner.run(store.leadership().borrow().unwrap()));
-        Lab {
+        TestCluster {
             store,
             executor,
             running,
@@ -44,7 +44,7 @@ impl Lab {
         self.executor.put(&pod).await.unwrap();
     }
 
-    fn value(&self, name: &str) -> Value {
+    fn pod_json(&self, name: &str) -> Value {
         let entry = self
             .store
             .snapshot()
@@ -54,9 +54,9 @@ impl Lab {
         })
     }
 
-    async fn until(&self, what: &str, holds: impl Fn() -> bool) {
+    async fn wait_until(&self, what: &str, condition: impl Fn() -> bool) {
         let deadline = Instant::now() + Duration::from_secs(30);
-        while !holds() {
+        while !condition() {
             assert!(
                 Instant::now() < deadline,
                 "{what}: {:?}",
@@ -90,150 +90,171 @@ impl Lab {
 
 #[tokio::test]
 async fn a_pod_waits_for_a_node_and_gets_it() {
-    let lab = Lab::start().await;
-    lab.pod("p", "1", 0).await;
-    lab.until("it is told", || {
-        lab.value("p")["status"]["conditions"][0]["message"]
-            == "no nodes available to schedule pods"
-    })
-    .await;
-    lab.node("n", "4").await;
-    lab.until("it is bound", || lab.value("p")["spec"]["nodeName"] == "n")
+    let cluster = TestCluster::start().await;
+    cluster.pod("p", "1", 0).await;
+    cluster
+        .wait_until("the pod's condition has the reason", || {
+            cluster.pod_json("p")["status"]["conditions"][0]["message"]
+                == "no nodes available to schedule pods"
+        })
         .await;
-    lab.until("events", || {
-        let events = lab.events();
-        events.contains(&"FailedScheduling no nodes available to schedule pods".to_owned())
-            && events.contains(&"Scheduled Successfully assigned ns/p to n".to_owned())
-    })
-    .await;
-    lab.stop().await;
+    cluster.node("n", "4").await;
+    cluster
+        .wait_until("it is bound", || {
+            cluster.pod_json("p")["spec"]["nodeName"] == "n"
+        })
+        .await;
+    cluster
+        .wait_until("events", || {
+            let events = cluster.events();
+            events.contains(&"FailedScheduling no nodes available to schedule pods".to_owned())
+                && events.contains(&"Scheduled Successfully assigned ns/p to n".to_owned())
+        })
+        .await;
+    cluster.stop().await;
 }
 
 #[tokio::test]
 async fn pods_that_do_not_fit_together_are_not_bound_together() {
-    let lab = Lab::start().await;
-    lab.node("a", "1").await;
-    lab.node("b", "1").await;
+    let cluster = TestCluster::start().await;
+    cluster.node("a", "1").await;
+    cluster.node("b", "1").await;
     for name in ["p1", "p2", "p3"] {
-        lab.pod(name, "1", 0).await;
+        cluster.pod(name, "1", 0).await;
     }
     let placed = || {
         ["p1", "p2", "p3"]
             .iter()
-            .filter(|name| lab.value(name)["spec"]["nodeName"].is_string())
+            .filter(|name| cluster.pod_json(name)["spec"]["nodeName"].is_string())
             .count()
     };
     let refused = || {
         ["p1", "p2", "p3"]
             .iter()
-            .filter(|name| lab.value(name)["status"]["conditions"][0]["reason"] == "Unschedulable")
+            .filter(|name| {
+                cluster.pod_json(name)["status"]["conditions"][0]["reason"] == "Unschedulable"
+            })
             .count()
     };
-    lab.until("two of three", || placed() == 2 && refused() == 1)
+    cluster
+        .wait_until("two are bound and one is unschedulable", || {
+            placed() == 2 && refused() == 1
+        })
         .await;
-    lab.stop().await;
+    cluster.stop().await;
 }
 
 #[tokio::test]
 async fn a_pod_of_higher_priority_preempts_another() {
-    let lab = Lab::start().await;
-    lab.node("n", "1").await;
-    lab.pod("low", "1", 1).await;
-    lab.until("low is bound", || {
-        lab.value("low")["spec"]["nodeName"] == "n"
-    })
-    .await;
-    lab.pod("high", "1", 9).await;
-    lab.until("high is bound", || {
-        lab.value("high")["spec"]["nodeName"] == "n"
-    })
-    .await;
-    assert_eq!(lab.value("low"), Value::Null);
-    lab.until("it is told", || {
-        lab.events()
-            .contains(&"Preempted Preempted by pod high on node n".to_owned())
-    })
-    .await;
-    lab.stop().await;
+    let cluster = TestCluster::start().await;
+    cluster.node("n", "1").await;
+    cluster.pod("low", "1", 1).await;
+    cluster
+        .wait_until("low is bound", || {
+            cluster.pod_json("low")["spec"]["nodeName"] == "n"
+        })
+        .await;
+    cluster.pod("high", "1", 9).await;
+    cluster
+        .wait_until("high is bound", || {
+            cluster.pod_json("high")["spec"]["nodeName"] == "n"
+        })
+        .await;
+    assert_eq!(cluster.pod_json("low"), Value::Null);
+    cluster
+        .wait_until("the preemption has an Event", || {
+            cluster
+                .events()
+                .contains(&"Preempted Preempted by pod high on node n".to_owned())
+        })
+        .await;
+    cluster.stop().await;
 }
 
 /// Three pods with `WaitForFirstConsumer` claims. One volume already exists on node b, and the others are provisioned
 /// on their pod's node.
 #[tokio::test]
-async fn pods_and_volumes_come_together() {
+async fn each_pod_is_bound_to_the_node_of_its_volume() {
     static CONTROLLERS: [Controller; 2] = [storage::claim::CONTROLLER, storage::volume::CONTROLLER];
-    let lab = Lab::start().await;
-    let (executor, settings) = (lab.executor.clone(), Settings::default());
+    let cluster = TestCluster::start().await;
+    let (executor, settings) = (cluster.executor.clone(), Settings::default());
     let binder = run_controllers(
         &CONTROLLERS,
-        lab.store.clone(),
+        cluster.store.clone(),
         executor,
         settings,
-        lab.store.leadership().borrow().unwrap(),
+        cluster.store.leadership().borrow().unwrap(),
     );
     let binder = caravel_host::spawn(binder);
     for name in ["a", "b"] {
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "uid": name, "labels": {"kubernetes.io/hostname": name}},
             "status": {"allocatable": {"cpu": "9", "memory": "1Gi", "pods": "10"}, "conditions": [{"type": "Ready", "status": "True"}]}});
-        lab.executor.put(&node).await.unwrap();
+        cluster.executor.put(&node).await.unwrap();
     }
     let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "s", "uid": "s"},
         "provisioner": "rancher.io/local-path", "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer"});
-    lab.executor.put(&class).await.unwrap();
-    let there = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "there", "uid": "there"}, "spec": {
+    cluster.executor.put(&class).await.unwrap();
+    let existing_volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "existing", "uid": "existing"}, "spec": {
         "storageClassName": "s", "capacity": {"storage": "9Gi"}, "accessModes": ["ReadWriteOnce"], "local": {"path": "/v"}, "persistentVolumeReclaimPolicy": "Retain",
         "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["b"]}]}]}}}});
-    lab.executor.put(&there).await.unwrap();
+    cluster.executor.put(&existing_volume).await.unwrap();
     let names = ["p1", "p2", "p3"];
     for name in names {
         let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name, "namespace": "ns", "uid": name},
             "spec": {"storageClassName": "s", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}, "status": {"phase": "Pending"}});
-        lab.executor.put(&claim).await.unwrap();
+        cluster.executor.put(&claim).await.unwrap();
         let pod = json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "ns", "uid": name},
             "spec": {"schedulerName": "default-scheduler", "containers": [{"name": "c"}], "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": name}}]},
         });
-        lab.executor.put(&pod).await.unwrap();
+        cluster.executor.put(&pod).await.unwrap();
     }
     let claim = |name: &str| -> Value {
         let resource_type = k8s_openapi::api::core::v1::PersistentVolumeClaim::resource_type();
-        let entry = lab
+        let entry = cluster
             .store
             .snapshot()
             .entry(&resource_type.key("ns", name))
             .unwrap();
         serde_json::from_slice(&entry.json).unwrap()
     };
-    lab.until("all are bound", || {
-        names
-            .iter()
-            .all(|name| lab.value(name)["spec"]["nodeName"].is_string())
-    })
-    .await;
+    cluster
+        .wait_until("all are bound", || {
+            names
+                .iter()
+                .all(|name| cluster.pod_json(name)["spec"]["nodeName"].is_string())
+        })
+        .await;
     for name in names {
         // The volume is bound before the pod, and both are on the same node.
-        let (claim, node) = (claim(name), lab.value(name)["spec"]["nodeName"].clone());
+        let (claim, node) = (
+            claim(name),
+            cluster.pod_json(name)["spec"]["nodeName"].clone(),
+        );
         assert_eq!(claim["status"]["phase"], "Bound", "{name}");
         let volume = claim["spec"]["volumeName"].as_str().unwrap();
         let resource_type = k8s_openapi::api::core::v1::PersistentVolume::resource_type();
-        let volume = lab
+        let volume = cluster
             .store
             .snapshot()
             .entry(&resource_type.key("", volume))
             .unwrap();
         let volume: Value = serde_json::from_slice(&volume.json).unwrap();
-        let place = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0];
-        assert_eq!(place["matchExpressions"][0]["values"][0], node, "{name}");
+        let affinity_term = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0];
+        assert_eq!(
+            affinity_term["matchExpressions"][0]["values"][0], node,
+            "{name}"
+        );
     }
-    lab.stop().await;
+    cluster.stop().await;
     binder.abort();
     assert!(binder.await.unwrap_err().is_cancelled());
 }
 
 #[tokio::test]
 async fn a_waiting_claim_gets_the_smallest_volume_whatever_its_access_modes() {
-    let lab = Lab::start().await;
-    lab.node("n", "1").await;
+    let cluster = TestCluster::start().await;
+    cluster.node("n", "1").await;
     let volume = |name: &str, size: &str, modes: &[&str]| {
         json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name, "uid": name},
             "spec": {"storageClassName": "s", "capacity": {"storage": size}, "accessModes": modes}, "status": {"phase": "Available"}})
@@ -248,22 +269,23 @@ async fn a_waiting_claim_gets_the_smallest_volume_whatever_its_access_modes() {
         json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "ns", "uid": "p"}, "spec": {
             "schedulerName": "default-scheduler", "containers": [{"name": "c"}], "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]}}),
     ] {
-        lab.executor.put(&object).await.unwrap();
+        cluster.executor.put(&object).await.unwrap();
     }
     let reserved = || {
-        let log = lab.executor.log.lock();
+        let log = cluster.executor.log.lock();
         log.iter()
             .find_map(|line| Some(line.strip_prefix("update persistentvolume ")?.to_owned()))
     };
-    lab.until("a volume is reserved", || reserved().is_some())
+    cluster
+        .wait_until("a volume is reserved", || reserved().is_some())
         .await;
     assert_eq!(reserved().unwrap(), "small");
-    lab.stop().await;
+    cluster.stop().await;
 }
 
 /// The number of panics that Events report.
-fn panics(lab: &Lab) -> i32 {
-    let snapshot = lab.store.snapshot();
+fn panics(cluster: &TestCluster) -> i32 {
+    let snapshot = cluster.store.snapshot();
     let events = snapshot
         .all::<k8s_openapi::api::core::v1::Event>(None)
         .map(Result::unwrap);
@@ -273,44 +295,45 @@ fn panics(lab: &Lab) -> i32 {
         .sum()
 }
 
+/// In tests, the scheduler panics on a pod named `panic-in-STAGE`.
 #[tokio::test(start_paused = true)]
 async fn a_pod_that_causes_a_panic_backs_off_and_holds_no_resources() {
     for name in ["panic-in-change", "panic-in-attempt", "panic-in-step"] {
-        let lab = Lab::start().await;
-        lab.node("n", "1").await;
-        lab.pod(name, "1", 0).await;
+        let cluster = TestCluster::start().await;
+        cluster.node("n", "1").await;
+        cluster.pod(name, "1", 0).await;
         // It is tried after 0, 10 and 30 seconds.
         sleep(Duration::from_secs(45)).await;
-        assert_eq!(panics(&lab), 3, "{name}");
-        lab.pod("good", "1", 0).await;
+        assert_eq!(panics(&cluster), 3, "{name}");
+        cluster.pod("good", "1", 0).await;
         sleep(Duration::from_secs(1)).await;
-        assert_eq!(lab.value("good")["spec"]["nodeName"], "n", "{name}");
-        lab.stop().await;
+        assert_eq!(cluster.pod_json("good")["spec"]["nodeName"], "n", "{name}");
+        cluster.stop().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_bad_pods_delay_only_their_namespace() {
-    let lab = Lab::start().await;
-    lab.node("n", "1").await;
+async fn many_panicking_pods_delay_only_their_namespace() {
+    let cluster = TestCluster::start().await;
+    cluster.node("n", "1").await;
     let put = async |name: String, node: Option<&str>| {
         let pod = json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "bad", "uid": name},
             "spec": {"priority": 9, "nodeName": node, "schedulerName": "default-scheduler", "containers": [{"name": "c"}]},
         });
-        lab.executor.put(&pod).await.unwrap();
+        cluster.executor.put(&pod).await.unwrap();
     };
     put("panic-in-change".to_owned(), Some("n")).await;
     for number in 0..20 {
         put(format!("panic-in-attempt-{number}"), None).await;
     }
-    lab.pod("good", "1", 0).await;
+    cluster.pod("good", "1", 0).await;
     sleep(Duration::from_secs(2)).await;
-    assert_eq!(lab.value("good")["spec"]["nodeName"], "n");
+    assert_eq!(cluster.pod_json("good")["spec"]["nodeName"], "n");
     assert_eq!(
-        panics(&lab),
+        panics(&cluster),
         3,
         "two on the bound pod, and one on a pending pod"
     );
-    lab.stop().await;
+    cluster.stop().await;
 }

@@ -1,4 +1,6 @@
-//! One device and two pods, with the writes and the watch under the test's control.
+//! Tests that a DRA device is never given to two pods. There is one device, and two pods `a` and
+//! `b`, each with a ResourceClaim of the same name. The test decides when a write finishes, and
+//! when the watch reports it.
 
 use caravel_controllers::fake::FakeExecutor;
 use caravel_store::Store;
@@ -7,46 +9,50 @@ use serde_json::{Value, json};
 use super::*;
 use crate::engine::step::{Outcome, Step};
 
-struct Rig {
+struct Fixture {
     store: Store,
     scheduler: Scheduler,
     now: Instant,
 }
 
-impl Rig {
-    /// The first pod has been given the device.
-    async fn new() -> (Rig, HeldPod, Grants) {
-        let mut rig = Rig {
+impl Fixture {
+    /// Sets up the cluster, and lets the scheduler choose the device for `a`. Returns that pod, and
+    /// the allocation that is yet to be written.
+    async fn new() -> (Fixture, HeldPod, Grants) {
+        let mut fixture = Fixture {
             store: Store::memory().await.unwrap(),
             scheduler: Scheduler::default(),
             now: Instant::now(),
         };
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n"}, "status": {"allocatable": {"pods": "9"}}});
-        let node = rig.put(node).await;
-        rig.scheduler.node_changed(&node, false, rig.now);
+        let node = fixture.put(node).await;
+        fixture.scheduler.node_changed(&node, false, fixture.now);
         let slice = json!({"driver": "d", "nodeName": "n", "pool": {"name": "p", "generation": 1, "resourceSliceCount": 1}, "devices": [{"name": "only"}]});
         for (kind, spec) in [("DeviceClass", json!({})), ("ResourceSlice", slice)] {
-            let entry = rig.put(json!({"apiVersion": "resource.k8s.io/v1", "kind": kind, "metadata": {"name": "x"}, "spec": spec})).await;
-            rig.watch(&entry);
+            let entry = fixture.put(json!({"apiVersion": "resource.k8s.io/v1", "kind": kind, "metadata": {"name": "x"}, "spec": spec})).await;
+            fixture.deliver_event(&entry);
         }
         for name in ["a", "b"] {
-            let entry = rig.put(claim(name, None)).await;
-            rig.watch(&entry);
+            let entry = fixture.put(claim(name, None)).await;
+            fixture.deliver_event(&entry);
             let spec = json!({"containers": [], "resourceClaims": [{"name": "c", "resourceClaimName": name}]});
             let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "ns", "uid": format!("pod-{name}")}, "spec": spec});
-            let pod = rig.put(pod).await;
-            rig.scheduler
-                .pod_changed(&pod, false, &rig.store.snapshot(), rig.now);
+            let pod = fixture.put(pod).await;
+            fixture
+                .scheduler
+                .pod_changed(&pod, false, &fixture.store.snapshot(), fixture.now);
         }
         let Some(Step {
             pod,
             work: Work::Claim(grants),
-        }) = rig.scheduler.next(&rig.store.snapshot(), rig.now)
+        }) = fixture
+            .scheduler
+            .next(&fixture.store.snapshot(), fixture.now)
         else {
             panic!("the first pod gets the device");
         };
-        assert_eq!(rig.steps(), "b waits");
-        (rig, pod, grants)
+        assert_eq!(fixture.steps(), "b waits");
+        (fixture, pod, grants)
     }
 
     async fn put(&self, object: Value) -> Arc<Entry> {
@@ -56,15 +62,17 @@ impl Rig {
             .unwrap();
         let snapshot = self.store.snapshot();
         let mut all = snapshot.list(&caravel_api::KeyRange::all());
-        all.find(|it| it.revision == revision).unwrap().clone()
+        all.find(|entry| entry.revision == revision)
+            .unwrap()
+            .clone()
     }
 
-    fn watch(&mut self, entry: &Arc<Entry>) {
+    fn deliver_event(&mut self, entry: &Arc<Entry>) {
         self.scheduler
             .devices_changed(entry, false, &self.store.snapshot(), self.now);
     }
 
-    fn end(&mut self, pod: &HeldPod, claimed: Claimed) {
+    fn finish_write(&mut self, pod: &HeldPod, claimed: Claimed) {
         self.scheduler.ended(
             pod,
             Outcome::Claimed(claimed),
@@ -73,7 +81,8 @@ impl Rig {
         );
     }
 
-    /// After five minutes even a parked pod is tried again.
+    /// Returns what the scheduler does next for each pod. It first advances the clock by over five
+    /// minutes, after which every unschedulable pod is retried.
     fn steps(&mut self) -> String {
         self.now += Duration::from_secs(400);
         self.scheduler.flush(self.now);
@@ -94,7 +103,7 @@ fn claim(name: &str, grants: Option<&Grants>) -> Value {
     let reserved = json!([{"resource": "pods", "name": name, "uid": format!("pod-{name}")}]);
     let status = grants.map_or(
         json!({}),
-        |it| json!({"allocation": it.claims[0].allocation, "reservedFor": reserved}),
+        |grants| json!({"allocation": grants.claims[0].allocation, "reservedFor": reserved}),
     );
     json!({"apiVersion": "resource.k8s.io/v1", "kind": "ResourceClaim", "metadata": {"name": name, "namespace": "ns", "uid": name},
         "spec": {"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "x"}}]}}, "status": status})
@@ -102,10 +111,10 @@ fn claim(name: &str, grants: Option<&Grants>) -> Value {
 
 #[tokio::test]
 async fn a_device_is_held_until_the_watch_shows_its_allocation() {
-    let (mut rig, pod, grants) = Rig::new().await;
-    let written = rig.put(claim("a", Some(&grants))).await;
+    let (mut fixture, pod, grants) = Fixture::new().await;
+    let written = fixture.put(claim("a", Some(&grants))).await;
     let result = Ok(["a".to_owned()].into());
-    rig.end(
+    fixture.finish_write(
         &pod,
         Claimed {
             grants,
@@ -113,22 +122,26 @@ async fn a_device_is_held_until_the_watch_shows_its_allocation() {
             result,
         },
     );
-    assert_eq!(rig.steps(), "a binds, b waits");
-    rig.watch(&written);
-    assert_eq!(rig.steps(), "b waits");
-    let deallocated = rig.put(claim("a", None)).await;
-    rig.watch(&deallocated);
-    assert_eq!(rig.steps(), "b claims");
+    assert_eq!(fixture.steps(), "a binds, b waits");
+    fixture.deliver_event(&written);
+    assert_eq!(fixture.steps(), "b waits");
+    let deallocated = fixture.put(claim("a", None)).await;
+    fixture.deliver_event(&deallocated);
+    assert_eq!(fixture.steps(), "b claims");
 }
 
 #[tokio::test]
 async fn a_deleted_pod_holds_its_device_until_the_write_has_failed() {
-    let (mut rig, pod, grants) = Rig::new().await;
-    let snapshot = rig.store.snapshot();
-    rig.scheduler
-        .pod_changed(&snapshot.by_uid("pod-a").unwrap(), true, &snapshot, rig.now);
-    assert_eq!(rig.steps(), "b waits");
-    rig.end(
+    let (mut fixture, pod, grants) = Fixture::new().await;
+    let snapshot = fixture.store.snapshot();
+    fixture.scheduler.pod_changed(
+        &snapshot.by_uid("pod-a").unwrap(),
+        true,
+        &snapshot,
+        fixture.now,
+    );
+    assert_eq!(fixture.steps(), "b waits");
+    fixture.finish_write(
         &pod,
         Claimed {
             grants,
@@ -136,15 +149,17 @@ async fn a_deleted_pod_holds_its_device_until_the_write_has_failed() {
             result: Err("refused".to_owned()),
         },
     );
-    assert_eq!(rig.steps(), "b claims");
+    assert_eq!(fixture.steps(), "b claims");
 }
 
 #[tokio::test]
 async fn each_write_is_decided_on_the_stored_claim() {
-    let (_, pod, grants) = Rig::new().await;
+    let (_, pod, grants) = Fixture::new().await;
     let mut other = claim("a", Some(&grants))["status"].clone();
     other["allocation"]["devices"]["results"][0]["device"] = "other".into();
     let allocated = json!({"allocation": grants.claims[0].allocation});
+    // Each case is the stored claim's metadata and status, and a part of the next write or the
+    // error.
     for (metadata, status, expected) in [
         (json!({"uid": "a"}), json!({}), "update"),
         (
@@ -166,7 +181,7 @@ async fn each_write_is_decided_on_the_stored_claim() {
         let got = grants.claims[0].next_write(&stored, &pod.decode());
         let got = got.map_or_else(
             |why| why,
-            |it| it.map_or("done".to_owned(), |it| it.to_string()),
+            |write| write.map_or("done".to_owned(), |action| action.to_string()),
         );
         assert!(got.contains(expected), "{got}, not {expected}");
     }
