@@ -146,14 +146,27 @@ impl NodeView {
             Some(count) if *count > 1 => *count -= 1,
             _ => _ = self.priorities.remove(&pod.priority),
         }
-        self.requested.subtract(&pod.requests);
-        self.scoring_requested.subtract(&pod.scoring_requests);
+        if self.requested.is_saturated() || self.scoring_requested.is_saturated() {
+            self.recount_requests();
+        } else {
+            self.requested.subtract(&pod.requests);
+            self.scoring_requested.subtract(&pod.scoring_requests);
+        }
         for port in &pod.ports {
             if let Some(index) = self.ports.iter().position(|other| other == port) {
                 self.ports.swap_remove(index);
             }
         }
         Some(pod)
+    }
+
+    fn recount_requests(&mut self) {
+        self.requested = Amounts::default();
+        self.scoring_requested = Amounts::default();
+        for pod in self.pods.values() {
+            self.requested.add(&pod.requests);
+            self.scoring_requested.add(&pod.scoring_requests);
+        }
     }
 }
 

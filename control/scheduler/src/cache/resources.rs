@@ -60,6 +60,12 @@ impl Amounts {
         self.combine(other, i64::saturating_sub);
     }
 
+    /// Whether a sum has reached the largest value. Subtracting from it would give too small a result.
+    pub fn is_saturated(&self) -> bool {
+        let standard = [self.milli_cpu, self.memory, self.ephemeral];
+        standard.contains(&i64::MAX) || self.extended.values().any(|amount| *amount == i64::MAX)
+    }
+
     fn combine(&mut self, other: &Amounts, with: fn(i64, i64) -> i64) {
         self.milli_cpu = with(self.milli_cpu, other.milli_cpu);
         self.memory = with(self.memory, other.memory);

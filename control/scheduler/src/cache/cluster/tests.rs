@@ -57,3 +57,18 @@ fn nodes_and_priorities_stay_exact_and_replicas_share_their_labels() {
         "PodInfo must stay small, because the cache has one for each pod"
     );
 }
+
+#[test]
+fn removing_a_pod_with_a_huge_request_keeps_the_requests_of_the_others() {
+    let mut cluster = Cluster::default();
+    for (name, memory) in [("small", "1000"), ("huge", "9223372036854775807")] {
+        let container = json!({"name": "c", "resources": {"requests": {"memory": memory}}});
+        let object = json!({
+            "metadata": {"name": name, "namespace": "a"},
+            "spec": {"containers": [container], "nodeName": "n"},
+        });
+        cluster.set_pod(PodView::read(&caravel_codec::from_value(&object).unwrap()).info);
+    }
+    cluster.remove_pod(&ObjectName::new("a", "huge"));
+    assert_eq!(cluster.nodes["n"].requested.memory, 1000);
+}
