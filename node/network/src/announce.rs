@@ -1,5 +1,5 @@
 //! Virtual IPs that fail over between the machines of a layer 2 segment: those of load balancers,
-//! and that of the API servers.
+//! and the virtual IP of the API servers.
 //!
 //! The owner of an address advertises it in an Ethernet broadcast, and another machine takes over
 //! when that stops, much as in VRRP. The election needs no API server and no open port, and it runs

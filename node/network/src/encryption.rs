@@ -1,8 +1,12 @@
-//! Plans WireGuard's peers and routes from the other nodes, and builds the nftables rules that drop
-//! unencrypted pod traffic. Pure.
+//! Plans WireGuard's peers and routes from the other nodes, and builds the *guard*: the nftables
+//! rules that drop unencrypted pod traffic. Pure.
 //!
-//! WireGuard *carries* a node's internal IP if that IP is among the peer's allowed IPs. A node's
-//! *bridge address* is the first address of its pod range.
+//! - WireGuard *carries* a node's internal IP if that IP is among the peer's allowed IPs.
+//! - The *holder* of an IP is the node that has proved to own it, by answering a WireGuard probe
+//!   there. An IP is carried only to its holder or, if it has none, to a node with a label that
+//!   marks its addresses as trusted.
+//! - A node's *bridge address* is the first address of its pod range. It is always reachable
+//!   through WireGuard, so it replaces an internal IP that is not carried.
 
 mod holders;
 mod steering;
@@ -22,7 +26,8 @@ pub use holders::{Answers, Holders, holders};
 pub(crate) use steering::MARK;
 pub use steering::Users;
 
-/// By node name: each internal IP that WireGuard does not carry to that node, with the bridge address to dial in its place.
+/// Maps a node's name to its internal IPs that WireGuard does not carry, and each of those to the
+/// bridge address to connect to instead.
 pub type BridgeAddresses = BTreeMap<String, BTreeMap<IpAddr, IpAddr>>;
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -34,8 +39,8 @@ pub struct EncryptedPlan {
     pub bridge_addresses: BridgeAddresses,
 }
 
-/// Computes the peers and routes. A node gets neither if it has no key, or if it has the key of an
-/// earlier node, which admission refuses.
+/// Computes the peers and routes. A node gets neither if it has no key, or if it has the same key
+/// as a node earlier in the list. Admission normally refuses such a duplicate.
 pub fn plan(
     own: &PeerNode,
     nodes: &[PeerNode],
@@ -43,7 +48,7 @@ pub fn plan(
     holders: &Holders,
 ) -> EncryptedPlan {
     let (mut plan, mut positions) = (EncryptedPlan::default(), HashMap::new());
-    let is_machine = |ip: &IpAddr| is_unicast(*ip) && !cluster.contains(*ip);
+    let is_machine_ip = |ip: &IpAddr| is_unicast(*ip) && !cluster.contains(*ip);
     let owners = routes::owners(own, nodes, cluster, &mut plan.routes.overlapping);
     let mut carried = BTreeSet::new();
     for &(node, cidr) in &owners {
@@ -77,14 +82,14 @@ pub fn plan(
             .clone()
             .chain(&member.external_ips)
             .copied()
-            .filter(is_machine)
+            .filter(is_machine_ip)
         {
             let endpoint = SocketAddr::new(ip, member.port);
             if !peer.endpoints.contains(&endpoint) {
                 peer.endpoints.push(endpoint);
             }
         }
-        for ip in internal.copied().filter(is_machine) {
+        for ip in internal.copied().filter(is_machine_ip) {
             let is_its_own = holders
                 .get(&ip)
                 .map_or(member.is_trusted, |name| *name == node.name);
@@ -97,7 +102,7 @@ pub fn plan(
     for (node, cidr) in owners {
         let internal = Family::of(cidr.addr()).find(node.site.addresses.iter().copied());
         if let Some(ip) =
-            internal.filter(|ip| is_machine(ip) && !carried.contains(&(&node.name, *ip)))
+            internal.filter(|ip| is_machine_ip(ip) && !carried.contains(&(&node.name, *ip)))
         {
             let of_node = plan.bridge_addresses.entry(node.name.clone()).or_default();
             of_node.insert(ip, gateway(cidr));
@@ -127,7 +132,7 @@ pub fn guard(
     node_ips: &BTreeSet<IpAddr>,
     users: Users,
 ) -> RuleDiff {
-    let inside = format!("{{ \"{bridge}\", \"{LINK}\", \"lo\" }}");
+    let allowed_links = format!("{{ \"{bridge}\", \"{LINK}\", \"lo\" }}");
     let table = format!("inet {LINK}");
     let mut script = removal(&table)
         + &format!(
@@ -145,9 +150,9 @@ add rule {table} port udp dport {port} fib daddr type local dnat to :{port}
         script += &format!(
             "\
 add set {table} nodes-{ip} {{ type {addr}; }}
-add rule {table} arriving {ip} saddr {range} iifname != {inside} counter drop
-add rule {table} leaving {ip} daddr {range} oifname != {inside} counter drop
-add rule {table} leaving {ip} saddr {range} {ip} daddr @nodes-{ip} oifname != {inside} counter drop
+add rule {table} arriving {ip} saddr {range} iifname != {allowed_links} counter drop
+add rule {table} leaving {ip} daddr {range} oifname != {allowed_links} counter drop
+add rule {table} leaving {ip} saddr {range} {ip} daddr @nodes-{ip} oifname != {allowed_links} counter drop
 "
         );
         let nodes = node_ips.iter().filter(|node_ip| family.has(**node_ip));
@@ -156,7 +161,7 @@ add rule {table} leaving {ip} saddr {range} {ip} daddr @nodes-{ip} oifname != {i
             script += &format!("add element {table} nodes-{ip} {{ {nodes} }}\n");
         }
     }
-    script += &steering::rules(&table, cluster, &inside, users);
+    script += &steering::rules(&table, cluster, &allowed_links, users);
     RuleDiff { script }
 }
 
@@ -219,16 +224,17 @@ mod tests {
     }
 
     #[test]
-    fn a_node_gets_only_what_is_its_own() {
+    fn a_peer_is_allowed_only_its_own_range_and_addresses() {
         let [honest, other] = [(); 2].map(|()| PrivateKey::generate().public());
         let own = node(0, "192.0.2.1", None, false);
         let holders = Holders::from([("192.0.2.2".parse().unwrap(), "1".to_owned())]);
+        // Each case has a second node, and the allowed IPs that it adds to those of node 1.
         let first = "1: 10.42.1.0/24 192.0.2.2/32";
         #[rustfmt::skip] // a table
         let cases = [
             ("no key", node(2, "192.0.2.3", None, false), ""),
             ("another's key", node(2, "192.0.2.3", Some(honest), false), ""),
-            ("a silent address", node(2, "198.51.100.1", Some(other), false), ", 2: 10.42.2.0/24"),
+            ("an address without a holder", node(2, "198.51.100.1", Some(other), false), ", 2: 10.42.2.0/24"),
             ("another's address", node(2, "192.0.2.2", Some(other), false), ", 2: 10.42.2.0/24"),
             ("trusted", node(2, "10.0.0.2", Some(other), true), ", 2: 10.42.2.0/24 10.0.0.2/32"),
             ("trusted, this node's address", node(2, "192.0.2.1", Some(other), true), ", 2: 10.42.2.0/24"),

@@ -1,8 +1,9 @@
 //! Lets the pods' packets through the host's own firewall. An accept rule in Caravel's table is not
 //! enough, because any other table can still drop the packet.
 //!
-//! `iptables` adds rules to the iptables chains, as is customary beside ufw and Docker. Other
-//! nftables tables are never changed: `foreign` only suggests commands to the administrator.
+//! The module `iptables` adds rules to the iptables chains, as is customary beside ufw and Docker.
+//! Other nftables tables are never changed: the module `foreign` only suggests commands to the
+//! administrator.
 
 mod foreign;
 mod iptables;

@@ -33,8 +33,10 @@ pub struct Ipam {
     ranges: Cidrs,
     dir: PathBuf,
     taken: BTreeMap<String, IpAddr>,
+    /// The address that was allocated last.
     last: IpAddr,
-    /// Addresses that the network probe uses temporarily. They are not stored.
+    /// The addresses that the node's self-test of the pod network uses temporarily. They are not
+    /// stored.
     reserved: Vec<IpAddr>,
 }
 
@@ -92,7 +94,8 @@ impl Ipam {
         self.reserved.contains(&ip) || self.taken.values().any(|taken| *taken == ip)
     }
 
-    /// Sets aside the two highest free addresses, if that leaves one for a pod. Replaces an earlier reservation.
+    /// Reserves the two highest free addresses for the self-test, if that leaves one for a pod.
+    /// Replaces an earlier reservation.
     pub(crate) fn reserve(&mut self) -> Option<[IpAddr; 2]> {
         self.unreserve();
         let first = gateway(self.ranges.primary());
@@ -161,7 +164,7 @@ pub fn gateway(range: IpNet) -> IpAddr {
     nth(range, 1)
 }
 
-/// The address in the secondary range that goes with `ip` of the primary one.
+/// The address in the secondary range that has the same offset as `ip` has in the primary one.
 pub fn second_ip(ranges: Cidrs, ip: IpAddr) -> Option<IpAddr> {
     let (primary, secondary) = (ranges.primary(), ranges.iter().nth(1)?);
     let offset = number(ip).checked_sub(number(primary.network()))?;
@@ -172,7 +175,8 @@ pub fn second_ip(ranges: Cidrs, ip: IpAddr) -> Option<IpAddr> {
 /// Returns every allocatable address in round-robin order, beginning after `last`.
 fn round_robin(ranges: Cidrs, last: IpAddr) -> impl DoubleEndedIterator<Item = IpAddr> {
     let span = |range: IpNet| number(range.broadcast()) - number(range.network());
-    // Short IPv6 addresses are easier to read, and no node runs more pods.
+    // Use at most 65,535 addresses of a range. No node runs more pods, and it keeps IPv6 addresses
+    // short.
     let end = ranges.iter().map(span).fold(0xffff, u128::min);
     let count = end.saturating_sub(2);
     let start = (number(last) - number(ranges.primary().network())).saturating_sub(1);
@@ -195,13 +199,13 @@ mod tests {
         assert_eq!(
             allocator.allocate("a").unwrap().to_string(),
             "10.42.1.2",
-            "asking twice changes nothing"
+            "allocation is idempotent"
         );
         allocator.release("a").unwrap();
         assert_eq!(
             allocator.allocate("d").unwrap().to_string(),
             "10.42.1.5",
-            "a freed address rests"
+            "a released address is not reused at once"
         );
 
         assert_eq!(Vec::from_iter(holders(dir.path())), ["b", "c", "d"]);

@@ -1,5 +1,5 @@
 //! Removes the pod network from this machine, and nothing else. Caravel's links are recognized by
-//! their names, its routes by their protocol number, and its rules by their table.
+//! their names, its routes by their protocol number, and its nftables rules by their table.
 
 use std::net::IpAddr;
 use std::process::{Command, Stdio};
@@ -36,7 +36,8 @@ pub async fn leave(bridge: &str, dns: Option<IpAddr>) -> Result<(), NetworkError
     Ok(())
 }
 
-/// Removes pods' links, the bridge, the tunnel with its guard, and routes to other nodes' pods.
+/// Removes pods' links, the bridge, the VXLAN link with its nftables table, the WireGuard link, and
+/// routes to other nodes' pods.
 pub async fn disconnect(bridge: &str) -> Result<(), NetworkError> {
     let links = Links::open()?;
     for name in links.names(VETH).await? {

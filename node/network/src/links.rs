@@ -106,14 +106,14 @@ impl Links {
         Ok(link.map(|link| link.header.index))
     }
 
-    async fn must_index(&self, name: &str) -> Result<u32, LinkError> {
+    async fn require_index(&self, name: &str) -> Result<u32, LinkError> {
         self.index(name)
             .await?
             .ok_or_else(|| LinkError::NoLink(name.to_owned()))
     }
 
-    /// Creates the bridge if it is missing, without bringing it up. Its MAC address is fixed,
-    /// because pods cache it as their gateway's.
+    /// Creates the bridge if it is missing, without bringing it up. Its MAC address is derived from
+    /// `gateway`, so that it stays the same: pods keep it in their neighbour caches.
     pub async fn ensure_bridge(&self, name: &str, gateway: IpAddr) -> Result<u32, LinkError> {
         if self.index(name).await?.is_none() {
             let [a, b, c, d] = crate::tunnel::node_bytes(gateway);
@@ -124,12 +124,12 @@ impl Links {
             )
             .doing(|| format!("create bridge {name}"))?;
         }
-        self.must_index(name).await
+        self.require_index(name).await
     }
 
     /// Brings a link up with this MTU.
-    pub async fn raise(&self, name: &str, mtu: u32) -> Result<u32, LinkError> {
-        let index = self.must_index(name).await?;
+    pub async fn bring_up(&self, name: &str, mtu: u32) -> Result<u32, LinkError> {
+        let index = self.require_index(name).await?;
         let change = LinkUnspec::new_with_ifindex(index).mtu(mtu).up();
         (self.set(change, || format!("bring up {name} with MTU {mtu}"))).await?;
         Ok(index)
@@ -159,7 +159,7 @@ impl Links {
     }
 
     /// Adds an address that the kernel removes after `seconds` unless this is called again. The
-    /// address is deprecated, so the kernel never picks it as a source.
+    /// address is marked as deprecated, so the kernel never picks it as a source.
     pub(crate) async fn lease_address(
         &self,
         index: u32,
@@ -180,13 +180,13 @@ impl Links {
 
     /// Adds an address to the loopback link.
     pub async fn add_local_address(&self, address: IpAddr) -> Result<(), LinkError> {
-        let lo = self.must_index("lo").await?;
+        let lo = self.require_index("lo").await?;
         self.add_address(lo, IpNet::from(address)).await
     }
 
     /// Removes an address from the loopback link. A missing address is not an error.
     pub async fn remove_local_address(&self, address: IpAddr) -> Result<(), LinkError> {
-        let lo = self.must_index("lo").await?;
+        let lo = self.require_index("lo").await?;
         self.remove_addresses(lo, |assigned| assigned.addr() == address)
             .await
     }
@@ -214,14 +214,14 @@ impl Links {
             ignore_errno(self.handle.link().add(pair).execute().await, libc::EEXIST)
                 .doing(|| format!("create veth {name}"))?;
         }
-        let index = self.must_index(name).await?;
+        let index = self.require_index(name).await?;
         self.set(
             LinkUnspec::new_with_ifindex(index).controller(bridge).up(),
             || format!("put {name} on the bridge"),
         )
         .await?;
-        // With br_netfilter, a pod's packet to its own Service leaves by the port on which it
-        // arrived.
+        // Enable hairpin mode. With br_netfilter, a pod's packet that a Service sends back to the
+        // same pod must leave the bridge by the port on which it arrived.
         let hairpin = rtnetlink::LinkBridgePort::new(index).hairpin(true).build();
         self.handle
             .link()
@@ -238,15 +238,15 @@ impl Links {
         addresses: &[(IpAddr, IpAddr)],
         mtu: u32,
     ) -> Result<(), LinkError> {
-        let lo = self.must_index("lo").await?;
+        let lo = self.require_index("lo").await?;
         self.set(LinkUnspec::new_with_ifindex(lo).up(), || {
             "bring up lo".into()
         })
         .await?;
-        let eth0 = self.raise("eth0", mtu).await?;
+        let eth0 = self.bring_up("eth0", mtu).await?;
         for (address, gateway) in addresses {
             self.add_address(eth0, IpNet::from(*address)).await?;
-            self.route_by(eth0, *gateway).await?;
+            self.add_gateway_routes(eth0, *gateway).await?;
         }
         Ok(())
     }

@@ -7,7 +7,8 @@ use std::net::IpAddr;
 
 use caravel_net::Port;
 
-/// Each table's name and protocol, and the state of a listening TCP or unconnected UDP socket.
+/// Each table's file name, its protocol, and the hex code of the state of a listening TCP or
+/// unconnected UDP socket.
 const TABLES: [(&str, &str, &str); 4] = [
     ("tcp", "TCP", "0A"),
     ("tcp6", "TCP", "0A"),
@@ -20,7 +21,7 @@ const TABLES: [(&str, &str, &str); 4] = [
 pub struct Listeners(pub BTreeSet<(IpAddr, Port)>);
 
 impl Listeners {
-    /// The ports that are open on one of `addresses`, or on all.
+    /// The ports that are open on one of `addresses`, or on the unspecified address.
     pub fn ports(&self, addresses: &[IpAddr]) -> BTreeSet<Port> {
         let open = self
             .0
@@ -33,16 +34,19 @@ impl Listeners {
 /// Reads the listening sockets, except those whose inodes are in `ignored`.
 pub fn read(ignored: &BTreeSet<u64>) -> Listeners {
     let mut found = BTreeSet::new();
-    for (table, protocol, open) in TABLES {
+    for (table, protocol, listening) in TABLES {
         // A kernel without IPv6 lacks two of the tables.
         let Ok(file) = std::fs::File::open(format!("/proc/thread-self/net/{table}")) else {
             continue;
         };
         for line in BufReader::new(file).lines().map_while(Result::ok).skip(1) {
             match parse(&line) {
-                // Listeners come first, and a busy machine has many connections after them.
-                Some((_, _, state, _)) if state != open && protocol == "TCP" => break,
-                Some((ip, number, state, inode)) if state == open && !ignored.contains(&inode) => {
+                // The kernel lists TCP listeners first, so skip the rest: a busy machine has many
+                // connections.
+                Some((_, _, state, _)) if state != listening && protocol == "TCP" => break,
+                Some((ip, number, state, inode))
+                    if state == listening && !ignored.contains(&inode) =>
+                {
                     found.insert((ip, Port { protocol, number }));
                 }
                 _ => {}

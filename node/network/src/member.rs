@@ -6,17 +6,20 @@ use caravel_net::node::{WIREGUARD_KEY, WIREGUARD_PORT, addresses};
 use caravel_wireguard::PublicKey;
 use k8s_openapi::api::core::v1::Node;
 
-/// With this label, a node's internal IPs are routed through WireGuard even if it does not answer
-/// probes there. A node cannot set the label on itself.
+/// Normally, a node's internal IP is routed through WireGuard only after the node has proved to own
+/// it, by answering a probe there. This label waives that proof. A node cannot set the label on
+/// itself.
 const TRUSTED_ADDRESS: &str = "node-restriction.kubernetes.io/trusted-address";
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 
+/// A node as a member of the WireGuard mesh.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub key: PublicKey,
     pub(crate) port: u16,
     pub(crate) external_ips: Vec<IpAddr>,
     pub(crate) is_server: bool,
+    /// Whether the node has the label `TRUSTED_ADDRESS`.
     pub(crate) is_trusted: bool,
 }
 

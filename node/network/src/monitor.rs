@@ -16,9 +16,10 @@ static ENDED: AtomicU64 = AtomicU64::new(0);
 
 /// Marks a running nftables transaction of this process.
 ///
-/// A large transaction overflows every subscription. If that counted as a change, the daemon's
-/// reconcilers would rebuild each other's tables forever. If another process changes a table at the
-/// same time, their periodic checks find it.
+/// A large transaction overflows the buffer of every subscription, so the notifications are lost.
+/// If that counted as a change by another process, the daemon's reconcilers would rebuild their
+/// tables in response to each other forever. A real change by another process during such a
+/// transaction is missed here, and the reconcilers' periodic checks find it.
 pub(crate) struct OwnTransaction(());
 
 impl OwnTransaction {
@@ -38,7 +39,8 @@ impl Drop for OwnTransaction {
 pub struct Monitor {
     socket: AsyncFd<OwnedFd>,
     is_relevant: fn(&[u8]) -> bool,
-    /// For nftables subscriptions: the value of `ENDED` at the last drain.
+    /// The value of `ENDED` at the last call of `drain`. It is `None` unless the subscription is
+    /// for nftables.
     drained: Option<AtomicU64>,
 }
 
@@ -61,7 +63,7 @@ impl Monitor {
         })
     }
 
-    /// Changes to Caravel's nftables table, by any process.
+    /// Subscribes to changes of the Services' nftables table, by any process.
     pub fn rules() -> io::Result<Self> {
         let groups = [libc::NFNLGRP_NFTABLES.unsigned_abs()];
         Self::open(SockProtocol::NetlinkNetFilter, &groups, |datagram| {
@@ -69,7 +71,7 @@ impl Monitor {
         })
     }
 
-    /// Changes to the NetworkPolicy tables, by any process.
+    /// Subscribes to changes of the NetworkPolicy tables, by any process.
     pub fn policies() -> io::Result<Self> {
         let groups = [libc::NFNLGRP_NFTABLES.unsigned_abs()];
         Self::open(SockProtocol::NetlinkNetFilter, &groups, |datagram| {
@@ -77,7 +79,7 @@ impl Monitor {
         })
     }
 
-    /// Changes to the table that guards the tunnel, by any process.
+    /// Subscribes to changes of the table that filters the VXLAN port, by any process.
     pub fn tunnel_guard() -> io::Result<Self> {
         let groups = [libc::NFNLGRP_NFTABLES.unsigned_abs()];
         Self::open(SockProtocol::NetlinkNetFilter, &groups, |datagram| {
@@ -85,7 +87,7 @@ impl Monitor {
         })
     }
 
-    /// Changes to the table that blocks clear text, by any process.
+    /// Subscribes to changes of the table that drops unencrypted pod traffic, by any process.
     pub fn wireguard_guard() -> io::Result<Self> {
         let groups = [libc::NFNLGRP_NFTABLES.unsigned_abs()];
         Self::open(SockProtocol::NetlinkNetFilter, &groups, |datagram| {
@@ -93,7 +95,8 @@ impl Monitor {
         })
     }
 
-    /// Changes to the tables, chains and rules of other programs, iptables-nft among them.
+    /// Subscribes to changes of the tables, chains and rules of other programs, iptables-nft among
+    /// them.
     pub fn firewall() -> io::Result<Self> {
         let groups = [libc::NFNLGRP_NFTABLES.unsigned_abs()];
         Self::open(SockProtocol::NetlinkNetFilter, &groups, |datagram| {
@@ -132,7 +135,7 @@ impl Monitor {
         loop {
             match self.socket.readable().await {
                 Ok(mut ready) => ready.clear_ready(),
-                // Only when the runtime shuts down.
+                // This fails only when the Tokio runtime shuts down.
                 Err(_) => return std::future::pending().await,
             }
             if self.drain() {
@@ -162,21 +165,23 @@ impl Monitor {
 }
 
 /// Whether the notification only renews the lifetime of a virtual IP, which happens several times a
-/// second. Such addresses are recognized by being deprecated.
+/// second. Caravel adds virtual IPs with the flag `IFA_F_DEPRECATED`, which identifies them here.
 fn renews_lease(datagram: &[u8]) -> bool {
     let is_deprecated = |flags: &u8| u32::from(*flags) & libc::IFA_F_DEPRECATED != 0;
     datagram.get(4..6) == Some(&libc::RTM_NEWADDR.to_ne_bytes())
         && datagram.get(18).is_some_and(is_deprecated)
 }
 
-/// Whether the notification is about a table, a chain or a rule. Their message types come before
-/// those of sets, which are ignored because programs such as fail2ban change them constantly.
+/// Whether the notification is about a table, a chain or a rule. Their message types have lower
+/// numbers than those of sets. Sets are ignored, because programs such as fail2ban change them
+/// constantly.
 fn changes_rules(datagram: &[u8]) -> bool {
     let kind = datagram.get(4..6).and_then(|bytes| bytes.try_into().ok());
     kind.is_some_and(|kind| i32::from(u16::from_ne_bytes(kind) & 0xff) <= libc::NFT_MSG_DELRULE)
 }
 
-/// Every nftables notification carries its table's name as attribute 1.
+/// Whether the notification is about `table`. Every nftables notification carries its table's name
+/// as attribute 1.
 fn names_table(datagram: &[u8], table: &str) -> bool {
     // The attribute's header and the name's terminator count too.
     let length = u16::try_from(table.len() + 5).unwrap_or(0).to_ne_bytes();

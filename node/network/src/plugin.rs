@@ -1,5 +1,5 @@
-//! Host setup for a pod network that a CNI plugin provides (ADR 67): what Services, DNS and
-//! NetworkPolicies still need.
+//! Prepares the host for Services, DNS and NetworkPolicies when a CNI plugin provides the pod
+//! network (ADR 67).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
@@ -11,15 +11,15 @@ use caravel_net::{Cidrs, Family};
 use rtnetlink::packet_route::link::{InfoKind, InfoPortKind};
 
 use crate::links::{LinkError, Links};
-use crate::pods::{NetworkError, failed};
+use crate::pods::{NetworkError, io_error};
 use crate::{netns, sysctl};
 
 /// How the packets of a pod leave it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Datapath {
-    /// By a veth that the host routes.
+    /// Through a veth whose packets the host routes.
     Routed,
-    /// By a veth on a Linux bridge.
+    /// Through a veth on a Linux bridge.
     Bridged,
     /// Bypassing the host's netfilter rules, as with macvlan or Open vSwitch.
     Bypass,
@@ -35,7 +35,7 @@ pub async fn datapath(namespace: &Path, interface: &'static str) -> Result<Datap
     });
     let (index, own) = inside
         .await
-        .map_err(failed(format!("enter namespace {}", namespace.display())))??;
+        .map_err(io_error(format!("enter namespace {}", namespace.display())))??;
     let Some(peer) = own.peer.filter(|_| own.kind == Some(InfoKind::Veth)) else {
         return Ok(Datapath::Bypass);
     };
@@ -57,7 +57,7 @@ pub async fn filter_bridges(cluster: Cidrs) -> Result<(), NetworkError> {
                 Family::V4 => "net.bridge.bridge-nf-call-iptables",
                 Family::V6 => "net.bridge.bridge-nf-call-ip6tables",
             };
-            sysctl::set(name, "1").map_err(failed(format!(
+            sysctl::set(name, "1").map_err(io_error(format!(
                 "set {name}=1, which needs the kernel module br_netfilter"
             )))
         })
@@ -94,7 +94,7 @@ pub async fn prepare(cluster: Cidrs, dns: &[IpAddr]) -> Result<(), NetworkError>
             Family::V4 => sysctl::set("net.ipv4.ip_forward", "1"),
             Family::V6 => sysctl::forward_ipv6(),
         });
-        enabled.map_err(failed(format!("enable {} forwarding", family.name())))?;
+        enabled.map_err(io_error(format!("enable {} forwarding", family.name())))?;
     }
     let links = Links::open()?;
     for address in dns {

@@ -28,7 +28,7 @@ pub struct NetworkConfig {
     pub pod_cidr: Cidrs,
     /// The range of all pods.
     pub cluster_cidr: Cidrs,
-    /// The initial MTU in bytes. `repair` can change it.
+    /// The initial MTU in bytes. [`PodNetwork::repair`] can change it.
     pub mtu: u32,
     /// The directory in which IPAM stores its allocations.
     pub state_dir: PathBuf,
@@ -67,6 +67,7 @@ pub enum NetworkError {
 pub struct PodNetwork {
     config: NetworkConfig,
     links: Links,
+    /// The bridge's link index, which changes if `repair` has to recreate the bridge.
     bridge: AtomicU32,
     mtu: AtomicU32,
     pub(crate) ipam: Mutex<Ipam>,
@@ -115,7 +116,7 @@ impl PodNetwork {
                     self.connect(netns, uid, ip).await?;
                     // The host's end gets its MTU last, so a correct MTU there proves that the
                     // pod's end has it.
-                    Ok::<_, NetworkError>(self.links.raise(&veth_name(uid), mtu).await?)
+                    Ok::<_, NetworkError>(self.links.bring_up(&veth_name(uid), mtu).await?)
                 };
                 match reconnected.await {
                     Ok(_) => tracing::info!(uid, mtu, "reconnected a pod to the bridge"),
@@ -165,7 +166,7 @@ impl PodNetwork {
         Ok(())
     }
 
-    /// Disconnects the pod and frees its address. Unknown pods are no error.
+    /// Disconnects the pod and frees its address. An unknown pod is not an error.
     pub async fn detach(&self, uid: &str) -> Result<(), NetworkError> {
         // Release the address first, so that `repair` does not reconnect the pod.
         let mut ipam = self.ipam.lock().await;
@@ -178,7 +179,7 @@ impl PodNetwork {
         Ok(self.links.remove(&veth_name(uid)).await?)
     }
 
-    /// The address the pod was given, also by an earlier daemon.
+    /// Returns the pod's address, even if an earlier daemon allocated it.
     pub async fn address(&self, uid: &str) -> Option<IpAddr> {
         self.ipam.lock().await.get(uid)
     }
@@ -233,7 +234,8 @@ impl PodNetwork {
         Ok(refused)
     }
 
-    /// Like [`Self::set_peers`], but over WireGuard. Also returns the link's index and kind.
+    /// Like [`Self::set_peers`], but over WireGuard. Also returns the link's index, and which
+    /// implementation serves it.
     pub async fn set_encrypted_peers(
         &self,
         plan: &EncryptedPlan,
@@ -241,11 +243,12 @@ impl PodNetwork {
         let (links, mtu) = (&self.links, self.mtu.load(Ordering::Relaxed));
         links.remove(tunnel::LINK).await?;
         let (link, implementation) = links.ensure_wireguard(self.ranges(), mtu).await?;
-        // Use loose reverse path filtering, because the replies to this host's connections to a
-        // node port arrive on this link. WireGuard has already checked their source.
+        // Use loose reverse path filtering. If this host connects to a node port of another node,
+        // the reply may arrive on this link although the request left by another. WireGuard has
+        // already checked the reply's source.
         let name = format!("net.ipv4.conf.{}.rp_filter", caravel_wireguard::LINK);
         caravel_host::blocking(|| sysctl::set(&name, "2"))
-            .map_err(failed(format!("set {name}=2")))?;
+            .map_err(io_error(format!("set {name}=2")))?;
         let mut refused = self.set_routes(&plan.routes, Some(link)).await?;
         let cluster = self.config.cluster_cidr;
         refused.extend(
@@ -277,7 +280,7 @@ impl PodNetwork {
     }
 }
 
-pub(crate) fn failed(doing: impl Into<String>) -> impl FnOnce(std::io::Error) -> NetworkError {
+pub(crate) fn io_error(doing: impl Into<String>) -> impl FnOnce(std::io::Error) -> NetworkError {
     let doing = doing.into();
     |source| NetworkError::Io { doing, source }
 }
@@ -292,10 +295,11 @@ fn configure_ipv6(link: &str, is_used: bool) -> Result<(), NetworkError> {
         "accept_dad",
         "disable_ipv6",
     ];
+    // Without IPv6, only `accept_ra` is set.
     for name in names.iter().take(if is_used { 4 } else { 1 }) {
         let result = sysctl::set_ipv6(link, name, "0")
             .or_else(|error| if is_used { Err(error) } else { Ok(()) });
-        result.map_err(failed(format!("set net.ipv6.conf.{link}.{name}=0")))?;
+        result.map_err(io_error(format!("set net.ipv6.conf.{link}.{name}=0")))?;
     }
     Ok(())
 }
@@ -304,14 +308,14 @@ fn configure_ipv6(link: &str, is_used: bool) -> Result<(), NetworkError> {
 async fn prepare(links: &Links, config: &NetworkConfig, mtu: u32) -> Result<u32, NetworkError> {
     let set = |name: &str, value: &str| {
         caravel_host::blocking(|| sysctl::set(name, value))
-            .map_err(failed(format!("set {name}={value}")))
+            .map_err(io_error(format!("set {name}={value}")))
     };
     let (name, ranges) = (&config.bridge, config.pod_cidr);
     let has_ipv6 = ranges.of(Family::V6).is_some();
     links.ensure_bridge(name, gateway(ranges.primary())).await?;
     caravel_host::blocking(|| configure_ipv6(name, has_ipv6))?;
     if has_ipv6 {
-        caravel_host::blocking(sysctl::forward_ipv6).map_err(failed("enable IPv6 forwarding"))?;
+        caravel_host::blocking(sysctl::forward_ipv6).map_err(io_error("enable IPv6 forwarding"))?;
     }
     if ranges.of(Family::V4).is_some() {
         set("net.ipv4.ip_forward", "1")?;
@@ -320,7 +324,7 @@ async fn prepare(links: &Links, config: &NetworkConfig, mtu: u32) -> Result<u32,
         set(&format!("net.ipv4.conf.{name}.send_redirects"), "0")?;
         set("net.ipv4.conf.all.send_redirects", "0")?;
     }
-    let bridge = links.raise(name, mtu).await?;
+    let bridge = links.bring_up(name, mtu).await?;
     let address = |range: IpNet| IpNet::new(gateway(range), range.prefix_len()).unwrap_or(range);
     let is_from_former_range = |found: IpNet| {
         config.cluster_cidr.contains(found.addr())
@@ -329,7 +333,8 @@ async fn prepare(links: &Links, config: &NetworkConfig, mtu: u32) -> Result<u32,
     links.remove_addresses(bridge, is_from_former_range).await?;
     for range in ranges.iter() {
         if !links.has_route(range, bridge).await? {
-            // The kernel adds the route together with the address.
+            // The route to the pod range was deleted. Remove the address, because the kernel
+            // recreates the route when the address is added again.
             links
                 .remove_addresses(bridge, |assigned| assigned == address(range))
                 .await?;
@@ -447,13 +452,17 @@ mod tests {
 
             let pods = [(uid.to_owned(), pod.clone())];
             let monitor = crate::Monitor::links().unwrap();
-            for lost in ["caravel0", &veth_name(uid)] {
-                reopened.links.remove(lost).await.unwrap();
+            for deleted_link in ["caravel0", &veth_name(uid)] {
+                reopened.links.remove(deleted_link).await.unwrap();
                 assert!(monitor.drain());
                 reopened.repair(&pods, 1450).await.unwrap();
                 let bridge = reopened.links.index("caravel0").await.unwrap();
                 let ports = reopened.links.ports().await.unwrap();
-                assert_eq!(ports[&veth_name(uid)], (bridge.unwrap(), 1450), "{lost}");
+                assert_eq!(
+                    ports[&veth_name(uid)],
+                    (bridge.unwrap(), 1450),
+                    "{deleted_link}"
+                );
             }
 
             let pod_cidr = "10.42.9.0/24".parse().unwrap();

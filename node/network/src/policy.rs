@@ -64,18 +64,21 @@ fn differences<'a, T: PartialEq>(
 /// The properties of this node that the rules depend on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Machine {
-    /// The node's pod ranges. For IPs in them, the field `pods` is authoritative, not the API.
+    /// The node's pod ranges. The owner of an IP in them is taken from the field `pods`, because
+    /// the API server's view may be outdated.
     pub ranges: Cidrs,
-    /// False on a CNI plugin's network, where `ranges` only names the IP families, and the ports of a bridge get no rules.
+    /// Whether the node has the built-in pod network. With a CNI plugin instead, `ranges` only
+    /// tells the IP families, and no rules are made for the bridge.
     pub is_builtin: bool,
-    /// Every local pod that has an IP, by UID. A pod whose details are unknown (`None`) is
-    /// isolated.
+    /// Every local pod that has an IP, by UID, with its IPs and its details: namespace, labels and
+    /// ports. While the details are unknown (`None`), all traffic of the pod is denied.
     pub pods: BTreeMap<String, (Vec<IpAddr>, Option<Peer>)>,
     /// The node's DNS server, which policies select as the pod `k8s-app=kube-dns` of `kube-system`.
     pub dns: IpAddr,
     /// The node's load balancer for the API servers.
     pub api: SocketAddr,
-    /// The addresses of the Service `default/kubernetes` and of its endpoints: a rule that allows one of them allows `api`.
+    /// The addresses of the Service `default/kubernetes` and of its endpoints. A rule that allows
+    /// one of them also allows `api`, through which pods really reach the API servers.
     pub api_aliases: Vec<SocketAddr>,
     /// The addresses from which the other nodes' own processes reach this node's pods.
     pub nodes: Arc<BTreeSet<IpAddr>>,
@@ -86,8 +89,9 @@ impl Machine {
         self.pods.values().filter_map(|(_, pod)| pod.as_ref())
     }
 
-    /// The known pods that `other` lacks, or has with other IPs, labels or ports.
-    fn pods_unlike<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a Peer> {
+    /// Returns the local pods with known details that `other` lacks, or has with other IPs, labels
+    /// or ports.
+    fn pods_differing_from<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a Peer> {
         let differing = self
             .pods
             .iter()

@@ -1,7 +1,8 @@
 //! Tests the pod network from two temporary network namespaces that are attached to the bridge like
 //! pods: DNS, the API load balancer, and pod-to-pod traffic.
 //!
-//! The kernel alone completes a TCP handshake, so those results do not depend on how busy the machine is, nor on any server.
+//! A TCP check only connects. The kernel completes the handshake by itself, so the result does not
+//! depend on how busy the machine is, nor on an API server.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -15,9 +16,10 @@ use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
 use crate::netns;
-use crate::pods::{NetworkError, PodNetwork, failed};
+use crate::pods::{NetworkError, PodNetwork, io_error};
 
-/// Allows for a lost packet: TCP and ARP both repeat theirs after a second.
+/// The timeout of one attempt. Several attempts allow for a lost packet, which TCP and ARP both
+/// resend after a second.
 const ATTEMPT: Duration = Duration::from_secs(1);
 const ATTEMPTS: u32 = 3;
 /// The names that the two namespaces use in place of pod UIDs.
@@ -25,7 +27,8 @@ const NAMES: [&str; 2] = ["probe0", "probe1"];
 
 #[derive(Clone, Debug)]
 pub struct Targets {
-    /// `None` if an add-on serves DNS: its pods could not start while the node waits for them.
+    /// The address of cluster DNS. It is `None` if an add-on serves DNS, because the node is not
+    /// Ready before this probe succeeds, and the add-on's pods could then never start.
     pub dns: Option<IpAddr>,
     /// A name that cluster DNS resolves without forwarding.
     pub name: String,
@@ -35,8 +38,8 @@ pub struct Targets {
 /// The targets that a probe of the pod network reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProbeResults {
-    /// Cluster DNS answered over UDP. Any response counts, because a DNS server without an API
-    /// server is not the fault of the host's network.
+    /// Cluster DNS answered over UDP. Any response counts, even an error: the DNS server may lack
+    /// an API server, which is not the fault of the host's network.
     pub dns: bool,
     pub api: bool,
     /// One pod reached another, which requires the host to forward.
@@ -105,7 +108,7 @@ impl PodNetwork {
         let create = async || {
             netns::create()
                 .await
-                .map_err(failed("create a network namespace"))
+                .map_err(io_error("create a network namespace"))
         };
         let namespaces = [create().await?, create().await?];
         let paths = namespaces
@@ -130,7 +133,8 @@ impl PodNetwork {
             self.disconnect(name).await?;
             self.connect(namespace, name, ip).await?;
         }
-        // The listener's side sends first, which replaces the host's neighbour entry from the last probe.
+        // Send from the listener's namespace first. The host may still have the MAC address of the
+        // last probe's namespace for this IP, and an outgoing packet makes it learn the new one.
         let first = netns::within(&namespaces[0], move || async move {
             let listener = std::net::TcpListener::bind((ips[0], 0))?;
             Ok((targets.reach().await, listener.local_addr()?, listener))
@@ -138,9 +142,9 @@ impl PodNetwork {
         let (mut reached, address, _listener) = first
             .await
             .and_then(|result: io::Result<_>| result)
-            .map_err(failed("probe the pod network"))?;
+            .map_err(io_error("probe the pod network"))?;
         let second = netns::within(&namespaces[1], move || connects(address));
-        reached.neighbour = second.await.map_err(failed("probe the pod network"))?;
+        reached.neighbour = second.await.map_err(io_error("probe the pod network"))?;
         Ok(reached)
     }
 }

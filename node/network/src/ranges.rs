@@ -4,7 +4,7 @@ use caravel_net::{Family, number};
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::IPBlock;
 
-/// Inclusive ranges.
+/// Sorted ranges that neither overlap nor touch, each as its first and its last value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Ranges(Vec<(u128, u128)>);
 
@@ -42,6 +42,8 @@ impl Ranges {
                 continue;
             };
             let except: Self = block.except.iter().flatten().filter_map(range).collect();
+            // `next` is the first IP after the exceptions so far, or `None` past the end of the
+            // address space.
             let mut next = Some(first);
             for (from, to) in except.0 {
                 allowed.extend(next.zip(from.checked_sub(1).map(|end| end.min(last))));
@@ -60,7 +62,7 @@ impl Ranges {
         (self.0.iter()).any(|(from, to)| (*from..=*to).contains(&value))
     }
 
-    /// As the right side of an nftables match; `None` if it is empty.
+    /// Formats the ranges as the right side of an nftables match. Returns `None` if there are none.
     pub fn expression(&self, show: impl Fn(u128) -> String) -> Option<String> {
         let one = |(from, to): &(u128, u128)| match from == to {
             true => show(*from),
@@ -81,7 +83,8 @@ impl Ranges {
 mod tests {
     use super::*;
 
-    /// Every pair of blocks with an exception each, within eight IPs at either end of the address space.
+    /// Tests every pair of `ipBlock`s with one `except` each, within a window of eight IPs at the
+    /// start or the end of the address space.
     #[test]
     fn blocks_allow_what_one_of_them_contains_and_does_not_except() {
         let ends = [

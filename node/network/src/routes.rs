@@ -17,12 +17,14 @@ use crate::tunnel::{Remote, mac};
 /// Number that marks our routes in the kernel's table (`ip route show proto 67`).
 pub const PROTOCOL: u8 = 67;
 
-/// Another node.
+/// A node, with what is needed to route to its pods.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerNode {
     pub name: String,
     pub ranges: Cidrs,
+    /// The node's IPs, and the network segments that it is directly attached to.
     pub site: Site,
+    /// The node's WireGuard key and port, if it has published them.
     pub wireguard: Option<Member>,
 }
 
@@ -34,7 +36,7 @@ pub struct Route {
 
 impl Route {
     /// Whether the route uses a tunnel, in which case its next hop is the other node's bridge
-    /// address.
+    /// address: the first address of its pod range.
     pub fn is_tunnelled(&self) -> bool {
         self.via == gateway(self.cidr)
     }
@@ -53,8 +55,8 @@ pub struct RoutePlan {
 
 /// Returns the pod ranges to route, each with its node.
 ///
-/// A range must be inside the `cluster`'s range and apart from this node's, so that no node can
-/// redirect other traffic to itself. A range inside that of an earlier peer is added to
+/// A range must be inside the `cluster`'s range and must not overlap this node's, so that no node
+/// can redirect other traffic to itself. A range inside that of an earlier peer is added to
 /// `overlapping` instead. A range around an earlier one is harmless, because the longest prefix
 /// wins.
 pub(crate) fn owners<'a>(
@@ -68,8 +70,8 @@ pub(crate) fn owners<'a>(
         (peers.iter()).flat_map(|node| node.ranges.iter().map(move |cidr| (node, cidr)))
     {
         let family = Family::of(cidr.addr());
-        let is_apart = |own: IpNet| !own.contains(&cidr) && !cidr.contains(&own);
-        if !own.ranges.of(family).is_some_and(is_apart)
+        let is_disjoint = |own: IpNet| !own.contains(&cidr) && !cidr.contains(&own);
+        if !own.ranges.of(family).is_some_and(is_disjoint)
             || !cluster.iter().any(|all| all.contains(&cidr))
             || peer.site.addresses.iter().all(|ip| cluster.contains(*ip))
         {
@@ -152,6 +154,8 @@ mod tests {
     fn a_node_gets_routes_only_for_another_part_of_the_cluster_range() {
         let own = node("10.42.1.0/24,fd00:0:0:1::/64", "192.0.2.1/24");
         let (near, far) = ("192.0.2.7/24", "198.51.100.7/24");
+        // Columns: the peer's pod ranges, its address, and the expected next hops followed by the
+        // remote ends of the tunnels.
         for (ranges, address, expected) in [
             ("10.42.2.0/24", near, "192.0.2.7"),
             ("10.42.2.0/24", far, "10.42.2.1 198.51.100.7"),

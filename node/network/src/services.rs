@@ -5,7 +5,8 @@
 //! the script, and a `Firewall` applies it as one transaction. A Service consists of map elements
 //! and usually has no chain, so neither a change nor a new connection takes longer when there are
 //! more Services (ADR 24). `reserved` lists the addresses and ports that no Service may take.
-//! `budget` and `turns` limit what one namespace can cost the others.
+//! `budget` limits the size of one namespace's rules, and `turns` keeps its large changes from
+//! delaying those of other namespaces.
 
 mod affinity;
 mod base;
@@ -66,8 +67,9 @@ pub enum FirewallError {
 pub trait Firewall: Send {
     /// Applies the change as one transaction.
     fn apply(&mut self, change: &RuleDiff) -> Result<(), FirewallError>;
-    /// Deletes the conntrack entries of UDP flows to these destinations, unless they lead to a usable
-    /// endpoint. Those that lead to an avoided one are restored once it is usable again.
+    /// Deletes the conntrack entries of UDP flows to these destinations, unless their endpoint is
+    /// still usable. If the endpoint is only on an unreachable node, the entry is restored when
+    /// that node returns.
     fn forget_stale(&mut self, routes: &UdpRoutes) -> std::io::Result<()>;
     /// Whether Caravel's table exists. Another program may have flushed the ruleset.
     fn present(&mut self, family: caravel_net::Family) -> Result<bool, FirewallError>;

@@ -3,9 +3,9 @@
 use caravel_net::Family;
 
 pub(crate) trait Syntax {
-    /// The family of a table, and the protocol in a match.
+    /// Returns `ip` or `ip6`, which names both a table's family and the protocol in a match.
     fn ip(self) -> &'static str;
-    /// The type of an address.
+    /// Returns the name of the address type, for the declaration of a set.
     fn addr(self) -> &'static str;
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 const IPV6: &str = "/proc/sys/net/ipv6/conf";
 
-/// Writes `value` to `/proc/sys/<name>`, unless it is there already.
+/// Writes `value` to `/proc/sys/<name>`, unless the setting already has that value.
 pub fn set(name: &str, value: &str) -> io::Result<()> {
     write(&Path::new("/proc/sys").join(name.replace('.', "/")), value)
 }
@@ -26,7 +26,7 @@ pub(crate) fn forward_ipv6() -> io::Result<()> {
         let path = link.path().join("accept_ra");
         let is_link = link.file_name() != "default" && link.file_name() != "all";
         if is_link && read(&path).is_ok_and(|value| value == "1") {
-            // The link may be gone by now.
+            // The link may have been deleted by now.
             let _ = write(&path, "2");
         }
     }

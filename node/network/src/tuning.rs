@@ -1,28 +1,32 @@
 //! Raises the kernel's defaults that are too low for a node, as kube-proxy and the kubelet do.
-//! `docs/reference/nodes.md` has the decision on each of their settings.
+//! `docs/reference/nodes.md` says which of their settings Caravel adopts, and why.
 //!
 //! No value is ever lowered. Settings of the whole machine are changed only from its initial
-//! namespaces, so never by a node in a lab or a container.
+//! namespaces, so never by a node that runs in a container or in a test cluster's namespaces.
 
 use std::fs;
 use std::io;
 use std::path::Path;
 
 /// Each setting of the network namespace, with its minimum.
-const OF_NAMESPACE: [(&str, u64); 3] = [
-    // Only packet counters show that a connection to an unreachable node is silent (ADR 89).
+const NAMESPACE_MINIMUMS: [(&str, u64); 3] = [
+    // The node resets a connection to an unreachable node only if conntrack's packet counters show
+    // that nothing arrives (ADR 89).
     ("net/netfilter/nf_conntrack_acct", 1),
-    // A packet outside the window would skip NAT, and its receiver would reset the connection.
+    // Without this, a packet outside the TCP window would skip NAT, and its receiver would reset
+    // the connection.
     ("net/netfilter/nf_conntrack_tcp_be_liberal", 1),
     ("net/netfilter/nf_conntrack_tcp_timeout_close_wait", 3600),
 ];
 
-/// The links of the initial PID and user namespaces, whose inode numbers are fixed.
-const INITIAL: [(&str, &str); 2] = [("pid", "pid:[4026531836]"), ("user", "user:[4026531837]")];
+/// The targets of the symlinks in `/proc/self/ns` for the initial PID and user namespaces, whose
+/// inode numbers are fixed.
+const INITIAL_NAMESPACES: [(&str, &str); 2] =
+    [("pid", "pid:[4026531836]"), ("user", "user:[4026531837]")];
 /// This setting exists only in the initial network namespace.
-const OF_INITIAL_NETWORK: &str = "net/core/netdev_max_backlog";
+const INITIAL_NETWORK_MARKER: &str = "net/core/netdev_max_backlog";
 
-fn of_machine(cores: usize) -> [(&'static str, u64); 3] {
+fn machine_minimums(cores: usize) -> [(&'static str, u64); 3] {
     let flows = (32_768 * cores as u64).clamp(131_072, 1_048_576);
     [
         ("net/netfilter/nf_conntrack_max", flows),
@@ -39,9 +43,9 @@ pub fn raise_defaults() {
 }
 
 fn raise_all(proc: &Path, cores: usize) {
-    let mut settings = OF_NAMESPACE.to_vec();
+    let mut settings = NAMESPACE_MINIMUMS.to_vec();
     if is_initial(proc) {
-        settings.extend(of_machine(cores));
+        settings.extend(machine_minimums(cores));
     }
     for (name, minimum) in settings {
         if let Err(error) = raise(&proc.join("sys").join(name), minimum) {
@@ -54,7 +58,7 @@ fn is_initial(proc: &Path) -> bool {
     let is_own = |(kind, link): &(&str, &str)| {
         fs::read_link(proc.join("self/ns").join(kind)).is_ok_and(|own| own == Path::new(link))
     };
-    INITIAL.iter().all(is_own) && proc.join("sys").join(OF_INITIAL_NETWORK).exists()
+    INITIAL_NAMESPACES.iter().all(is_own) && proc.join("sys").join(INITIAL_NETWORK_MARKER).exists()
 }
 
 fn raise(path: &Path, minimum: u64) -> io::Result<()> {
@@ -92,12 +96,12 @@ mod tests {
             for directory in ["self/ns", "sys/net/core", "sys/net/netfilter", "sys/vm"] {
                 fs::create_dir_all(path(directory)).unwrap();
             }
-            for (kind, link) in INITIAL {
+            for (kind, link) in INITIAL_NAMESPACES {
                 let link = if kind == other { "other" } else { link };
                 std::os::unix::fs::symlink(link, path("self/ns").join(kind)).unwrap();
             }
             if other != "net" {
-                fs::write(path("sys").join(OF_INITIAL_NETWORK), "1000").unwrap();
+                fs::write(path("sys").join(INITIAL_NETWORK_MARKER), "1000").unwrap();
             }
             let files = names.map(|name| path("sys").join(name));
             for (file, value) in files.iter().zip(before) {

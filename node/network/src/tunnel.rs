@@ -1,6 +1,7 @@
 //! The VXLAN link to nodes on other segments: its addressing, its overhead, and the rules that guard its port. Pure.
 //!
-//! Nothing is learnt or flooded. Every node derives every other's next hop and MAC address from that node's pod range.
+//! The link neither learns MAC addresses nor floods frames. Instead, each node's next hop and MAC
+//! address are derived from its pod range, so every node can compute them.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,7 +20,7 @@ pub(crate) const VNI: u32 = 67;
 pub struct Tunnel {
     /// The address that the other nodes send to.
     pub address: IpAddr,
-    /// False behind NAT, where no link has that address.
+    /// Whether a local link has `address`. Behind NAT, none has.
     pub is_local: bool,
     pub port: u16,
 }
@@ -42,7 +43,8 @@ impl Tunnel {
     }
 }
 
-/// Four bytes that differ between the nodes of a cluster.
+/// Returns four bytes of an address in a node's pod range that differ between the nodes of a
+/// cluster, for use in a MAC address.
 pub(crate) fn node_bytes(address: IpAddr) -> [u8; 4] {
     let shift = if address.is_ipv4() { 0 } else { 64 };
     ((number(address) >> shift) as u32).to_be_bytes()
@@ -54,8 +56,9 @@ pub(crate) fn mac(ranges: Cidrs) -> [u8; 6] {
 }
 
 /// Builds the table that protects the VXLAN port. VXLAN has no authentication, and an inner packet
-/// may have any source address. So only the other nodes may send to the port, and no node forwards
-/// a packet to it that would leave with the node's own address.
+/// may have any source address. So the port accepts packets only from the other nodes. A node also
+/// refuses to forward a pod's packet, or a DNATed one, to that port of another node: masquerading
+/// would give it the node's own source address, which the receiver trusts.
 pub fn guard(tunnel: Option<&Tunnel>, remotes: &BTreeSet<Remote>, bridge: &str) -> RuleDiff {
     let mut script = removal(&format!("inet {LINK}"));
     let Some(Tunnel {

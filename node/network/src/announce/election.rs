@@ -1,13 +1,18 @@
 //! One machine's state machine for electing the owner of one virtual IP. Pure.
 //!
-//! An *advertisement* tells the other candidates that the sender claims or owns the address. An
-//! *announcement* is a gratuitous ARP or an unsolicited neighbour advertisement for all hosts. An
-//! owner keeps its address while it is fit, so a machine that returns causes no failover.
+//! The *candidates* are the machines that could own the address. An *advertisement* tells the other
+//! candidates that the sender claims or owns the address. An *announcement* is a gratuitous ARP or
+//! an unsolicited neighbour advertisement, which tells all hosts where the address is. A
+//! candidate's *skew* is a fixed extra delay that differs between machines, so that few claim at
+//! once.
+//!
+//! An owner keeps its address until it fails or its [`Fitness`] becomes poor, so a machine that
+//! returns causes no failover. A failover looks like this:
 //!
 //! ```text
-//!    0 ms  the owner sends its last advertisement, and dies
-//! 1200 ms  plus its skew, a standby machine advertises `Claiming`
-//! 1350 ms  plus its skew, no greater claim has arrived: it owns and announces the address
+//!    0 ms         the owner sends its last advertisement, and dies
+//! 1200 ms + skew  a standby machine advertises `Claiming`
+//! 1350 ms + skew  no greater claim has arrived, so it owns and announces the address
 //! ```
 
 use std::cmp::Ordering;
@@ -15,14 +20,14 @@ use std::time::{Duration, Instant};
 
 /// The time between an owner's advertisements.
 pub(super) const INTERVAL: Duration = Duration::from_millis(300);
-/// Without an advertisement for this long, the owner is gone.
+/// Without an advertisement for this long, the owner counts as dead.
 const SILENCE: Duration = Duration::from_millis(1200);
-/// Each candidate waits up to this much longer, so that few claim at once.
+/// The upper limit of a candidate's skew, in milliseconds.
 const SKEW_MS: u64 = 300;
 /// A candidate becomes the owner if no greater claim arrives within this time.
 const OBJECTION: Duration = Duration::from_millis(150);
-/// A new owner repeats its announcement this often, `REPEAT` apart. That outlasts the address's
-/// lifetime on the link of a former owner that was killed.
+/// A new owner sends this many announcements, `REPEAT` apart. A former owner that was killed keeps
+/// the address on its link for a few seconds, and the announcements must continue for longer.
 const ANNOUNCEMENTS: u8 = 8;
 const REPEAT: Duration = Duration::from_millis(500);
 
@@ -37,13 +42,16 @@ pub enum Fitness {
     Good,
 }
 
-/// The sender's claim to an address. The greater claim wins, and the greater sender ID breaks a
-/// tie.
+/// The sender's claim to an address. A later variant wins, and the greater sender ID breaks a tie.
+/// `Poor` is the claim of any sender whose fitness is poor, and `Claiming` that of a candidate that
+/// is about to take over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Claim {
+    /// The owner has given the address up.
     Released,
     Poor,
     Claiming,
+    /// The sender owns the address.
     Held,
 }
 
@@ -60,9 +68,11 @@ pub(super) struct Election {
     skew: Duration,
     state: State,
     last_tick: Instant,
+    /// Whether the next tick must advertise this machine's claim, to overrule a weaker one.
     must_object: bool,
 }
 
+/// The frames to send after a tick.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Step {
     /// Advertise now, before the interval has passed.
@@ -100,8 +110,9 @@ impl Election {
     }
 
     /// Handles another machine's advertisement. `generation` compares the generation of the
-    /// sender's cluster with this machine's. The newer one wins, whatever the claims are (ADR 52).
-    pub fn hear(
+    /// sender's cluster with this machine's. A cluster that was restored or reset has a higher
+    /// generation than the original, and its machines win whatever the claims are (ADR 52).
+    pub fn on_advertisement(
         &mut self,
         (sender, generation): (u64, Ordering),
         claim: Claim,
@@ -109,6 +120,8 @@ impl Election {
         now: Instant,
     ) {
         self.reclaim_after_pause(now);
+        // `soon` is when this machine would claim a vacant address. A poor one waits for all
+        // others.
         let soon = match fitness {
             Fitness::Poor => now + self.skew + Duration::from_millis(SKEW_MS),
             _ => now + self.skew,

@@ -1,10 +1,12 @@
-//! Three machines on a simulated segment, in steps of 50 ms.
+//! Tests the election of a virtual IP's owner, with three machines on a simulated network segment.
+//! Time advances in steps of 50 ms.
 
 use super::*;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Condition {
-    Well,
+    Healthy,
+    /// The machine runs, but reports `Fitness::Poor`.
     Poor,
     /// The machine runs, but neither sends nor receives.
     Unplugged,
@@ -16,7 +18,7 @@ struct Segment {
     now: Instant,
     steps: u32,
     machines: Vec<(Election, Condition)>,
-    /// The cluster generation of each machine, by its ID.
+    /// The cluster generation of each machine, by its ID. A restore gives a cluster a higher one.
     generations: [u64; 3],
 }
 
@@ -26,7 +28,7 @@ impl Segment {
         let machine = |id: u64| {
             (
                 Election::new(id, seed.wrapping_mul(id * 37 + 1) % 977, now),
-                Condition::Well,
+                Condition::Healthy,
             )
         };
         let machines = (0..3).map(machine).collect();
@@ -48,8 +50,8 @@ impl Segment {
                 Fitness::Good
             }
         };
-        let is_online = |condition| matches!(condition, Condition::Well | Condition::Poor);
-        let (mut owners, mut most) = (Vec::new(), 0);
+        let is_online = |condition| matches!(condition, Condition::Healthy | Condition::Poor);
+        let (mut owners, mut max_owners) = (Vec::new(), 0);
         for _ in 0..ms / 50 {
             (self.now, self.steps) = (self.now + Duration::from_millis(50), self.steps + 1);
             let mut sent = Vec::new();
@@ -58,6 +60,7 @@ impl Segment {
                 .iter_mut()
                 .filter(|machine| machine.1 != Condition::Frozen)
             {
+                // Every sixth step is an owner's regular advertisement, at the interval of 300 ms.
                 let is_due = election.tick(self.now).advertise || self.steps.is_multiple_of(6);
                 let claim = election.claim(fitness(*condition));
                 sent.extend(
@@ -75,7 +78,7 @@ impl Segment {
                 for (sender, claim) in sent.iter().filter(|frame| frame.0 != id) {
                     let generation = |id: u64| self.generations[id as usize];
                     let sender = (*sender, generation(*sender).cmp(&generation(id)));
-                    election.hear(sender, *claim, fitness(*condition), self.now);
+                    election.on_advertisement(sender, *claim, fitness(*condition), self.now);
                 }
             }
             let all = self.machines.iter().enumerate();
@@ -83,9 +86,9 @@ impl Segment {
                 .filter(|(_, machine)| machine.0.is_owner() && is_online(machine.1))
                 .map(|machine| machine.0)
                 .collect();
-            most = most.max(owners.len());
+            max_owners = max_owners.max(owners.len());
         }
-        (owners, most)
+        (owners, max_owners)
     }
 }
 
@@ -94,17 +97,19 @@ fn an_address_has_one_owner_within_two_seconds_of_any_fault() {
     for seed in 0..200 {
         for fault in [Condition::Poor, Condition::Unplugged, Condition::Frozen] {
             let mut segment = Segment::new(seed);
-            let (first, most) = segment.run(2000);
-            assert_eq!((first.len(), most), (1, 1), "seed {seed}");
+            let (first, max_owners) = segment.run(2000);
+            assert_eq!((first.len(), max_owners), (1, 1), "seed {seed}");
             assert_eq!(segment.run(5000), (first.clone(), 1), "seed {seed}");
             segment.machines[first[0]].1 = fault;
-            let (second, most) = segment.run(2000);
+            let (second, max_owners) = segment.run(2000);
             assert!(
-                second.len() == 1 && second != first && most == 1,
+                second.len() == 1 && second != first && max_owners == 1,
                 "seed {seed}"
             );
-            segment.machines[first[0]].1 = Condition::Well;
+            segment.machines[first[0]].1 = Condition::Healthy;
             let (third, _) = segment.run(400);
+            // The address stays with the second owner. Only after an unplugged owner returns are
+            // there two equal claims, of which either may win.
             assert_eq!(third.len(), 1, "seed {seed}");
             assert!(
                 third == second || fault == Condition::Unplugged,
@@ -124,7 +129,7 @@ fn the_newer_generation_takes_the_address_and_keeps_it() {
         assert_eq!(segment.run(2000).0.len(), 1, "seed {seed}");
         segment.machines[newer] = (
             Election::new(newer as u64, seed, segment.now),
-            Condition::Well,
+            Condition::Healthy,
         );
         assert_eq!(segment.run(2000), (vec![newer], 1), "seed {seed}");
         assert_eq!(segment.run(5000), (vec![newer], 1), "seed {seed}");
@@ -132,7 +137,7 @@ fn the_newer_generation_takes_the_address_and_keeps_it() {
 }
 
 #[test]
-fn an_address_stays_where_it_is_when_all_are_poor() {
+fn the_owner_keeps_its_address_when_all_machines_have_poor_fitness() {
     for seed in 0..200 {
         let mut segment = Segment::new(seed);
         let before = segment.run(2000);

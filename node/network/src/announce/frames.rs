@@ -1,4 +1,9 @@
-//! Ethernet frames: ARP (RFC 826 and 5227), neighbour discovery (RFC 4861), and the election's advertisements (ADR 23). Pure.
+//! Encodes and parses the Ethernet frames that a virtual IP needs: ARP (RFC 826 and 5227),
+//! neighbour discovery (RFC 4861), and Caravel's own advertisements (ADR 23). Pure.
+//!
+//! An *advertisement* is a broadcast with which machines elect the owner of each virtual IP. It has
+//! the sender's ID, its *claim* to each address, and its cluster's *generation*, a number that
+//! rises when the cluster is restored.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -10,6 +15,7 @@ pub(super) const ARP: u16 = 0x0806;
 pub(super) const IPV6: u16 = 0x86dd;
 /// IEEE 802's first EtherType for local use.
 pub(super) const ADVERTISEMENT: u16 = 0x88b5;
+/// The ICMPv6 type of a neighbour solicitation.
 pub(super) const SOLICITATION: u8 = 135;
 
 const BROADCAST: Mac = [0xff; 6];
@@ -55,6 +61,8 @@ pub(super) fn parse(frame: &[u8]) -> Option<ReceivedFrame> {
             })
         }
         ADVERTISEMENT => {
+            // The magic is followed by the sender's ID (8 bytes), the number of claims (1 byte),
+            // the claims (a code and a 16-byte address each), and the generation (8 bytes).
             let body = body.strip_prefix(MAGIC)?;
             let claim = |index: usize| {
                 let code = CLAIM_CODES.get(usize::from(*body.get(9 + index * 17)?))?;
@@ -112,10 +120,14 @@ pub(super) fn claims(
     claims.chunks(CLAIMS_PER_FRAME).map(encode).collect()
 }
 
-/// Builds the frame that maps `address` to the MAC address `own`: a reply to `asker`, or without
-/// one an announcement to all hosts.
-pub(super) fn location(own: Mac, address: IpAddr, asker: Option<(Mac, IpAddr)>) -> Vec<u8> {
-    match (address, asker) {
+/// Builds the frame that maps `address` to the MAC address `own`: a reply to `requester`, or an
+/// announcement to all hosts if that is `None`.
+pub(super) fn reply_or_announcement(
+    own: Mac,
+    address: IpAddr,
+    requester: Option<(Mac, IpAddr)>,
+) -> Vec<u8> {
+    match (address, requester) {
         (IpAddr::V4(ip), Some((mac, IpAddr::V4(to)))) => arp(mac, 2, (own, ip), (mac, to)),
         (IpAddr::V4(ip), _) => arp(BROADCAST, 1, (own, ip), ([0; 6], ip)),
         (IpAddr::V6(ip), Some((mac, IpAddr::V6(to)))) if !to.is_unspecified() => {
@@ -150,7 +162,7 @@ fn neighbour_advertisement(
     is_solicited: bool,
 ) -> Vec<u8> {
     let (source, destination) = (from.1.octets(), to.1.octets());
-    // Both set the override flag, which makes hosts replace their cached entry.
+    // Both values include the override flag (0x20), which makes hosts replace their cached entry.
     let flags = if is_solicited { 0x60 } else { 0x20 };
     let mut icmp = [
         &[136, 0, 0, 0, flags, 0, 0, 0][..],
@@ -219,12 +231,12 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_heard_and_an_announcement_is_not_one() {
-        let (asker, target) = (Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 9));
-        let heard = parse(&arp(BROADCAST, 1, (OWN, asker), ([0; 6], target)));
-        let (target, from) = (target.into(), (OWN, asker.into()));
-        assert_eq!(heard, Some(ReceivedFrame::Request { target, from }));
-        assert_eq!(parse(&location(OWN, target, None)), None);
-        assert_eq!(parse(&location(OWN, target, Some(from))), None);
+    fn only_requests_are_parsed_and_not_replies_or_announcements() {
+        let (requester, target) = (Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 9));
+        let parsed = parse(&arp(BROADCAST, 1, (OWN, requester), ([0; 6], target)));
+        let (target, from) = (target.into(), (OWN, requester.into()));
+        assert_eq!(parsed, Some(ReceivedFrame::Request { target, from }));
+        assert_eq!(parse(&reply_or_announcement(OWN, target, None)), None);
+        assert_eq!(parse(&reply_or_announcement(OWN, target, Some(from))), None);
     }
 }

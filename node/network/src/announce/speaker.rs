@@ -1,5 +1,9 @@
 //! Runs the election for each virtual IP on its link, and answers ARP requests and neighbour
 //! solicitations for those that this machine owns.
+//!
+//! The machines that could own an IP *advertise* their *claims* to it in Ethernet broadcasts, and
+//! the strongest claim wins. If the owner needs the IP on its link, it *leases* it: it adds the
+//! address with a lifetime of two seconds, and keeps renewing that.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,14 +45,18 @@ pub struct Announcements {
     /// address.
     pub addresses: BTreeMap<IpAddr, Option<IpAddr>>,
     pub fitness: Fitness,
-    /// The cluster's generation, if machines of an older generation must give up the addresses.
+    /// The cluster's generation, a number that rises when the cluster is restored or reset. If it
+    /// is set, machines of an older generation must give up the addresses.
     pub generation: Option<u64>,
 }
 
+/// The state of one virtual IP.
 struct Entry {
+    /// The index and the MAC address of the link on which the election runs.
     link: (u32, Mac),
     election: Election,
     is_leased: bool,
+    /// For IPv6, the socket that keeps the link in the address's solicited-node multicast group.
     _group: Option<UdpSocket>,
 }
 
@@ -59,7 +67,7 @@ struct Speaker {
     links: Links,
     entries: BTreeMap<IpAddr, Entry>,
     /// The packet sockets, by link index and EtherType.
-    wires: BTreeMap<(u32, u16), Wire>,
+    sockets: BTreeMap<(u32, u16), Wire>,
     next_advertisement: Instant,
 }
 
@@ -82,21 +90,21 @@ pub async fn announce(
         delivery,
         links: Links::open()?,
         entries: BTreeMap::new(),
-        wires: BTreeMap::new(),
+        sockets: BTreeMap::new(),
         next_advertisement: Instant::now(),
     };
     let (mut stop, mut monitor) = (std::pin::pin!(stop), None);
-    let (mut survey_at, mut tick_at) = (Instant::now(), Instant::now());
+    let (mut list_links_at, mut tick_at) = (Instant::now(), Instant::now());
     loop {
         speaker.generation = wanted.borrow().generation.or(speaker.generation);
-        if survey_at <= Instant::now() {
+        if list_links_at <= Instant::now() {
             let addresses = wanted.borrow_and_update().addresses.clone();
             let is_needed = !addresses.is_empty();
             monitor = monitor
                 .filter(|_| is_needed)
                 .or_else(|| is_needed.then(Monitor::links)?.ok());
             speaker.set_addresses(&addresses).await;
-            survey_at = Instant::now() + PERIOD;
+            list_links_at = Instant::now() + PERIOD;
         }
         let fitness = wanted.borrow().fitness;
         speaker.receive_frames(fitness);
@@ -106,19 +114,19 @@ pub async fn announce(
         }
         let is_idle = speaker.entries.is_empty() && owned.borrow().is_empty();
         let readable: Vec<_> = speaker
-            .wires
+            .sockets
             .values()
             .map(|wire| Box::pin(wire.readable()))
             .collect();
         let readable = OptionFuture::from((!readable.is_empty()).then(|| select_all(readable)));
         tokio::select! {
             () = &mut stop => break,
-            Ok(()) = wanted.changed() => survey_at = Instant::now(),
+            Ok(()) = wanted.changed() => list_links_at = Instant::now(),
             Some(()) = OptionFuture::from(monitor.as_ref().map(Monitor::changed)) => {
-                survey_at = survey_at.min(Instant::now() + SETTLE);
+                list_links_at = list_links_at.min(Instant::now() + SETTLE);
             }
             Some(_) = readable => {}
-            () = tokio::time::sleep_until(if is_idle { survey_at } else { tick_at }.into()) => {}
+            () = tokio::time::sleep_until(if is_idle { list_links_at } else { tick_at }.into()) => {}
         }
     }
     speaker.set_addresses(&BTreeMap::new()).await;
@@ -160,13 +168,13 @@ impl Speaker {
                 Err(error) => return tracing::warn!(%error, "cannot list the links"),
             },
         };
-        let placed = addresses
+        let link_by_address = addresses
             .iter()
-            .filter_map(|(ip, other)| Some((*ip, link_for(&all, *ip, *other)?)));
-        let placed: BTreeMap<IpAddr, (u32, Mac)> = placed.collect();
+            .filter_map(|(ip, fallback)| Some((*ip, link_for(&all, *ip, *fallback)?)));
+        let link_by_address: BTreeMap<IpAddr, (u32, Mac)> = link_by_address.collect();
         let leaving = self
             .entries
-            .extract_if(.., |ip, entry| placed.get(ip) != Some(&entry.link));
+            .extract_if(.., |ip, entry| link_by_address.get(ip) != Some(&entry.link));
         let mut released = BTreeMap::<_, Vec<_>>::new();
         for (address, mut entry) in Vec::from_iter(leaving) {
             entry.end_lease(&self.links, address).await;
@@ -179,34 +187,37 @@ impl Speaker {
         }
         self.advertise(released);
         let mut needed = BTreeSet::new();
-        for (address, link) in placed {
+        for (address, link) in link_by_address {
             let request_type = if address.is_ipv4() {
                 frames::ARP
             } else {
                 frames::IPV6
             };
-            let answers = self.delivery == Delivery::Forwarded;
-            let kinds = [Some(frames::ADVERTISEMENT), answers.then_some(request_type)];
+            let sends_replies = self.delivery == Delivery::Forwarded;
+            let kinds = [
+                Some(frames::ADVERTISEMENT),
+                sends_replies.then_some(request_type),
+            ];
             let keys = kinds.into_iter().flatten().map(|kind| (link.0, kind));
             needed.extend(keys.clone());
             if let Err(error) = self.start_election(address, link, keys) {
                 tracing::warn!(%address, %error, "cannot announce the address");
             }
         }
-        self.wires.retain(|key, _| needed.contains(key));
+        self.sockets.retain(|key, _| needed.contains(key));
     }
 
     fn start_election(
         &mut self,
         address: IpAddr,
         link: (u32, Mac),
-        wires: impl Iterator<Item = (u32, u16)>,
+        sockets: impl Iterator<Item = (u32, u16)>,
     ) -> std::io::Result<()> {
         if self.entries.contains_key(&address) {
             return Ok(());
         }
-        for key in wires {
-            if let std::collections::btree_map::Entry::Vacant(slot) = self.wires.entry(key) {
+        for key in sockets {
+            if let std::collections::btree_map::Entry::Vacant(slot) = self.sockets.entry(key) {
                 slot.insert(Wire::open(key.0, key.1)?);
             }
         }
@@ -226,16 +237,20 @@ impl Speaker {
 
     fn receive_frames(&mut self, fitness: Fitness) {
         let now = Instant::now();
-        for ((link, _), wire) in &self.wires {
-            for heard in wire.receive() {
-                match heard {
+        for ((link, _), wire) in &self.sockets {
+            for frame in wire.receive() {
+                match frame {
                     ReceivedFrame::Request { target, from } => {
                         let entry = self
                             .entries
                             .get(&target)
                             .filter(|entry| entry.link.0 == *link);
                         if let Some(entry) = entry.filter(|entry| entry.election.is_owner()) {
-                            wire.send(&frames::location(entry.link.1, target, Some(from)));
+                            wire.send(&frames::reply_or_announcement(
+                                entry.link.1,
+                                target,
+                                Some(from),
+                            ));
                         }
                     }
                     ReceivedFrame::Claims {
@@ -243,8 +258,8 @@ impl Speaker {
                         generation,
                         claims,
                     } => {
-                        // An earlier release sends no generation and would not yield to one, so it
-                        // counts as equal.
+                        // A sender of an earlier release has no generation and ignores this
+                        // machine's, so the two count as equal.
                         let both = generation.zip(self.generation);
                         let order = both.map_or(Ordering::Equal, |(other, own)| other.cmp(&own));
                         // Ignore this machine's own frames, which arrive if it has two links on one
@@ -258,7 +273,12 @@ impl Speaker {
                                 .get_mut(&address)
                                 .filter(|entry| entry.link.0 == *link)
                             {
-                                entry.election.hear((sender, order), claim, fitness, now);
+                                entry.election.on_advertisement(
+                                    (sender, order),
+                                    claim,
+                                    fitness,
+                                    now,
+                                );
                             }
                         }
                     }
@@ -293,11 +313,11 @@ impl Speaker {
                 }
             }
             if let Some(wire) = self
-                .wires
+                .sockets
                 .get(&(link, frames::ADVERTISEMENT))
                 .filter(|_| step.announce)
             {
-                wire.send(&frames::location(mac, address, None));
+                wire.send(&frames::reply_or_announcement(mac, address, None));
             }
         }
         self.advertise(claims);
@@ -311,7 +331,7 @@ impl Speaker {
 
     fn advertise(&self, claims: BTreeMap<(u32, Mac), Vec<(IpAddr, Claim)>>) {
         for ((link, mac), claims) in claims {
-            if let Some(wire) = self.wires.get(&(link, frames::ADVERTISEMENT)) {
+            if let Some(wire) = self.sockets.get(&(link, frames::ADVERTISEMENT)) {
                 frames::claims(mac, self.id, self.generation, &claims)
                     .iter()
                     .for_each(|frame| wire.send(frame));
@@ -323,7 +343,7 @@ impl Speaker {
 impl Entry {
     async fn end_lease(&mut self, links: &Links, address: IpAddr) {
         if std::mem::take(&mut self.is_leased) {
-            // If this fails, the lease expires.
+            // If the removal fails, the kernel removes the address when its lease expires.
             let _ =
                 (links.remove_addresses(self.link.0, |assigned| assigned == address.into())).await;
         }

@@ -1,4 +1,5 @@
-//! A packet socket for one EtherType on one link. It sees frames before any firewall does.
+//! A packet socket for one EtherType on one link, with which a machine takes part in the election
+//! of a virtual IP's owner and answers ARP for it. The socket sees frames before any firewall does.
 
 use std::io::{self, Read as _};
 use std::net::{Ipv6Addr, UdpSocket};
@@ -9,8 +10,9 @@ use tokio::io::unix::AsyncFd;
 
 use super::frames::{self, ReceivedFrame};
 
-/// The most frames that one call reads, so that a flood does not delay advertisements.
+/// The most frames that one call reads, so that a flood does not delay this machine's own frames.
 const BATCH: usize = 256;
+/// The size of the largest Ethernet frame, in bytes.
 const FRAME: usize = 1514;
 
 pub(super) struct Wire(AsyncFd<Socket>);
@@ -39,7 +41,8 @@ impl Wire {
         Ok(Self(unsafe { AsyncFd::register(socket) }?))
     }
 
-    /// Sends a frame of any EtherType. Errors are ignored, because lost frames are repeated.
+    /// Sends a frame of any EtherType. Errors are ignored, because the election and ARP both
+    /// tolerate lost frames.
     pub fn send(&self, frame: &[u8]) {
         let _ = self.0.get_ref().send(frame);
     }
@@ -69,8 +72,10 @@ fn filter(kind: u16) -> Vec<SockFilter> {
     const JUMP_IF: u16 = 0x15;
     const RETURN: u16 = 0x06;
     let packet_type = (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE).cast_unsigned();
+    // Each check is a byte's offset, a value, and whether the byte must equal it or differ from it.
     let mut checks = vec![(packet_type, libc::PACKET_OTHERHOST, false)];
     if kind == frames::IPV6 {
+        // The next header must be ICMPv6 (58), and the ICMPv6 type a neighbour solicitation.
         checks.extend([(20, 58, true), (54, frames::SOLICITATION, true)]);
     }
     let check = |(offset, value, must_equal): (u32, u8, bool)| {

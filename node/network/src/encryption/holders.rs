@@ -10,14 +10,15 @@ use crate::routes::PeerNode;
 
 /// The name of the node that holds each IP.
 pub type Holders = BTreeMap<IpAddr, String>;
-/// For each node name, the UDP endpoints whose latest answer came from that node.
+/// Maps each node's name to the UDP endpoints at which it was the last to answer a probe.
 pub type Answers = BTreeMap<String, BTreeSet<SocketAddr>>;
 
 /// Computes the new holders. A holder keeps an IP for as long as it reports it, even without a key
 /// or a working path, so that traffic never falls back to clear text.
 ///
-/// A node can answer at another node's IP through a node port. So if several nodes report one IP,
-/// only answers on WireGuard's `port` count, which no node translates.
+/// A node could answer at another node's IP by creating a node port there that forwards to itself.
+/// So if several nodes report one IP, only answers on WireGuard's `port` count, because no node
+/// forwards that port.
 pub fn holders(before: &Holders, nodes: &[PeerNode], answers: &Answers, port: u16) -> Holders {
     let mut claims = BTreeMap::<IpAddr, Vec<&String>>::new();
     for node in nodes {
@@ -42,10 +43,10 @@ mod tests {
     use caravel_net::node::Site;
 
     #[test]
-    fn an_address_goes_to_the_node_that_answers_and_stays_while_it_is_silent() {
+    fn a_node_holds_an_address_from_its_first_answer_until_it_stops_reporting_it() {
         let ip: IpAddr = "192.0.2.2".parse().unwrap();
-        // Columns: the earlier holder, the nodes that report the IP, who answers on which port, and
-        // the new holder. WireGuard's port is 1.
+        // Columns: the earlier holder, the nodes that report the IP (one letter each), the node
+        // that answers and its port, and the new holder. WireGuard's port is 1.
         for (before, claimants, answer, expected) in [
             (None, "a", None, None),
             (None, "a", Some(("a", 1)), Some("a")),

@@ -1,8 +1,9 @@
-//! The nftables rules that route a connection to another node's IP through WireGuard if it is made
-//! for a workload: if a Service has translated it, or the Ingress proxy has opened it (ADR 80).
-//! Pure.
+//! Builds the nftables rules that route a connection to another node's IP through WireGuard if it
+//! is made for a workload (ADR 80). That is the case if a Service's DNAT chose that IP, or if the
+//! Ingress proxy opened the connection. Pure.
 //!
-//! No other traffic of the machine may match. A node needs the servers to repair its WireGuard, so it must reach them without it.
+//! No other traffic of the machine may match. A node needs the API servers to repair a broken
+//! WireGuard setup, so its own connections must not depend on WireGuard.
 
 use caravel_net::{Cidrs, Family};
 
@@ -11,20 +12,23 @@ use crate::syntax::Syntax as _;
 /// The bit of the packet mark that selects WireGuard's routing table.
 pub(crate) const MARK: u32 = 0x80;
 
-/// The user IDs of the node's services, if they have their own.
+/// The user IDs of the Ingress proxy and the API load balancer, by which the rules recognize their
+/// connections. An ID is `None` if that process has no user of its own.
 #[derive(Clone, Copy)]
 pub struct Users {
     pub ingress: Option<u32>,
-    /// The API load balancer is exempt, since `server` may name a Service's address.
+    /// The API load balancer never uses WireGuard. It needs an explicit exemption, because the
+    /// node's `server` setting may name a Service's address.
     pub balancer: Option<u32>,
 }
 
-/// Returns rules to add to the guard's `table`. `inside` is the set of links on which clear text is
-/// allowed.
+/// Returns rules to add to `table`, the table that drops unencrypted pod traffic. `allowed_links`
+/// is the nftables set of links on which clear text is allowed.
 ///
-/// A first packet is marked after the Services' translation, and masqueraded to the bridge address, so that the reply takes WireGuard
-/// too. Later packets are recognized by that address, so a connection keeps the path on which it began.
-pub(super) fn rules(table: &str, cluster: Cidrs, inside: &str, users: Users) -> String {
+/// The first packet of a connection is marked after the Services' DNAT. It is then masqueraded to
+/// the address of this node's pod bridge, so that the reply takes WireGuard too. Later packets are
+/// recognized by that address, so a connection keeps the path on which it began.
+pub(super) fn rules(table: &str, cluster: Cidrs, allowed_links: &str, users: Users) -> String {
     let mark = format!("meta mark set meta mark or {MARK:#x}");
     let is_marked = format!("meta mark & {MARK:#x} != 0");
     let mut script = format!(
@@ -54,7 +58,7 @@ add rule {table} steer ct status dnat meta mark & 0x4000 != 0 {mark}
 add rule {table} forwarded {to_node} ct direction original jump steer
 add rule {table} sent {to_node} ct direction original jump steer
 add rule {table} steer ct reply {ip} daddr {range} {mark}
-add rule {table} leaving {to_node} {is_marked} oifname != {inside} counter drop
+add rule {table} leaving {to_node} {is_marked} oifname != {allowed_links} counter drop
 add rule {table} source {to_node} {is_marked} masquerade fully-random
 "
         );

@@ -1,4 +1,5 @@
-//! Finds the other programs' nftables chains that may drop pods' packets, and the commands that make them accept those.
+//! Finds the other programs' nftables chains that may drop pods' packets, and builds the commands
+//! that an administrator can run to make them accept those packets.
 
 use std::process::Command;
 
@@ -8,14 +9,16 @@ use serde_json::Value;
 use super::Needs;
 use crate::syntax::Syntax as _;
 
-/// Limits the length of the message, which is stored in the Node's status.
+/// The most chains for which commands are suggested. It limits the length of the message, which is
+/// stored in the Node's status.
 const MAX_CHAINS: usize = 4;
 
+/// A netfilter hook at which the pods' packets can be dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hook {
-    /// From pods to cluster DNS and the API load balancer.
+    /// The hook for packets from pods to cluster DNS and the API load balancer.
     Input,
-    /// From pods to each other and to the outside.
+    /// The hook for packets from pods to each other and to the outside.
     Forward,
 }
 
@@ -35,7 +38,7 @@ pub fn remedy(needs: &Needs, hooks: &[Hook]) -> String {
     let mut chains = chains();
     chains.retain(|chain| hooks.contains(&chain.hook) && chain.can_drop());
     if chains.is_empty() {
-        // The legacy tables of iptables are not listed.
+        // `nft` does not list the legacy tables of iptables, so assume that those drop the packets.
         chains.extend(hooks.iter().map(|&hook| Chain {
             table: "ip filter".to_owned(),
             name: format!("{hook:?}").to_uppercase(),
@@ -46,8 +49,8 @@ pub fn remedy(needs: &Needs, hooks: &[Hook]) -> String {
     commands(needs, &chains)
 }
 
-/// Returns the commands to suggest for chains that drop by default, whose table does not mention
-/// the pods, and to which the node adds no rules itself. Blocks while it runs `nft`.
+/// Returns the commands to suggest for the chains that probably block pods, without running a
+/// probe. Blocks while it runs `nft`.
 pub fn suspects(needs: &Needs) -> Option<String> {
     let mut chains = chains();
     chains.retain(|chain| chain.is_suspect(needs));
@@ -103,6 +106,9 @@ impl Chain {
         rules.contains("drop") || rules.contains("reject")
     }
 
+    /// Whether the chain probably blocks pods: it drops by default, and its table does not mention
+    /// the pods. The chains of iptables are exempt, because the node adds its own accept rules to
+    /// them.
     fn is_suspect(&self, needs: &Needs) -> bool {
         let start = format!("chain {} {{", self.name);
         let lines = self.rules.lines().skip_while(|line| line.trim() != start);
@@ -110,12 +116,12 @@ impl Chain {
             let rule = line.trim().trim_start_matches("counter ");
             rule.contains("policy drop") || rule.starts_with("drop") || rule.starts_with("reject")
         });
-        let knows_pods = self.rules.contains(&needs.bridge)
+        let mentions_pods = self.rules.contains(&needs.bridge)
             || needs
                 .pods
                 .iter()
                 .any(|pods| self.rules.contains(&pods.trunc().to_string()));
-        drops_rest && !knows_pods && !self.belongs_to_iptables()
+        drops_rest && !mentions_pods && !self.belongs_to_iptables()
     }
 
     fn commands(&self, needs: &Needs) -> Vec<String> {
@@ -192,7 +198,7 @@ fn commands(needs: &Needs, chains: &[Chain]) -> String {
         }
     }
     let is_transient = |command: &String| command.starts_with("nft") || command.starts_with("ip");
-    let keep = if commands.iter().any(is_transient) {
+    let persist_hint = if commands.iter().any(is_transient) {
         ", and add the same to the firewall's configuration"
     } else {
         ""
@@ -200,7 +206,7 @@ fn commands(needs: &Needs, chains: &[Chain]) -> String {
     if chains.iter().any(Chain::belongs_to_firewalld) {
         commands.push("firewall-cmd --reload".to_owned());
     }
-    format!("run `{}`{keep}", commands.join(" && "))
+    format!("run `{}`{persist_hint}", commands.join(" && "))
 }
 
 #[cfg(test)]
@@ -215,6 +221,8 @@ mod tests {
             dns: [10, 43, 0, 10].into(),
             api_port: 6444,
         };
+        // Columns: the table, the chain, its hook and its rules, whether it probably blocks pods,
+        // and a part of the expected commands.
         #[rustfmt::skip] // a table
         let cases = [
             ("inet firewalld", "filter_FORWARD", Hook::Forward, "reject with icmpx admin-prohibited", true,

@@ -1,7 +1,9 @@
-//! Maintains a chain of accept rules at the end of INPUT and of FORWARD. It does so whatever their
-//! current policy is, because Docker or ufw may start later.
+//! Lets pod traffic through iptables, with a chain of accept rules that INPUT jumps to, and another
+//! for FORWARD. The chains are added even if nothing drops packets yet, because Docker or ufw may
+//! start later.
 //!
-//! The jump comes after the administrator's own rules, and before the first one that drops everything.
+//! Each jump comes as late as possible, so that the administrator's own rules still apply, but
+//! before the first rule that drops everything.
 
 use std::io::{self, Write as _};
 use std::process::{Command, Stdio};
@@ -14,7 +16,7 @@ use super::Needs;
 
 const HOOKS: [&str; 2] = ["INPUT", "FORWARD"];
 /// The suffix of the rules that release 0.3.0 added.
-const FORMER: &str = "-m comment --comment caravel-pods -j ACCEPT";
+const LEGACY_SUFFIX: &str = "-m comment --comment caravel-pods -j ACCEPT";
 /// The number of nested jumps that `drops` follows.
 const MAX_DEPTH: usize = 4;
 
@@ -32,7 +34,7 @@ pub fn allow(needs: &Needs) -> Result<String, IptablesError> {
     let mut failure = None;
     for pods in needs.pods.iter() {
         for program in programs(Family::of(pods.addr())) {
-            match change(program, |listing| plan(listing, &accepts(needs, pods))) {
+            match change(program, |listing| plan(listing, &accept_rules(needs, pods))) {
                 Ok(listing) => found += &listing,
                 Err(error) if error.source.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => failure = Some(error),
@@ -103,7 +105,7 @@ fn run(program: &str, argument: &str, input: &str) -> Result<String, IptablesErr
 
 /// Returns the accept rules for each of [`HOOKS`], spelled as `iptables -S` prints them. Of the
 /// host's ports, only Caravel's own are opened to pods.
-fn accepts(needs: &Needs, pods: IpNet) -> [Vec<String>; 2] {
+fn accept_rules(needs: &Needs, pods: IpNet) -> [Vec<String>; 2] {
     let is_probed = pods == needs.pods.primary();
     let pods = pods.trunc();
     let dns = IpNet::from(needs.dns);
@@ -119,7 +121,9 @@ fn accepts(needs: &Needs, pods: IpNet) -> [Vec<String>; 2] {
     .map(|(protocol, port)| {
         format!("-s {pods} -d {dns} -p {protocol} -m {protocol} --dport {port}")
     });
-    // The nodes probe each other's bridge addresses (ADR 89). A TCP probe is answered before it reaches this chain.
+    // The nodes check each other's liveness by probing their bridge addresses (ADR 89). An incoming
+    // TCP probe is answered before it reaches this chain, so only the resets that answer this
+    // node's probes need a rule.
     let icmp = match Family::of(pods.addr()) {
         Family::V4 => "icmp",
         Family::V6 => "ipv6-icmp",
@@ -132,7 +136,9 @@ fn accepts(needs: &Needs, pods: IpNet) -> [Vec<String>; 2] {
     let forward = [
         format!("-s {pods}"),
         format!("-d {pods}"),
-        // Services whose clients and endpoints are both outside the pod range: the first packet has the masquerade mark.
+        // These two rules are for Service connections whose client and endpoint are both outside
+        // the pod range. The first packet has the masquerade mark, and later ones are known to
+        // conntrack.
         "-m mark --mark 0x4000/0x4000".to_owned(),
         "-m conntrack --ctstate DNAT -m conntrack --ctstate RELATED,ESTABLISHED".to_owned(),
     ];
@@ -149,7 +155,7 @@ fn rules<'a>(listing: &'a str, chain: &str) -> Vec<&'a str> {
 }
 
 fn is_ours(rule: &str) -> bool {
-    rule.starts_with("-j CARAVEL-") || rule.ends_with(FORMER)
+    rule.starts_with("-j CARAVEL-") || rule.ends_with(LEGACY_SUFFIX)
 }
 
 fn deletions(listing: &str, hook: &str) -> Vec<String> {
@@ -159,28 +165,30 @@ fn deletions(listing: &str, hook: &str) -> Vec<String> {
     ours.map(|rule| format!("-D {hook} {rule}")).collect()
 }
 
-fn plan(listing: &str, accepts: &[Vec<String>; 2]) -> Vec<String> {
+/// Returns the `iptables-restore` commands that give Caravel's chains these rules, and that put the
+/// jumps to them in the right place. `listing` is the output of `iptables -S`.
+fn plan(listing: &str, accept_rules: &[Vec<String>; 2]) -> Vec<String> {
     let mut commands = Vec::new();
-    for (hook, accepts) in HOOKS
+    for (hook, accept_rules) in HOOKS
         .into_iter()
-        .zip(accepts)
+        .zip(accept_rules)
         .filter(|(_, rules)| !rules.is_empty())
     {
         let chain = format!("CARAVEL-{hook}");
-        if rules(listing, &chain) != *accepts {
+        if rules(listing, &chain) != *accept_rules {
             // Creates the chain, or empties it.
             commands.push(format!(":{chain} - [0:0]"));
-            commands.extend(accepts.iter().map(|rule| format!("-A {chain} {rule}")));
+            commands.extend(accept_rules.iter().map(|rule| format!("-A {chain} {rule}")));
         }
         let jump = format!("-j {chain}");
         let found = rules(listing, hook);
         let mut wanted = found.clone();
         wanted.retain(|rule| !is_ours(rule));
-        let last = wanted.iter().position(|rule| ends_chain(listing, rule));
-        wanted.insert(last.unwrap_or(wanted.len()), &jump);
+        let catch_all = wanted.iter().position(|rule| ends_chain(listing, rule));
+        wanted.insert(catch_all.unwrap_or(wanted.len()), &jump);
         if wanted != found {
             commands.extend(deletions(listing, hook));
-            commands.push(match last {
+            commands.push(match catch_all {
                 Some(index) => format!("-I {hook} {} {jump}", index + 1),
                 None => format!("-A {hook} {jump}"),
             });
@@ -205,7 +213,7 @@ fn removal(listing: &str) -> Vec<String> {
 
 /// Whether this rule of a built-in chain decides the fate of all remaining packets.
 fn ends_chain(listing: &str, rule: &str) -> bool {
-    // ufw logs as blocked whatever gets this far.
+    // ufw's `after-logging` chains log every packet as blocked, so the jump must come before them.
     let ends = |target: &str| target == "RETURN" || target.contains("-after-logging-");
     unconditional_target(rule)
         .is_some_and(|target| ends(target) || drops(listing, target, MAX_DEPTH))
@@ -224,7 +232,9 @@ fn drops(listing: &str, target: &str, depth: usize) -> bool {
             (Some("ACCEPT"), _) => return false,
             (Some(next), _) if depth > 0 && drops(listing, next, depth - 1) => return true,
             (_, None | Some("ACCEPT" | "LOG" | "NFLOG")) => {}
-            // A jump before this chain would bypass the administrator's rule. What the chain returns still reaches the jump.
+            // The chain has a rule that drops or diverts only some packets. Caravel's jump must
+            // come after the chain, or pods would bypass that rule. Packets that the chain returns
+            // still reach the jump.
             _ => return false,
         }
     }
@@ -263,7 +273,8 @@ mod tests {
         }
     }
 
-    /// Commands that set up a firewall, and how many rules of FORWARD come before the jump.
+    /// The commands that set up each test firewall, and the number of its FORWARD rules that must
+    /// come before Caravel's jump.
     #[rustfmt::skip] // a table
     const FIREWALLS: [(&str, usize); 11] = [
         ("-N fw\n-A FORWARD -j fw\n-A fw -d 192.0.2.0/24 -j DROP\n-A fw -j DROP", 1),
@@ -281,7 +292,7 @@ mod tests {
 
     #[test]
     fn the_jump_comes_before_the_rule_that_drops_everything() {
-        let accepts = accepts(&needs(), needs().pods.primary());
+        let accept_rules = accept_rules(&needs(), needs().pods.primary());
         let rejects = ("-A FORWARD -j REJECT --reject-with icmp-host-prohibited", 0);
         for (listing, before) in FIREWALLS.into_iter().chain([rejects]) {
             let foreign = rules(listing, "FORWARD")
@@ -293,7 +304,11 @@ mod tests {
             } else {
                 format!("-I FORWARD {} -j CARAVEL-FORWARD", before + 1)
             };
-            assert_eq!(plan(listing, &accepts).last(), Some(&expected), "{listing}");
+            assert_eq!(
+                plan(listing, &accept_rules).last(),
+                Some(&expected),
+                "{listing}"
+            );
         }
     }
 
@@ -301,7 +316,7 @@ mod tests {
     fn probes_are_accepted_in_the_first_family() {
         let needs = needs();
         let probes = |pods: IpNet| {
-            let [mut input, _] = accepts(&needs, pods);
+            let [mut input, _] = accept_rules(&needs, pods);
             input.retain(|rule| rule.starts_with(&format!("-s {pods} -d {pods} ")));
             input.len()
         };
@@ -309,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn iptables_converges_whoever_starts_first() {
+    fn iptables_converges_whether_the_node_or_the_firewall_starts_first() {
         if caravel_support::skip::without_root() {
             return;
         }
@@ -330,7 +345,7 @@ mod tests {
                 {
                     let listing = run(program, "-S", "").unwrap();
                     assert_eq!(
-                        plan(&listing, &accepts(&needs(), pods)),
+                        plan(&listing, &accept_rules(&needs(), pods)),
                         [""; 0],
                         "{listing}"
                     );

@@ -61,7 +61,7 @@ impl Links {
         sources: &[IpAddr],
         bridge: &str,
     ) -> Result<(), LinkError> {
-        let link = self.must_index(bridge).await?;
+        let link = self.require_index(bridge).await?;
         let mut wanted = Vec::new();
         for family in Family::BOTH {
             let of_family: Vec<_> = ranges
@@ -109,9 +109,9 @@ impl Links {
     }
 }
 
-/// A route overlaps a range if it is inside the range, or if it is a directly attached network
-/// around it. A wider route through a gateway, such as a VPN's 10.0.0.0/8, does not show that any
-/// machine is in the range.
+/// A route overlaps a range if it is inside the range, or if it is a directly attached network that
+/// contains the range. A wider route through a gateway, such as a VPN's 10.0.0.0/8, does not show
+/// that any machine is in the range.
 fn overlaps(
     ranges: &[IpNet],
     routes: &[Observed],
@@ -150,6 +150,8 @@ mod tests {
     #[test]
     fn networks_of_the_host_inside_or_around_a_range_overlap() {
         let router = Some([192, 0, 2, 1].into());
+        // Columns: the route's destination, gateway and link, whether Caravel added it, and whether
+        // it overlaps 10.42.0.0/16.
         for (to, via, link, is_ours, expected) in [
             ("10.42.0.0/24", None, "eth0", false, true),
             ("10.0.0.0/8", None, "eth0", false, true),

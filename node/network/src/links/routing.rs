@@ -1,4 +1,4 @@
-//! Reads and writes routes, in both IP families.
+//! Reads and writes the kernel's routes through netlink, in both IP families.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,6 +19,7 @@ pub(super) struct Observed {
     pub to: IpNet,
     pub via: Option<IpAddr>,
     pub link: Option<u32>,
+    /// Whether the route has Caravel's protocol number.
     pub is_ours: bool,
 }
 
@@ -68,17 +69,21 @@ impl Links {
 
     /// Removes a route to another node's pods. A missing route is not an error.
     pub async fn remove_route(&self, route: &Route) -> Result<(), LinkError> {
-        let gone = self
+        let removed = self
             .handle
             .route()
             .del(peer_route_message(route))
             .execute()
             .await;
-        ignore_errno(gone, libc::ESRCH).doing(|| format!("remove route {}", route.cidr))
+        ignore_errno(removed, libc::ESRCH).doing(|| format!("remove route {}", route.cidr))
     }
 
     /// Adds a pod's two routes: one to the gateway on the link, and the default route through it.
-    pub(super) async fn route_by(&self, link: u32, gateway: IpAddr) -> Result<(), LinkError> {
+    pub(super) async fn add_gateway_routes(
+        &self,
+        link: u32,
+        gateway: IpAddr,
+    ) -> Result<(), LinkError> {
         let mut on_link = to(gateway.into());
         on_link.header.scope = RouteScope::Link;
         let mut default = blank(Family::of(gateway));

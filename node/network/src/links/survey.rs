@@ -17,11 +17,12 @@ pub struct Interface {
     pub mtu: u32,
     /// The MAC address, if the link uses ARP or NDP. Ethernet does; WireGuard and PPP do not.
     pub mac: Option<[u8; 6]>,
-    /// Up, and with a carrier.
+    /// Whether the link is up and has a carrier.
     pub is_running: bool,
     /// The permanent addresses of global scope.
     pub addresses: Vec<IpAddr>,
-    /// The temporary, deprecated or leased addresses.
+    /// The addresses that may soon disappear: IPv6 privacy addresses, and deprecated ones such as a
+    /// virtual IP.
     pub transient: Vec<IpAddr>,
     /// The networks that the link reaches without a gateway. Empty if `mac` is `None`.
     pub segments: Vec<IpNet>,
@@ -32,6 +33,7 @@ impl Interface {
         self.addresses.contains(&address) || self.transient.contains(&address)
     }
 
+    /// Whether `address` is on one of the link's directly attached networks.
     pub fn is_neighbour_of(&self, address: IpAddr) -> bool {
         self.segments
             .iter()

@@ -16,7 +16,8 @@ use super::{ErrorContext, LinkError, Links, ignore_errno, query};
 use crate::ipam::gateway;
 use crate::tunnel::{LINK, Remote, Tunnel, VNI, mac};
 
-/// Whether the entry is in the FDB rather than the neighbour table, its MAC address, and its IP.
+/// An entry of the link: whether it is in the FDB (true) or the neighbour table (false), its MAC
+/// address, and its IP.
 type Entry = (bool, Vec<u8>, IpAddr);
 
 impl Links {
@@ -42,15 +43,18 @@ impl Links {
             let created = self.handle.link().add(wanted).execute().await;
             created.doing(|| format!("create the VXLAN link {LINK}"))?;
         }
-        let index = self.raise(LINK, mtu).await.map_err(|error| match error {
-            LinkError::Netlink { doing, source } => LinkError::Netlink {
-                doing: format!("{doing} on UDP port {}", tunnel.port),
-                source,
-            },
-            other => other,
-        })?;
-        // The node uses these source addresses for what it sends or masquerades, so that replies
-        // take the tunnel too.
+        let index = self
+            .bring_up(LINK, mtu)
+            .await
+            .map_err(|error| match error {
+                LinkError::Netlink { doing, source } => LinkError::Netlink {
+                    doing: format!("{doing} on UDP port {}", tunnel.port),
+                    source,
+                },
+                other => other,
+            })?;
+        // Give the link the first address of each pod range. The node then uses it as the source of
+        // what it sends or masquerades through the tunnel, so that replies take the tunnel too.
         for range in ranges.iter() {
             self.add_address(index, gateway(range).into()).await?;
         }
@@ -119,7 +123,7 @@ fn immutable_settings(link: &LinkMessage) -> BTreeSet<String> {
                 let fixed = all
                     .iter()
                     .filter(|setting| matches!(setting, Id(_) | Port(_) | Local(_) | Local6(_)));
-                settings.extend(fixed.map(|it| format!("{it:?}")));
+                settings.extend(fixed.map(|setting| format!("{setting:?}")));
             }
         }
     }

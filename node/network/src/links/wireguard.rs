@@ -1,7 +1,8 @@
 //! Maintains the WireGuard link, and the policy routing table through which workloads reach other
 //! nodes' IPs over it.
 //!
-//! Those routes cannot be in the main table: WireGuard's own packets go to the same addresses.
+//! Those routes cannot be in the main table, because WireGuard's own encrypted packets go to the
+//! same addresses, and would be routed back into the link.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -43,12 +44,13 @@ impl Links {
                 })?;
             }
         }
-        let index = self.raise(LINK, mtu).await?;
+        let index = self.bring_up(LINK, mtu).await?;
         let wanted = Vec::from_iter(ranges.iter().map(gateway));
         self.remove_addresses(index, |assigned| !wanted.contains(&assigned.addr()))
             .await?;
-        // The node uses these source addresses for what it sends or masquerades, because only they
-        // are among the allowed IPs of every peer.
+        // Give the link the first address of each pod range. The node must use it as the source of
+        // what it sends or masquerades, because every peer accepts this node's pod ranges, but not
+        // always its IP.
         for address in wanted {
             self.add_address(index, address.into()).await?;
         }
@@ -63,7 +65,8 @@ impl Links {
     }
 
     /// Routes packets for exactly these `addresses` through the link, if they come from a pod range
-    /// of `cluster` or have the packet mark.
+    /// of `cluster` or have the packet mark [`MARK`], which nftables sets on connections that are
+    /// made for workloads.
     pub(crate) async fn route_node_ips(
         &self,
         link: u32,
@@ -121,7 +124,7 @@ impl Links {
             .doing(|| format!("add an {} routing rule for {LINK}", family.name()))
     }
 
-    /// Removes the link with its routes, and the rules.
+    /// Removes the link with its routes, and the policy routing rules.
     pub async fn remove_wireguard(&self) -> Result<(), LinkError> {
         self.remove(LINK).await?;
         for family in Family::BOTH.map(address_family) {

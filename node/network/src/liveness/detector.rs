@@ -1,6 +1,7 @@
 //! One node's failure detector: which peers to probe, and which are unreachable. Pure.
 //!
-//! The detector counts unanswered probes and reads no clock, so a paused process suspects no peer.
+//! The detector counts unanswered probes and reads no clock, so a process that was paused does not
+//! take the pause for silence of its peers.
 //!
 //! - A *round* is one call of `Detector::round`, which returns the messages to send.
 //! - The *neighbours* are the few peers that this node probes all the time.
@@ -10,7 +11,7 @@
 //! ```text
 //! 1 probe is unanswered     the peer is suspect, and is probed by TCP too
 //! 4 probes are unanswered   the neighbours get a hint
-//! 6 probes are unanswered   the peer is unreachable, until it answers or is contradicted
+//! 6 probes are unanswered   the peer is unreachable, until it answers or its pods show it alive
 //! ```
 
 use std::collections::BTreeMap;
@@ -25,19 +26,20 @@ const NEIGHBOURS: usize = 8;
 const INTERVAL: u64 = 2;
 /// A peer is unreachable after this many consecutive unanswered probes.
 const UNREACHABLE_AFTER: u32 = 6;
-/// A hint is sent after these numbers of unanswered probes. The two repetitions, about 5 and 15 s
-/// later, are for nodes that missed the first.
+/// A hint is sent after each of these numbers of unanswered probes. The second and the third, about
+/// 5 and 15 s later, are for nodes that missed the first.
 const HINT_AFTER: [u32; 3] = [4, 15, 35];
 /// A hint counts as this many unanswered probes.
 const HINT_WEIGHT: u32 = 2;
-/// Further hints about the same peer are ignored for this many rounds, which stops the flooding.
+/// Further hints about the same peer are ignored for this many rounds, so that a hint does not
+/// circulate forever.
 const HINT_PAUSE: u64 = 8;
-/// The burst of unconfirmed hints that a node forwards, as when a rack fails. Each round restores
-/// one.
+/// The most hints that a node forwards at once before its own probes have confirmed them, as when a
+/// rack fails. This budget grows back by one each round.
 const HINT_BURST: usize = 64;
-/// The hints per round that are accepted from one peer after a burst. An honest peer forwards fewer
-/// unconfirmed hints than this.
-const HINTS_OF_SENDER: u64 = 2;
+/// The rate limit for one peer's hints, per round, once it has sent `HINT_BURST` of them. An honest
+/// peer stays below it.
+const HINTS_PER_SENDER: u64 = 2;
 /// The maximum number of probes in one round, by the state of the peers.
 const BUDGETS: [(State, usize); 4] = [
     (State::Reachable, NEIGHBOURS),
@@ -61,8 +63,8 @@ pub enum Message {
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum State {
-    /// The peer has never answered, or not since its verdict was contradicted. A firewall may be
-    /// the cause, so it does not count as unreachable.
+    /// The peer has not answered yet, or not since [`Detector::contradicted`]. A firewall may block
+    /// the probes, so the peer does not count as unreachable.
     #[default]
     Unknown,
     Reachable,
@@ -74,9 +76,12 @@ enum State {
 struct Peer {
     state: State,
     unanswered: u32,
+    /// The first round in which a hint about this peer is accepted or sent again.
     next_hint: u64,
-    /// The rate limit's counter: the hints accepted from this peer, plus its unused allowance.
-    hints_sent: u64,
+    /// The rate limit's counter of hints from this peer. It may exceed `round * HINTS_PER_SENDER`
+    /// by at most `HINT_BURST`. Each hint first raises it to that product, so unused allowance does
+    /// not add up.
+    hint_counter: u64,
 }
 
 pub struct Detector {
@@ -86,6 +91,7 @@ pub struct Detector {
     /// The round of each peer's next probe. Reachable peers that are not neighbours have no entry.
     due: BTreeMap<IpAddr, u64>,
     round: u64,
+    /// The number of unconfirmed hints that this node may still forward.
     hint_budget: usize,
 }
 
@@ -135,7 +141,8 @@ impl Detector {
         probed.filter(|address| self.peers[address].state == State::Unreachable)
     }
 
-    /// Returns the peers that miss their probes, and yet do not count as unreachable.
+    /// Returns the peers whose probes seem to be blocked: they do not answer, but they do not count
+    /// as unreachable either, because their state is unknown.
     pub fn blocked(&self) -> impl Iterator<Item = IpAddr> {
         self.due.keys().copied().filter(|address| {
             let peer = &self.peers[address];
@@ -143,8 +150,9 @@ impl Detector {
         })
     }
 
-    /// Ends the verdict on a peer that is known to be alive. Its probes must be blocked, so it
-    /// cannot become unreachable again before it has answered one.
+    /// Stops treating a peer as unreachable, because other traffic shows that it is alive. A
+    /// firewall evidently drops its probes, so it cannot become unreachable again before it has
+    /// answered one.
     pub fn contradicted(&mut self, address: IpAddr) {
         let peer = self.peers.get_mut(&address);
         if let Some(peer) = peer.filter(|peer| peer.state == State::Unreachable) {
@@ -153,6 +161,7 @@ impl Detector {
         }
     }
 
+    /// Records an answer to a probe.
     pub fn answered(&mut self, from: IpAddr) {
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.state = State::Reachable;
@@ -172,11 +181,11 @@ impl Detector {
         let Some(sender) = self.peers.get_mut(&from) else {
             return Vec::new();
         };
-        let earned = self.round * HINTS_OF_SENDER;
-        if sender.hints_sent >= earned + HINT_BURST as u64 {
+        let allowance = self.round * HINTS_PER_SENDER;
+        if sender.hint_counter >= allowance + HINT_BURST as u64 {
             return Vec::new();
         }
-        sender.hints_sent = sender.hints_sent.max(earned) + 1;
+        sender.hint_counter = sender.hint_counter.max(allowance) + 1;
         let Some(peer) = self
             .peers
             .get_mut(&suspect)
@@ -192,7 +201,7 @@ impl Detector {
             return Vec::new();
         }
         self.hint_budget -= 1;
-        self.spread(suspect)
+        self.hints_about(suspect)
     }
 
     /// Runs one round, and returns the messages to send. The caller must first pass every answer
@@ -203,7 +212,9 @@ impl Detector {
         let mut messages = Vec::new();
         let mut budgets = BUDGETS;
         let mut queue = Vec::from_iter(self.due.iter().map(|(address, due)| (*due, *address)));
-        // The peers after this node come first, so that nodes which start together do not all probe the same ones.
+        // The neighbours come first, and then the longest overdue peers. Among equals, the
+        // addresses above this node's come first, so that nodes which start together do not all
+        // probe the same ones.
         queue.sort_by_key(|(due, to)| (!self.neighbours.contains(to), *due, *to < self.own));
         for (due, to) in queue {
             let Some(peer) = self.peers.get_mut(&to).filter(|_| due <= self.round) else {
@@ -230,7 +241,7 @@ impl Detector {
             self.due.insert(to, self.round + pause);
             messages.push(Message::Probe { to, with_tcp });
             if needs_hint {
-                messages.extend(self.spread(to));
+                messages.extend(self.hints_about(to));
             }
         }
         messages
@@ -238,7 +249,7 @@ impl Detector {
 
     /// Returns hints about `suspect` for the neighbours. Returns none if it has just done so, or if
     /// the cluster is so small that all nodes probe each other.
-    fn spread(&mut self, suspect: IpAddr) -> Vec<Message> {
+    fn hints_about(&mut self, suspect: IpAddr) -> Vec<Message> {
         let is_needed = self.peers.len() > NEIGHBOURS;
         let peer = self.peers.get_mut(&suspect);
         let Some(peer) = peer.filter(|peer| is_needed && peer.next_hint <= self.round) else {
@@ -261,6 +272,7 @@ fn neighbours(own: IpAddr, peers: &[IpAddr]) -> Vec<IpAddr> {
     let neighbour = |index: usize| {
         let distance =
             ((peers.len() / 2) as f64).powf((index + 1) as f64 / NEIGHBOURS as f64) as usize;
+        // Even indexes count upwards from this node, and odd ones downwards.
         let skipped = (index / 2).max(distance - 1);
         let offset = if index.is_multiple_of(2) {
             skipped

@@ -1,4 +1,6 @@
-//! Carries probes and hints as ICMP echo requests, which need no open port and no process on the peer.
+//! Sends the failure detector's messages to other nodes as ICMP echo requests, which need no open
+//! port and no process on the peer. A *probe* checks that the peer is alive. A *hint* tells the
+//! peer that a third node, the *suspect*, has stopped answering.
 //!
 //! The ICMP identifier and sequence number together form a four-byte tag. A probe has a random tag.
 //! A hint has the tag [`HINT`], and the suspect's address as its payload.
@@ -16,7 +18,8 @@ const HINT: [u8; 4] = *b"cvh1";
 /// The most packets that one call reads. It exceeds the number of probes in a round.
 const BATCH: usize = 200;
 
-/// The ICMP sockets. Answers have their own, so that a flood of hints cannot displace them.
+/// The ICMP sockets. Answers to probes have their own socket, so that a flood of hints cannot
+/// displace them.
 pub struct Icmp {
     tag: [u8; 4],
     request_type: u8,
@@ -49,7 +52,7 @@ impl Icmp {
         })
     }
 
-    /// A message that cannot be sent counts as lost, as a pod's packet would be.
+    /// Sends the messages. One that cannot be sent counts as lost, as a pod's packet would be.
     pub fn send(&self, messages: Vec<Message>) {
         for message in messages {
             let mut packet = vec![self.request_type, 0, 0, 0];

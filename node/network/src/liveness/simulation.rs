@@ -1,4 +1,8 @@
 //! Tests many failure detectors together in simulated time, with delayed and lost packets.
+//!
+//! Each node's detector *probes* a few neighbours by ICMP, and also by TCP once a probe is lost.
+//! When a peer stops answering, the detector sends its neighbours a *hint*, so that they probe that
+//! peer too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -9,8 +13,11 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::{Detector, Message, ROUND};
 
 enum Event {
+    /// The detector's timer fires.
     Round,
+    /// The node with this index has answered a probe.
     Answer(usize),
+    /// A hint arrives, with its sender's index and the address of the suspected peer.
     Hint(usize, IpAddr),
 }
 
@@ -123,7 +130,7 @@ impl Cluster {
         }
     }
 
-    fn assert_all_know_the_dead(&self) {
+    fn assert_exactly_the_dead_are_unreachable(&self) {
         for (node, detector) in self.nodes.iter().enumerate() {
             if !self.dead.contains(&node) && !self.frozen.contains(&node) {
                 let found = BTreeSet::from_iter(detector.unreachable().map(index));
@@ -135,15 +142,16 @@ impl Cluster {
 
 #[test]
 fn all_nodes_notice_a_death_at_a_cost_that_does_not_grow_with_the_cluster() {
+    // Columns: the number of nodes, and the milliseconds within which all must notice the death.
     for (size, limit) in [(2, 2000), (9, 2000), (10, 2750), (100, 2750), (1000, 2750)] {
         let mut cluster = Cluster::settled(size);
         assert!(cluster.run(1000) <= 16, "{size}");
         cluster.dead.insert(size / 2);
         assert!(cluster.run(limit) <= 64, "{size}");
-        cluster.assert_all_know_the_dead();
+        cluster.assert_exactly_the_dead_are_unreachable();
         cluster.dead.clear();
         cluster.run(600);
-        cluster.assert_all_know_the_dead();
+        cluster.assert_exactly_the_dead_are_unreachable();
     }
 }
 
@@ -154,7 +162,7 @@ fn a_dead_rack_is_noticed_despite_loss_and_frozen_daemons() {
     cluster.dead.extend(20..60);
     cluster.frozen.extend((0..200).step_by(10));
     cluster.run(3000);
-    cluster.assert_all_know_the_dead();
+    cluster.assert_exactly_the_dead_are_unreachable();
 }
 
 #[test]
@@ -165,7 +173,7 @@ fn a_node_that_missed_the_hint_gets_another() {
     cluster.run(3000);
     cluster.frozen.clear();
     cluster.run(5000);
-    cluster.assert_all_know_the_dead();
+    cluster.assert_exactly_the_dead_are_unreachable();
 }
 
 #[test]
@@ -180,7 +188,7 @@ fn loss_and_pauses_make_no_node_unreachable() {
 }
 
 #[test]
-fn blocked_pings_make_no_node_unreachable_and_hide_no_neighbour_s_death() {
+fn with_pings_blocked_only_dead_nodes_become_unreachable() {
     for size in [2, 9] {
         let mut cluster = Cluster::settled(size);
         cluster.blocks_icmp = true;
@@ -188,20 +196,20 @@ fn blocked_pings_make_no_node_unreachable_and_hide_no_neighbour_s_death() {
         assert_eq!(cluster.ever_unreachable, [].into());
         cluster.dead.insert(1);
         cluster.run(2250);
-        cluster.assert_all_know_the_dead();
+        cluster.assert_exactly_the_dead_are_unreachable();
         cluster.dead.clear();
         cluster.run(600);
-        cluster.assert_all_know_the_dead();
+        cluster.assert_exactly_the_dead_are_unreachable();
     }
 }
 
 #[test]
-fn a_restored_verdict_ends_although_pings_are_blocked() {
+fn a_peer_restored_as_unreachable_recovers_although_pings_are_blocked() {
     let mut cluster = Cluster::new(2);
     cluster.blocks_icmp = true;
     cluster.nodes[0].restore_unreachable(address(1));
     cluster.run(600);
-    cluster.assert_all_know_the_dead();
+    cluster.assert_exactly_the_dead_are_unreachable();
 }
 
 #[test]
@@ -211,25 +219,28 @@ fn a_death_is_noticed_although_pings_were_blocked_from_the_start() {
     cluster.run(2000);
     cluster.dead.insert(1);
     cluster.run(2250);
-    cluster.assert_all_know_the_dead();
+    cluster.assert_exactly_the_dead_are_unreachable();
 }
 
 #[test]
-fn a_contradicted_verdict_returns_only_after_an_answer() {
+fn a_peer_known_to_be_alive_cannot_become_unreachable_until_it_has_answered() {
     let mut detector = Detector::new(address(0));
     detector.set_peers((0..2).map(address));
-    // The numbers of unreachable and of blocked peers after some unanswered rounds.
-    let later = |detector: &mut Detector| {
+    // Runs some rounds without answers, and returns the numbers of unreachable peers and of peers
+    // whose probes seem to be blocked by a firewall.
+    let counts_after_silence = |detector: &mut Detector| {
         (0..40).for_each(|_| drop(detector.round()));
         (detector.unreachable().count(), detector.blocked().count())
     };
-    assert_eq!(later(&mut detector), (0, 1));
+    assert_eq!(counts_after_silence(&mut detector), (0, 1));
     for _ in 0..2 {
+        // `contradicted` reports that other traffic shows the peer alive. It affects only an
+        // unreachable peer, so the first call does nothing.
         detector.answered(address(1));
         detector.contradicted(address(1));
-        assert_eq!(later(&mut detector), (1, 0));
+        assert_eq!(counts_after_silence(&mut detector), (1, 0));
         detector.contradicted(address(1));
-        assert_eq!(later(&mut detector), (0, 1));
+        assert_eq!(counts_after_silence(&mut detector), (0, 1));
     }
 }
 
@@ -243,7 +254,7 @@ fn a_peer_is_unreachable_only_if_it_has_answered_before() {
     cluster.run(33_000);
     cluster.dead.insert(3);
     cluster.run(2750);
-    cluster.assert_all_know_the_dead();
+    cluster.assert_exactly_the_dead_are_unreachable();
 }
 
 #[test]
@@ -261,14 +272,16 @@ fn false_hints_cause_bounded_probing_and_hide_no_death() {
                 Event::Hint(0, address((pair + second * 8) % 100)),
             );
         }
+        // Node 0 floods all nodes with false hints. The other nodes send a burst of messages in the
+        // first second, and few after it.
         assert!(cluster.run(1000) <= if second == 0 { 750 } else { 120 });
     }
-    cluster.assert_all_know_the_dead();
+    cluster.assert_exactly_the_dead_are_unreachable();
     assert_eq!(cluster.ever_unreachable, [99].into());
 }
 
 #[test]
-fn a_verdict_lasts_until_the_peer_answers_or_leaves() {
+fn a_peer_stays_unreachable_until_it_answers_or_is_removed() {
     let mut detector = Detector::new(address(0));
     detector.set_peers((0..4).map(address));
     (1..4).for_each(|peer| detector.restore_unreachable(address(peer)));

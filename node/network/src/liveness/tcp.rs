@@ -13,7 +13,8 @@ use socket2::{Domain, Socket, Type};
 
 use super::detector::Message;
 
-/// The number of rounds for which a probe waits for its answer.
+/// The number of rounds for which a probe waits for its answer. A *round* is one call of
+/// `Tcp::send`.
 const ROUNDS: usize = 6;
 
 pub struct Tcp {

@@ -1,6 +1,15 @@
 //! The rules on the pods' bridge that keep a pod from bypassing the IP filter: by spoofing its
 //! source IP, sending frames straight to a neighbour, using IPv6 link-local addresses, or taking
 //! over a neighbour's MAC address. Pure.
+//!
+//! The NetworkPolicies themselves are enforced by the IP filter, which sees only packets that the
+//! host routes. A pod is *isolated* if a policy selects it. The rules here use these sets:
+//!
+//! - `ports` has the veth of each pod, and `isolated-ports` that of each isolated pod.
+//! - `pods` has the IP of each pod, and `isolated` that of each isolated pod.
+//! - `owners` pairs each veth with its pod's IP.
+//!
+//! Sets and chains for IPv6 have the suffix `6`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,7 +27,7 @@ const FROM_POD: &[&str] = &[
     "ether type ip6 goto from-pod6",
     "ether type != ip drop",
     "iifname . ip saddr != @owners drop",
-    // Addressed to the gateway, so the host routes and filters it.
+    // This frame is addressed to the gateway, so the host routes and filters it.
     "meta pkttype host accept",
     "iifname @isolated-ports drop",
     "ip daddr @isolated drop",

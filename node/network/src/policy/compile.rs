@@ -4,6 +4,9 @@
 //! selects the pod, and then drops. The filter runs after the Services' DNAT and before
 //! masquerading. Packets that the node itself sends, such as probes, are not filtered.
 //!
+//! Each namespace has a *budget*: a limit on the estimated cost of compiling and loading its rules,
+//! so that it cannot slow the node down for the others. For example, a policy `shop/db` becomes:
+//!
 //! ```text
 //! @ingress-pods            10.42.0.2 : goto pod/10.42.0.2/ingress
 //! pod/10.42.0.2/ingress    jump ingress/shop/db/HASH; ip saddr 10.42.0.2 accept; drop
@@ -27,7 +30,8 @@ use crate::syntax::Syntax as _;
 /// One namespace's part of the table of one IP family.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Compiled {
-    /// The chains. Sets are shared between namespaces, so `sets` has only their names.
+    /// The namespace's chains. Sets are shared between namespaces, so they are stored elsewhere,
+    /// and `sets` only names those that the chains use.
     pub table: Table,
     pub sets: BTreeSet<String>,
     /// The budget that the chains use. It excludes the sets, whose cost changes with the cluster's
@@ -36,7 +40,8 @@ pub(super) struct Compiled {
     /// The local pods that the chains were compiled for, by UID. A pod that no policy selects has
     /// no chain.
     pub pods: BTreeMap<String, IpAddr>,
-    /// Policies beyond the budget, by key. They isolate their pods and allow nothing.
+    /// The policies that did not fit into the budget, as `namespace/name`. They isolate their pods
+    /// and allow nothing.
     pub over_budget: BTreeSet<String>,
 }
 
@@ -83,7 +88,8 @@ impl Direction {
             list.as_deref().unwrap_or_default()
         }
         let isolates = match list(&spec.policy_types) {
-            // A policy that was stored under a CRD lacks the API's default.
+            // Apply the API's default. A policy lacks it if it was stored as a custom resource,
+            // under a CRD for NetworkPolicy.
             [] => matches!(self, Self::Ingress) || !list(&spec.egress).is_empty(),
             types => types
                 .iter()
@@ -116,19 +122,19 @@ pub(super) fn compile(
         family,
         existing,
         built: Sets::new(),
-        paid: BTreeSet::new(),
-        paid_for_sets: 0,
+        charged_sets: BTreeSet::new(),
+        set_cost: 0,
         table: Table::default(),
-        added: Vec::new(),
+        new_set_names: Vec::new(),
         budget: BUDGET,
     };
     let mut compiled = Compiled::default();
-    let mut own: Vec<(&Peer, IpAddr)> = Vec::new();
+    let mut local_pods: Vec<(&Peer, IpAddr)> = Vec::new();
     for (uid, (_, pod)) in &machine.pods {
         if let Some(pod) = pod.as_ref().filter(|pod| pod.namespace == namespace)
             && let Some(ip) = family.find(pod.ips())
         {
-            own.push((pod, ip));
+            local_pods.push((pod, ip));
             compiled.pods.insert(uid.clone(), ip);
         }
     }
@@ -139,7 +145,9 @@ pub(super) fn compile(
         super::tests::POLICIES_VISITED.set(super::tests::POLICIES_VISITED.get() + 1);
         let Some(spec) = &policy.spec else { continue };
         let selector = selector(spec.pod_selector.as_ref());
-        let selected = own.iter().filter(|(pod, _)| selector.matches(&pod.labels));
+        let selected = local_pods
+            .iter()
+            .filter(|(pod, _)| selector.matches(&pod.labels));
         let selected: Vec<IpAddr> = selected.map(|(_, ip)| *ip).collect();
         for direction in Direction::BOTH.into_iter().filter(|_| !selected.is_empty()) {
             let Some(rules) = direction.rules(spec) else {
@@ -154,8 +162,8 @@ pub(super) fn compile(
             // chains that remain in the builder.
             if built.is_ok() {
                 compiled.table.merge(std::mem::take(&mut builder.table));
-                compiled.sets.extend(builder.added.drain(..));
-                compiled.cost = BUDGET - builder.budget - builder.paid_for_sets;
+                compiled.sets.extend(builder.new_set_names.drain(..));
+                compiled.cost = BUDGET - builder.budget - builder.set_cost;
             } else {
                 compiled.over_budget.insert(key.clone());
             }
@@ -182,18 +190,21 @@ fn policy_chain(
     let accept = |matched: &String| format!("{matched}accept");
     let mut body = Vec::new();
     for (index, (peers, ports)) in rules.iter().enumerate() {
-        let mut of_peers =
+        let mut peer_matches =
             builder.peers(namespace, peers, &direction.peer_field(builder.family))?;
         if direction == Direction::Ingress {
-            of_peers.extend(builder.ingress_proxies(namespace, peers));
+            peer_matches.extend(builder.ingress_proxies(namespace, peers));
         }
-        let of_ports = builder.ports(ports)?;
-        let of_node = match direction {
+        let port_matches = builder.ports(ports)?;
+        let node_service_matches = match direction {
             Direction::Egress => builder.node_services(namespace, peers, ports),
             Direction::Ingress => Vec::new(),
         };
-        builder.spend((of_peers.len() + of_ports.len() + of_node.len()) * RULE)?;
-        let verdict = match &of_ports[..] {
+        builder
+            .spend((peer_matches.len() + port_matches.len() + node_service_matches.len()) * RULE)?;
+        let verdict = match &port_matches[..] {
+            // A single short port match is repeated for each peer. Otherwise, the ports get a chain
+            // of their own, which the rule of each peer jumps to.
             [only] if only.len() < 100 => accept(only),
             several => {
                 let name = format!("{chain}/{index}");
@@ -201,8 +212,8 @@ fn policy_chain(
                 format!("jump {name}")
             }
         };
-        body.extend(of_peers.iter().map(|peer| format!("{peer}{verdict}")));
-        body.extend(of_node.iter().map(accept));
+        body.extend(peer_matches.iter().map(|peer| format!("{peer}{verdict}")));
+        body.extend(node_service_matches.iter().map(accept));
     }
     builder.table.chain(chain, body);
     Ok(())

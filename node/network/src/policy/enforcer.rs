@@ -13,6 +13,7 @@ pub struct Enforcer<F> {
     firewall: F,
     /// `None` while the kernel has no tables, or their content is unknown.
     state: Option<State>,
+    /// Whether the kernel is known to have no policy tables.
     is_removed: bool,
 }
 
@@ -25,8 +26,9 @@ impl<F: Firewall> Enforcer<F> {
         }
     }
 
-    /// Applies one transaction and returns whether it changed anything. After an error the previous rules are still in force, and the
-    /// next call replaces them whole.
+    /// Brings the tables closer to `objects` with one transaction, and returns whether it changed
+    /// anything. After an error the previous rules are still in force, and the next call replaces
+    /// them whole.
     pub fn sync(&mut self, objects: &Objects, machine: &Machine) -> Result<bool, FirewallError> {
         let known = self.state.take();
         if objects.policies.is_empty() {
@@ -48,7 +50,9 @@ impl<F: Firewall> Enforcer<F> {
         Ok(changed)
     }
 
-    /// The namespaces whose changed policies and new pods wait for a later `sync`. Such a pod is isolated meanwhile.
+    /// Returns the namespaces whose changed policies and new pods wait for a later `sync`, because
+    /// each call compiles only one namespace with policies. All traffic of such a new pod is denied
+    /// meanwhile.
     pub fn stale(&self) -> BTreeSet<&str> {
         self.state
             .iter()
@@ -57,7 +61,8 @@ impl<F: Firewall> Enforcer<F> {
             .collect()
     }
 
-    /// The policies beyond their namespace's budget, by key.
+    /// Returns the policies, as `namespace/name`, that exceed their namespace's *budget*: the limit
+    /// on the cost of its rules on this node. They allow no traffic.
     pub fn over_budget(&self) -> BTreeSet<String> {
         self.state
             .as_ref()
@@ -78,8 +83,8 @@ impl<F: Firewall> Enforcer<F> {
         Ok(true)
     }
 
-    /// Detects tables that were deleted without a notification, and schedules namespaces over their
-    /// budget for recompilation.
+    /// Detects tables that were deleted without a notification, and schedules the namespaces over
+    /// their budget for recompilation, since they may fit by now.
     pub fn check(&mut self) {
         let Some(state) = &mut self.state else { return };
         state.retry_over_budget();

@@ -2,6 +2,9 @@
 //!
 //! It consists of each namespace's chains, the sets that namespaces share, and the *frame*: the
 //! base chains and verdict maps that send packets to the pods' chains.
+//!
+//! The methods record what they change in a `Change`, which has the old and the new version of the
+//! affected chains and sets. The nft script is later computed from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -34,24 +37,25 @@ impl Filter {
         }
     }
 
-    /// The namespaces whose sets have grown beyond their budget.
-    pub fn outgrown(&self, objects: &Objects) -> impl Iterator<Item = &String> {
-        let outgrown = self.namespaces.iter().filter(|(_, compiled)| {
+    /// Returns the namespaces that now exceed their budget, the limit on the cost of their rules,
+    /// because the sets of pods that they use have grown.
+    pub fn newly_over_budget(&self, objects: &Objects) -> impl Iterator<Item = &String> {
+        let newly_over_budget = self.namespaces.iter().filter(|(_, compiled)| {
             let sets = compiled.sets.iter().filter_map(|name| self.sets.get(name));
-            compiled.cost + sets.map(|source| source.cost(objects)).sum::<usize>() > BUDGET
+            compiled.cost + sets.map(|set| set.cost(objects)).sum::<usize>() > BUDGET
         });
-        outgrown.map(|(name, _)| name)
+        newly_over_budget.map(|(name, _)| name)
     }
 
     /// Removes the chains of deleted pods at once, without waiting for their namespace to be
     /// recompiled, because another pod may get the IP.
     pub fn forget_pods(&mut self, machine: &Machine, change: &mut Change) {
         for compiled in self.namespaces.values_mut() {
-            let is_gone = |uid: &String, ip: &mut IpAddr| {
+            let is_deleted = |uid: &String, ip: &mut IpAddr| {
                 let pod = machine.pods.get(uid).and_then(|(_, pod)| pod.as_ref());
                 pod.is_none_or(|pod| pod.ips().all(|own| own != *ip))
             };
-            for (_, ip) in compiled.pods.extract_if(.., is_gone) {
+            for (_, ip) in compiled.pods.extract_if(.., is_deleted) {
                 for direction in Direction::BOTH {
                     let chain = compiled.table.chains.remove_entry(&direction.pod_chain(ip));
                     change.old.chains.extend(chain);
@@ -60,22 +64,23 @@ impl Filter {
         }
     }
 
+    /// Recompiles one namespace, and updates the count of namespaces that use each set.
     pub fn compile(&mut self, namespace: &str, inputs: (&Objects, &Machine), change: &mut Change) {
         let (compiled, built) = compile(namespace, inputs, self.family, &self.sets);
-        for (name, source) in built
+        for (name, set) in built
             .into_iter()
             .filter(|(name, _)| compiled.sets.contains(name))
         {
             change
                 .new
-                .set(&name, &source.element_type(self.family), source.elements());
-            self.sets.insert(name, source);
+                .set(&name, &set.element_type(self.family), set.elements());
+            self.sets.insert(name, set);
         }
         let old = self.namespaces.remove(namespace).unwrap_or_default();
         for (names, step) in [(&compiled.sets, 1), (&old.sets, -1)] {
             for name in names {
-                if let Some(source) = self.sets.get_mut(name) {
-                    source.users = source.users.saturating_add_signed(step);
+                if let Some(set) = self.sets.get_mut(name) {
+                    set.users = set.users.saturating_add_signed(step);
                 }
             }
         }
@@ -86,9 +91,10 @@ impl Filter {
         }
     }
 
-    /// Completes a change: removes unused sets and rebuilds the frame. Returns the isolated IPs.
+    /// Completes a change: removes unused sets and rebuilds the frame. Returns the IPs of the local
+    /// pods that are isolated in at least one direction.
     pub fn finish(&mut self, machine: &Machine, change: &mut Change) -> BTreeSet<IpAddr> {
-        for (name, _) in self.sets.extract_if(.., |_, source| source.users == 0) {
+        for (name, _) in self.sets.extract_if(.., |_, set| set.users == 0) {
             change.new.sets.remove(&name);
             change.old.set(&name, "", std::iter::empty());
         }
@@ -103,8 +109,8 @@ impl Filter {
                 .and_then(|pod| self.namespaces.get(&pod.namespace));
             let compiled = compiled.filter(|compiled| compiled.pods.contains_key(uid));
             for direction in Direction::BOTH {
-                // A pod is isolated until its details are known and its namespace has been compiled
-                // with it.
+                // Deny all traffic of a pod until its labels are known and its namespace has been
+                // recompiled since it arrived.
                 if compiled.is_none() {
                     direction.isolate(&mut frame, ip, Vec::new());
                 }
@@ -124,7 +130,8 @@ impl Filter {
     }
 }
 
-/// Adds the base chains and the maps that lead to the pods' chains. A packet between two local pods must pass both forward chains.
+/// Adds the base chains and the maps that lead to the pods' chains. Egress and ingress have
+/// separate base chains, so that a packet between two local pods must be accepted by both.
 fn dispatch(table: &mut Table, isolated: &BTreeSet<(Direction, IpAddr)>, family: Family) {
     for direction in Direction::BOTH {
         let pods = isolated.iter().filter(|pod| pod.0 == direction);
@@ -134,7 +141,8 @@ fn dispatch(table: &mut Table, isolated: &BTreeSet<(Direction, IpAddr)>, family:
     }
     let (ip, established) = (family.ip(), "ct state established,related accept");
     let egress = format!("{ip} saddr vmap @egress-pods");
-    // An isolated pod still needs neighbour discovery to find its gateway.
+    // An isolated pod still needs neighbour discovery to find its gateway. IPv4 skips this first
+    // rule.
     let discovery = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept";
     let to_node = [discovery, established, &egress];
     table.base_chain(

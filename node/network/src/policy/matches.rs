@@ -2,6 +2,10 @@
 //!
 //! Pods are always matched through named sets, so creating or deleting a pod changes set elements
 //! but no rule.
+//!
+//! Each namespace has a *budget*: a limit on the estimated cost of compiling and loading its rules.
+//! `ELEMENT`, `RANGE` and `SET` are the costs of a set element, an address or port range, and a
+//! set.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -16,7 +20,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::members::{ELEMENT, Members, RANGE, SET, Selection};
-use super::sets::{Sets, Source};
+use super::sets::{NamedSet, Sets};
 use super::table::Table;
 use super::{Machine, Objects, keys_in};
 use crate::ranges::Ranges;
@@ -35,18 +39,20 @@ pub(super) struct Builder<'a> {
     pub existing: &'a Sets,
     pub built: Sets,
     /// The sets that were charged to the namespace's budget, and their total cost.
-    pub paid: BTreeSet<String>,
-    pub paid_for_sets: usize,
+    pub charged_sets: BTreeSet<String>,
+    pub set_cost: usize,
     /// The chains and the newly charged sets of the policy that is being compiled.
     pub table: Table,
-    pub added: Vec<String>,
+    pub new_set_names: Vec<String>,
     /// What is left of the namespace's budget.
     pub budget: usize,
 }
 
-pub(super) fn selector(written: Option<&LabelSelector>) -> Selector {
-    match written {
-        Some(_) => Selector::from_label_selector(written).unwrap_or_else(|_| Selector::nothing()),
+pub(super) fn selector(label_selector: Option<&LabelSelector>) -> Selector {
+    match label_selector {
+        Some(_) => {
+            Selector::from_label_selector(label_selector).unwrap_or_else(|_| Selector::nothing())
+        }
         None => Selector::everything(),
     }
 }
@@ -64,7 +70,7 @@ impl<'a> Builder<'a> {
         left.map(drop).ok_or(OverBudget)
     }
 
-    /// Charges for the anonymous set that more than one range needs.
+    /// Charges for the anonymous set that nftables creates if a match has more than one range.
     fn spend_on_ranges(&mut self, ranges: &Ranges) -> Result<(), OverBudget> {
         self.spend(if ranges.len() > 1 {
             SET + ranges.len() * RANGE
@@ -92,7 +98,10 @@ impl<'a> Builder<'a> {
         for selection in selections(namespace, peers) {
             values.push(format!("@{}", self.pod_set(selection)?));
         }
-        Ok(values.iter().map(|it| format!("{field} {it} ")).collect())
+        Ok(values
+            .iter()
+            .map(|value| format!("{field} {value} "))
+            .collect())
     }
 
     fn pod_set(&mut self, selection: Selection) -> Result<String, OverBudget> {
@@ -102,38 +111,40 @@ impl<'a> Builder<'a> {
 
     /// Builds the set unless it exists, charges it to the namespace once, and returns its name.
     fn add_set(&mut self, name: String, members: Members) -> Result<String, OverBudget> {
-        if self.paid.contains(&name) {
+        if self.charged_sets.contains(&name) {
             return Ok(name);
         }
-        let cost = if let Some(source) = self.existing.get(&name) {
-            source.cost(self.objects)
+        let cost = if let Some(set) = self.existing.get(&name) {
+            set.cost(self.objects)
         } else {
             // Evaluating selectors takes CPU time too, so check the budget before doing it.
-            let of_namespaces = self.objects.namespaces.len() * members.namespace_cost();
-            self.afford(of_namespaces)?;
+            let namespace_cost = self.objects.namespaces.len() * members.namespace_cost();
+            self.check_affordable(namespace_cost)?;
             let candidates = self.candidates(&members);
-            self.afford(of_namespaces + candidates.len() * members.candidate_cost())?;
-            let source = Source::new(members, &candidates, self.family);
+            self.check_affordable(namespace_cost + candidates.len() * members.candidate_cost())?;
+            let set = NamedSet::new(members, &candidates, self.family);
             self.built
                 .entry(name.clone())
-                .or_insert(source)
+                .or_insert(set)
                 .cost(self.objects)
         };
         self.spend(cost)?;
-        self.paid_for_sets += cost;
-        self.paid.insert(name.clone());
-        self.added.push(name.clone());
+        self.set_cost += cost;
+        self.charged_sets.insert(name.clone());
+        self.new_set_names.push(name.clone());
         Ok(name)
     }
 
-    /// Fails as `spend` would, and otherwise spends nothing.
-    fn afford(&mut self, cost: usize) -> Result<(), OverBudget> {
+    /// Fails if `cost` exceeds the remaining budget, and then exhausts it as `spend` does.
+    /// Otherwise, the budget stays unchanged.
+    fn check_affordable(&mut self, cost: usize) -> Result<(), OverBudget> {
         self.spend(cost)?;
         self.budget += cost;
         Ok(())
     }
 
-    /// Returns the pods of the namespaces that the set covers, without visiting any others.
+    /// Returns the pods that could be members of the set: those of the namespaces that it covers.
+    /// For a pod selector, the pods of other namespaces are not visited at all.
     fn candidates(&self, members: &Members) -> Vec<&'a Peer> {
         let Self {
             objects, machine, ..
@@ -147,6 +158,7 @@ impl<'a> Builder<'a> {
         let mut pods: Vec<&Peer> = match members {
             Members::Port { .. } => objects.pods.values().map(AsRef::as_ref).collect(),
             Members::Selected(selection) => match &selection.namespaces {
+                // Without a namespace selector, `Err` has the policy's own namespace.
                 Err(own) => pods_in(own).collect(),
                 Ok(selector) => {
                     let covered = objects
@@ -201,8 +213,10 @@ impl<'a> Builder<'a> {
         self.add_set(name, members)
     }
 
-    /// Returns the match for the other nodes' Ingress proxies, if a peer selects the pod identity
-    /// that represents them. They are recognized by their TTL.
+    /// Returns the match for the other nodes' Ingress proxies, if one of `peers` selects them. The
+    /// proxy is not a pod, but policies can select it as if it were one, by a fixed namespace and
+    /// label. Its packets are recognized by a node's source address and the maximum TTL, which no
+    /// forwarded packet has.
     pub fn ingress_proxies(&self, namespace: &str, peers: &[NetworkPolicyPeer]) -> Option<String> {
         let (key, value) = ingress_identity::LABEL;
         let labels = BTreeMap::from([(key.to_owned(), value.to_owned())]);
@@ -272,7 +286,7 @@ fn selections<'a>(
         .filter(|peer| peer.pod_selector.is_some() || peer.namespace_selector.is_some());
     by_label.map(move |peer| Selection {
         namespaces: (peer.namespace_selector.as_ref())
-            .map(|written| selector(Some(written)))
+            .map(|label_selector| selector(Some(label_selector)))
             .ok_or_else(|| namespace.to_owned()),
         pods: selector(peer.pod_selector.as_ref()),
     })

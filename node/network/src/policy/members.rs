@@ -1,7 +1,8 @@
 //! Defines which pods a named nftables set contains, and what each part of the rules costs. Pure.
 //!
-//! Each namespace has a *budget*, so that its policies cannot make the node slow for all others. A
-//! set's *candidates* are the pods that must be examined to build it.
+//! Each namespace has a *budget*, a limit on the total cost of its rules, so that its policies
+//! cannot make the node slow for all others. A set's *candidates* are the pods that must be
+//! examined to build it.
 
 use caravel_api::selector::Selector;
 use caravel_net::Family;
@@ -12,15 +13,18 @@ use super::Objects;
 /// The budget of one namespace, per node and IP family. The unit is the time of one label
 /// comparison. `docs/project/pools.md` has the measurements.
 pub(super) const BUDGET: usize = 10_000_000;
+/// The cost of a set element.
 pub(super) const ELEMENT: usize = 50;
+/// The cost of a rule.
 pub(super) const RULE: usize = 1000;
 /// The cost of a set. The kernel searches a list of all sets for each one that is added.
 pub(super) const SET: usize = 5000;
-/// The cost of a range in an anonymous set. nft reads these back before every later transaction.
+/// The cost of a range in an anonymous set. It is high because nft reads all ranges back from the
+/// kernel before every later transaction.
 pub(super) const RANGE: usize = 250;
 
-/// The pods that a peer selects. `namespaces` is the namespace selector, or without one `Err` with
-/// the name of the policy's own namespace.
+/// The pods that one peer of a NetworkPolicy rule selects. `namespaces` is the namespace selector,
+/// or without one `Err` with the name of the policy's own namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Selection {
     pub namespaces: Result<Selector, String>,
@@ -75,6 +79,7 @@ impl Members {
         }
     }
 
+    /// Returns the set element for a candidate, or `None` if it is not a member.
     pub fn element(&self, candidate: &Peer, family: Family) -> Option<String> {
         let ip = family.find(candidate.ips())?;
         match self {

@@ -1,5 +1,6 @@
-//! The named sets of one IP family, which namespaces share. A pod change updates their elements
-//! without recompiling any policy. Pure.
+//! The nftables sets of pod IPs that NetworkPolicy rules match, for one IP family. Namespaces with
+//! the same selector share a set. A pod change updates the sets' elements without recompiling any
+//! policy. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,12 +12,13 @@ use super::table::Change;
 use super::{Machine, Objects, differences, keys_in};
 use crate::syntax::Syntax as _;
 
-pub(super) type Sets = BTreeMap<String, Source>;
+pub(super) type Sets = BTreeMap<String, NamedSet>;
 
 /// A named set: its definition, and its current elements.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Source {
+pub(super) struct NamedSet {
     members: Members,
+    /// The number of pods in the namespaces that the set covers, each of which must be examined.
     candidates: usize,
     /// Each element with the number of pods that yield it, which exceeds one while an IP is reused.
     elements: BTreeMap<String, usize>,
@@ -24,7 +26,7 @@ pub(super) struct Source {
     pub users: usize,
 }
 
-impl Source {
+impl NamedSet {
     pub fn new(members: Members, candidates: &[&Peer], family: Family) -> Self {
         let mut elements = BTreeMap::new();
         for element in candidates
@@ -41,7 +43,9 @@ impl Source {
         }
     }
 
-    /// Each namespace that uses the set pays for all of it, so that its budget does not depend on the others.
+    /// Returns the set's cost against a namespace's budget, the limit on the cost of its rules.
+    /// Each namespace that uses the set is charged in full, so that whether it fits does not depend
+    /// on other namespaces.
     pub fn cost(&self, objects: &Objects) -> usize {
         objects.namespaces.len() * self.members.namespace_cost()
             + self.candidates * self.members.candidate_cost()
@@ -61,20 +65,21 @@ impl Source {
     }
 }
 
-/// A pod that leaves the sets (-1) or enters them (1), with the version of the objects whose
-/// namespace labels apply to it.
-pub(super) type Move<'a> = (&'a Peer, &'a Objects, isize);
+/// A pod to remove from the sets (-1) or to add to them (1). The `Objects` are the old or the new
+/// version respectively, and have the namespace labels to match the pod against.
+pub(super) type PodDelta<'a> = (&'a Peer, &'a Objects, isize);
 
-/// Returns the moves between two versions: a changed pod leaves as it was, and enters as it is. All
-/// pods of a relabelled namespace count as changed. The work is proportional to the changes.
-pub(super) fn moves<'a>(
+/// Returns the deltas between two versions of the cluster. A changed pod yields two: its old
+/// version is removed, and its new one is added. All pods of a relabelled namespace count as
+/// changed. The work is proportional to the changes.
+pub(super) fn pod_deltas<'a>(
     old: (&'a Objects, &'a Machine),
     new: (&'a Objects, &'a Machine),
-) -> Vec<Move<'a>> {
+) -> Vec<PodDelta<'a>> {
     let relabelled = differences(&old.0.namespaces, &new.0.namespaces);
     let relabelled = BTreeSet::from_iter(relabelled.map(|(name, _, _)| name));
     let changed = Vec::from_iter(differences(&old.0.pods, &new.0.pods));
-    let mut moves = Vec::new();
+    let mut pod_deltas = Vec::new();
     for ((objects, machine), other, sign) in [(old, new.1, -1), (new, old.1, 1)] {
         let is_relabelled = |pod: &&Peer| relabelled.contains(&pod.namespace);
         let versions = changed
@@ -86,31 +91,37 @@ pub(super) fn moves<'a>(
         let remote = (versions.map(|pod| &**pod).filter(|pod| !is_relabelled(pod)))
             .chain(of_relabelled.map(|(_, pod)| &**pod))
             .filter(|pod| machine.is_remote(pod));
-        let local = (machine.pods_unlike(other).filter(|pod| !is_relabelled(pod)))
-            .chain(machine.local_pods().filter(is_relabelled));
-        moves.extend(remote.chain(local).map(|pod| (pod, objects, sign)));
+        let local = (machine
+            .pods_differing_from(other)
+            .filter(|pod| !is_relabelled(pod)))
+        .chain(machine.local_pods().filter(is_relabelled));
+        pod_deltas.extend(remote.chain(local).map(|pod| (pod, objects, sign)));
     }
-    moves
+    pod_deltas
 }
 
-/// Applies the moves to every set, and records the removed and added elements in `change`.
-pub(super) fn update(sets: &mut Sets, moves: &[Move<'_>], family: Family, change: &mut Change) {
-    for (name, source) in sets {
+/// Applies the deltas to every set, and records the removed and added elements in `change`.
+pub(super) fn update(
+    sets: &mut Sets,
+    pod_deltas: &[PodDelta<'_>],
+    family: Family,
+    change: &mut Change,
+) {
+    for (name, set) in sets {
         let mut deltas = BTreeMap::<String, isize>::new();
-        for (pod, objects, sign) in moves {
-            if source.members.covers(objects, &pod.namespace) {
-                source.candidates = source.candidates.saturating_add_signed(*sign);
-                if let Some(element) = source.members.element(pod, family) {
+        for (pod, objects, sign) in pod_deltas {
+            if set.members.covers(objects, &pod.namespace) {
+                set.candidates = set.candidates.saturating_add_signed(*sign);
+                if let Some(element) = set.members.element(pod, family) {
                     *deltas.entry(element).or_default() += sign;
                 }
             }
         }
         let (mut deleted, mut added) = (Vec::new(), Vec::new());
         for (element, delta) in deltas {
-            let before = source.elements.remove(&element).unwrap_or(0);
+            let before = set.elements.remove(&element).unwrap_or(0);
             let after = before.saturating_add_signed(delta);
-            source
-                .elements
+            set.elements
                 .extend((after > 0).then(|| (element.clone(), after)));
             if before > 0 && after == 0 {
                 deleted.push(element);
@@ -119,9 +130,9 @@ pub(super) fn update(sets: &mut Sets, moves: &[Move<'_>], family: Family, change
             }
         }
         if !deleted.is_empty() || !added.is_empty() {
-            let of = source.element_type(family);
-            change.old.set(name, &of, deleted.into_iter());
-            change.new.set(name, &of, added.into_iter());
+            let element_type = set.element_type(family);
+            change.old.set(name, &element_type, deleted.into_iter());
+            change.new.set(name, &element_type, added.into_iter());
         }
     }
 }

@@ -1,9 +1,13 @@
 //! Tracks the NetworkPolicy tables that the kernel has, and computes the next transaction. Pure.
 //!
-//! Changed set elements and deleted pods go into every transaction. A namespace whose policies or
-//! local pods have changed is *stale* until its *turn*: the transaction that recompiles it. A
-//! transaction compiles the policies of at most one namespace. Every other turn prefers a namespace
-//! with a new pod, because that pod is isolated until then.
+//! Changed set elements and deleted pods go into every transaction. Recompiling a namespace can be
+//! slow, so namespaces take turns:
+//!
+//! - A namespace is *stale* if its policies or local pods have changed since it was compiled.
+//! - Its *turn* is the transaction that recompiles it. A transaction compiles at most one namespace
+//!   that has policies, and all stale ones that have none.
+//! - A new pod gets no traffic until its namespace's turn. Such a namespace may therefore jump the
+//!   queue, but not in two consecutive turns, so that the others are not starved.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -19,11 +23,12 @@ pub(super) struct State {
     pub bridge: Table,
     /// The stale namespaces, longest waiting first.
     pub stale: VecDeque<String>,
-    /// The last transaction compiled no policies, to be quick for a new pod in a namespace without
-    /// any.
-    has_paused: bool,
-    /// The last turn went to a namespace with a new pod, ahead of others that had waited longer.
-    has_preferred: bool,
+    /// Whether the last transaction left out the namespaces with policies, so that a new pod in a
+    /// namespace without any did not wait for them. This never happens twice in a row.
+    skipped_last_turn: bool,
+    /// Whether the last turn went to a namespace with a new pod, ahead of others that had waited
+    /// longer.
+    jumped_queue: bool,
 }
 
 impl State {
@@ -35,8 +40,8 @@ impl State {
             filters: machine.ranges.families().map(Filter::new).collect(),
             bridge: Table::default(),
             stale: VecDeque::new(),
-            has_paused: false,
-            has_preferred: false,
+            skipped_last_turn: false,
+            jumped_queue: false,
         };
         let all = BTreeSet::from_iter(machine.local_pods().map(|pod| pod.namespace.clone()));
         let changes = state.compile(&Vec::from_iter(all), state.no_changes());
@@ -53,25 +58,26 @@ impl State {
     pub fn advance(&mut self, objects: &Objects, machine: &Machine) -> String {
         let old_objects = std::mem::replace(&mut self.objects, objects.clone());
         let old_machine = std::mem::replace(&mut self.machine, machine.clone());
-        let moves = sets::moves((&old_objects, &old_machine), (objects, machine));
+        let pod_deltas = sets::pod_deltas((&old_objects, &old_machine), (objects, machine));
         let mut changes = self.no_changes();
         let mut stale = BTreeSet::new();
         for (filter, change) in self.filters.iter_mut().zip(&mut changes) {
-            sets::update(&mut filter.sets, &moves, filter.family, change);
+            sets::update(&mut filter.sets, &pod_deltas, filter.family, change);
             filter.forget_pods(machine, change);
-            stale.extend(filter.outgrown(objects).cloned());
+            stale.extend(filter.newly_over_budget(objects).cloned());
         }
         let local = BTreeSet::from_iter(machine.local_pods().map(|pod| pod.namespace.as_str()));
-        // The rules for the node's DNS server, its API load balancer and the Ingress proxies depend on these.
-        let concerns_all = old_objects.namespaces.get("kube-system")
+        // The rules for the node's DNS server, its API load balancer and the Ingress proxies depend
+        // on the labels of `kube-system` and on these addresses.
+        let affects_all = old_objects.namespaces.get("kube-system")
             != objects.namespaces.get("kube-system")
             || (old_machine.dns, old_machine.api, &old_machine.api_aliases)
                 != (machine.dns, machine.api, &machine.api_aliases);
         let policies = differences(&old_objects.policies, &objects.policies);
         let edited = policies.filter_map(|(key, _, _)| key.split('/').next());
         let pods = machine
-            .pods_unlike(&old_machine)
-            .chain(old_machine.pods_unlike(machine));
+            .pods_differing_from(&old_machine)
+            .chain(old_machine.pods_differing_from(machine));
         stale.extend(
             edited
                 .filter(|name| local.contains(name))
@@ -81,7 +87,7 @@ impl State {
         stale.extend(
             local
                 .iter()
-                .filter(|_| concerns_all)
+                .filter(|_| affects_all)
                 .map(|name| (*name).to_owned()),
         );
         self.mark_stale(stale);
@@ -93,7 +99,8 @@ impl State {
             .collect()
     }
 
-    /// The policies beyond their namespace's budget, by key.
+    /// Returns the policies, as `namespace/name`, that exceed their namespace's *budget*: the limit
+    /// on the cost of its rules.
     pub fn over_budget(&self) -> BTreeSet<String> {
         let namespaces = self
             .filters
@@ -104,8 +111,9 @@ impl State {
             .collect()
     }
 
-    /// Marks the namespaces over their budget as stale. Such a namespace has only some of its sets,
-    /// so it is unknown which change in the cluster would bring it back within the budget.
+    /// Marks the namespaces over their budget as stale. Their compilation stopped early, so some of
+    /// their sets were never built. Nothing therefore notices when those sets would shrink enough
+    /// to fit, and only a retry finds out.
     pub fn retry_over_budget(&mut self) {
         let keys = self.over_budget();
         self.mark_stale(
@@ -138,13 +146,13 @@ impl State {
         let has_policy =
             |name: &String| self.objects.policies.range(keys_in(name)).next().is_some();
         let (mut waiting, mut turn): (Vec<_>, Vec<_>) = self.stale.drain(..).partition(has_policy);
-        self.has_paused = !self.has_paused
+        self.skipped_last_turn = !self.skipped_last_turn
             && !waiting.is_empty()
             && turn.iter().any(|name| starting.contains(name));
-        if !self.has_paused && !waiting.is_empty() {
+        if !self.skipped_last_turn && !waiting.is_empty() {
             let preferred = waiting.iter().position(|name| starting.contains(name));
-            let index = preferred.filter(|_| !self.has_preferred).unwrap_or(0);
-            self.has_preferred = index > 0;
+            let index = preferred.filter(|_| !self.jumped_queue).unwrap_or(0);
+            self.jumped_queue = index > 0;
             turn.push(waiting.remove(index));
         }
         self.stale = waiting.into();
@@ -162,7 +170,8 @@ impl State {
             .collect()
     }
 
-    /// Completes the change of each filter, and adds that of the bridge.
+    /// Recompiles `namespaces` in the table of each IP family, and records that in `changes`. Then
+    /// appends the change of the bridge's table.
     fn compile(&mut self, namespaces: &[String], mut changes: Vec<Change>) -> Vec<Change> {
         let mut isolated = BTreeSet::new();
         for (filter, change) in self.filters.iter_mut().zip(&mut changes) {

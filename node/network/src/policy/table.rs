@@ -11,10 +11,11 @@ pub(super) struct Table {
     pub chains: BTreeMap<String, Chain>,
 }
 
-/// A set, or a map if its type has a `:`. A name always has the same type.
+/// A set, or a map if its type contains a `:`. A set of a given name never changes its type, so
+/// `script` does not compare types.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Set {
-    pub of: String,
+    pub element_type: String,
     pub elements: BTreeSet<String>,
 }
 
@@ -45,9 +46,15 @@ impl Table {
         }
     }
 
-    pub fn set(&mut self, name: &str, of: &str, elements: impl Iterator<Item = String>) {
-        let (of, elements) = (of.to_owned(), elements.collect());
-        self.sets.insert(name.to_owned(), Set { of, elements });
+    pub fn set(&mut self, name: &str, element_type: &str, elements: impl Iterator<Item = String>) {
+        let (element_type, elements) = (element_type.to_owned(), elements.collect());
+        self.sets.insert(
+            name.to_owned(),
+            Set {
+                element_type,
+                elements,
+            },
+        );
     }
 
     pub fn chain(&mut self, name: &str, rules: Vec<String>) {
@@ -70,8 +77,15 @@ impl Table {
             &empty
         });
         for (name, set) in absent(&self.sets, &old.sets) {
-            let kind = if set.of.contains(':') { "map" } else { "set" };
-            lines.push(format!("add {kind} {table} {name} {{ type {}; }}", set.of));
+            let kind = if set.element_type.contains(':') {
+                "map"
+            } else {
+                "set"
+            };
+            lines.push(format!(
+                "add {kind} {table} {name} {{ type {}; }}",
+                set.element_type
+            ));
         }
         let changed = || {
             let all = self.chains.iter();
@@ -117,6 +131,7 @@ pub(super) fn removal(family: &str) -> String {
     crate::syntax::removal(&format!("{family} {TABLE}"))
 }
 
+/// Returns the entries of `these` whose names are not in `from`.
 fn absent<'a, T>(
     these: &'a BTreeMap<String, T>,
     from: &'a BTreeMap<String, T>,

@@ -1,4 +1,8 @@
 //! Tests the rules that policies compile to. `tests/e2e` sends real packets through them.
+//!
+//! Each namespace has a *budget*, a limit on the cost of its rules. A changed namespace is *stale*
+//! until it is recompiled, and each call of `State::advance` recompiles at most one that has
+//! policies.
 
 use std::cell::Cell;
 
@@ -20,15 +24,15 @@ fn compile(objects: &Objects, machine: &Machine) -> State {
     State::new(objects, machine).0
 }
 
-/// The whole table of the first family.
-fn whole(state: &State) -> table::Table {
+/// Assembles the table of the first IP family from its parts.
+fn full_table(state: &State) -> table::Table {
     let filter = &state.filters[0];
     let mut table = filter.frame.clone();
     for compiled in filter.namespaces.values() {
         table.merge(compiled.table.clone());
     }
-    for (name, source) in &filter.sets {
-        table.set(name, "", source.elements());
+    for (name, set) in &filter.sets {
+        table.set(name, "", set.elements());
     }
     table
 }
@@ -45,7 +49,9 @@ fn pod(namespace: &str, app: &str, ip: &str) -> Peer {
     serde_json::from_value(pod).unwrap()
 }
 
-/// The local pods `a/db` and `b/db`, the remote pods `a/web` and `b/web`, and one policy for all pods of `a`.
+/// The local pods `a/db` and `b/db`, the remote pods `a/web` and `b/web`, and one policy for all
+/// pods of `a`. `a/stale` is an outdated API object with the IP of the local `b/db`, and must be
+/// ignored.
 fn cluster(spec: Value) -> (Objects, Machine) {
     let mut objects = Objects::default();
     let policy = serde_json::from_value(json!({"spec": spec})).unwrap();
@@ -74,7 +80,9 @@ fn cluster(spec: Value) -> (Objects, Machine) {
     (objects, machine)
 }
 
-/// A pod's rules with jumps followed and sets written out, without the two that end every pod's chain.
+/// Returns the rules of the chain `pod/{pod}`, with jumps followed and sets written out. It leaves
+/// out the last two, which accept the pod's own packets and drop the rest. Returns `None` if the
+/// pod is not isolated.
 fn allowed(compiled: &State, pod: &str) -> Option<Vec<String>> {
     fn expand(table: &table::Table, rule: &str) -> Vec<String> {
         let word = |word: &str| match word.strip_prefix('@') {
@@ -90,7 +98,7 @@ fn allowed(compiled: &State, pod: &str) -> Option<Vec<String>> {
         let rules = table.chains[chain].rules.iter();
         (rules.flat_map(|rule| expand(table, &format!("{before}{rule}")))).collect()
     }
-    let table = &whole(compiled);
+    let table = &full_table(compiled);
     let rules = &table.chains.get(&format!("pod/{pod}"))?.rules;
     assert_eq!(rules.last().unwrap(), "drop");
     let jumps = rules[..rules.len() - 2].iter();
@@ -119,6 +127,8 @@ fn rules_allow_their_peers_and_ports() {
     );
     let dns =
         json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {"k8s-app": "kube-dns"}}});
+    // Columns: the direction, the policy's rules, and the expected rules for the pod `a/db`. Square
+    // brackets show the elements of a named set.
     #[rustfmt::skip] // a table
     let cases: &[(&str, Value, &[&str])] = &[
         ("ingress", json!([]), &[]),
@@ -148,7 +158,7 @@ fn rules_allow_their_peers_and_ports() {
         let compiled = compile(&objects, &machine);
         let found = allowed(&compiled, &format!("10.42.0.2/{direction}"));
         assert_eq!(found.unwrap(), *expected, "{rules}");
-        let pods = whole(&compiled)
+        let pods = full_table(&compiled)
             .chains
             .into_keys()
             .filter(|chain| chain.starts_with("pod/"));
@@ -157,7 +167,7 @@ fn rules_allow_their_peers_and_ports() {
 }
 
 #[test]
-fn a_changed_peer_is_one_element() {
+fn deleting_a_peer_pod_changes_only_one_set_element() {
     let rule = json!({"from": [{"namespaceSelector": {}}]});
     let (mut objects, machine) =
         cluster(json!({"policyTypes": ["Ingress"], "ingress": [rule, rule]}));
@@ -194,7 +204,7 @@ fn a_policy_over_the_budget_allows_nothing_and_harms_no_other_namespace() {
         assert_eq!(
             compiled.filters[0].namespaces["a"].table.chains.len(),
             1,
-            "only the pod's"
+            "the namespace has no chain but its pod's"
         );
     }
 }
@@ -221,7 +231,7 @@ fn each_family_has_its_own_peers_and_blocks() {
 }
 
 /// Changes policies, namespaces and pods at random. `apply` gets each script, also while namespaces are stale.
-fn changes(steps: usize, mut apply: impl FnMut(String)) {
+fn apply_random_changes(steps: usize, mut apply: impl FnMut(String)) {
     let mut random = StdRng::seed_from_u64(1);
     let mut draw = |below: usize| random.random_range(0..below);
     let (mut objects, mut machine) = cluster(json!({}));
@@ -296,7 +306,7 @@ fn changes(steps: usize, mut apply: impl FnMut(String)) {
 
 #[test]
 fn incremental_changes_give_the_same_rules_as_a_full_compilation() {
-    changes(1000, drop);
+    apply_random_changes(1000, drop);
 }
 
 #[test]
@@ -318,7 +328,7 @@ fn the_kernel_has_the_same_rules_after_changes_as_after_a_fresh_start() {
             words
         };
         let mut before_last_replacement = Vec::new();
-        changes(40, |script| {
+        apply_random_changes(40, |script| {
             if script.contains("delete table") {
                 before_last_replacement = words();
             }
@@ -331,6 +341,7 @@ fn the_kernel_has_the_same_rules_after_changes_as_after_a_fresh_start() {
 
 #[test]
 fn pods_can_take_a_namespace_over_its_budget_and_back() {
+    // These rules use up nearly the whole budget, so the size of one set decides whether it fits.
     let mut rules = vec![json!({}); 4994];
     rules.push(json!({"from": [{"podSelector": {}}]}));
     let (mut objects, machine) = cluster(json!({"policyTypes": ["Ingress"], "ingress": rules}));
@@ -376,6 +387,7 @@ fn no_change_visits_the_pods_of_unrelated_namespaces() {
     assert_eq!(visited, [(2, 2); 2]);
 }
 
+/// A new pod's namespace is compiled alone, ahead of another namespace whose policies have changed.
 #[test]
 fn a_new_pod_compiles_only_its_namespace_and_goes_before_changed_policies() {
     for own_policies in [0, 1] {
@@ -395,7 +407,8 @@ fn a_new_pod_compiles_only_its_namespace_and_goes_before_changed_policies() {
         assert_eq!(POLICIES_VISITED.take(), own_policies);
         assert_eq!(state.stale, ["a"]);
 
-        // The policies get the next turn, and a pod is isolated until its namespace has had one.
+        // Namespace `a` is compiled next, although `b` has another new pod. If `b` has a policy,
+        // that pod gets no traffic meanwhile.
         add_local(&mut machine, "next", pod("b", "web", "10.42.0.5"));
         state.advance(&objects, &machine);
         assert_eq!(POLICIES_VISITED.take(), 101);

@@ -1,8 +1,9 @@
 //! Client IP session affinity, without a chain or a set per endpoint or port (ADR 43). Pure.
 //!
-//! It takes two lookups. A map per namespace remembers the endpoint IP of each client and
-//! destination. The map `sticky` turns the destination and that IP into the endpoint, for as long
-//! as the endpoint exists. If either lookup fails, the chain `draw` picks a random endpoint.
+//! A connection takes two lookups. A *destination* is a protocol, address and port of a Service. A
+//! map per namespace remembers an endpoint IP for each client and destination. The map `sticky`
+//! turns the destination and that IP into the endpoint's address and port, for as long as the
+//! endpoint exists. If either lookup fails, the chain `draw` picks a random endpoint.
 //!
 //! ```text
 //! @affinity/NAMESPACE   client . tcp . 10.43.0.5 . 80      : 10.42.2.2
@@ -12,9 +13,11 @@
 //! While an endpoint's node is unreachable, its element of `sticky` leads to another endpoint. Its
 //! clients still remember its IP, so they return to it afterwards.
 //!
-//! nft cannot use the result of one lookup in the key of another, so the packet's destination
-//! address carries the IP between them. Conntrack still knows the original address, and the DNAT
-//! overwrites the field.
+//! nft cannot use the result of one lookup in the key of another, so the first lookup writes the IP
+//! into the packet's destination address, and the second reads it from there. Conntrack still knows
+//! the original address, and the DNAT overwrites the field.
+//!
+//! A `Picker` identifies the chains that all destinations with the same number of endpoints share.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +32,7 @@ use crate::syntax::Syntax as _;
 const MAX_CLIENTS: usize = 1 << 18;
 
 /// Declares the `sticky` maps, which always exist.
-pub(super) fn frame(family: Family) -> String {
+pub(super) fn permanent_maps(family: Family) -> String {
     let (ip, addr) = (family.ip(), family.addr());
     let mut maps = String::new();
     for (port, address) in [("", format!("{addr} . ")), ("-port", String::new())] {
@@ -42,8 +45,8 @@ pub(super) fn frame(family: Family) -> String {
     maps
 }
 
-/// Returns the expression for the original destination, in the form of a key of `services` or
-/// `nodeports`.
+/// Returns the expression for the original destination, in the form of a key of the map `services`,
+/// or of `nodeports` for a node port.
 fn destination(picker: Picker, family: Family) -> String {
     if picker.by_port {
         "meta l4proto . th dport".to_owned()
@@ -67,6 +70,7 @@ fn client(family: Family) -> String {
     }
 }
 
+/// Declares the map that remembers the endpoints of a namespace's clients.
 pub(super) fn declare_clients(rules: &mut RuleSet, namespace: &str, family: Family) {
     let types = match family {
         Family::V4 => "type ipv4_addr . inet_proto . ipv4_addr . inet_service : ipv4_addr",
@@ -79,8 +83,9 @@ pub(super) fn declare_clients(rules: &mut RuleSet, namespace: &str, family: Fami
         .insert(format!("affinity/{namespace}"), declaration);
 }
 
+/// Declares the chain and the map that pick a random endpoint IP for a new client.
 pub(super) fn declare_draw(rules: &mut RuleSet, picker: Picker, family: Family) {
-    let (name, ip) = (picker.named("draw"), family.ip());
+    let (name, ip) = (picker.name_for("draw"), family.ip());
     let key = format!(
         "{} . numgen random mod {}",
         destination(picker, family),
@@ -97,7 +102,7 @@ impl Sticky {
     fn name(&self) -> String {
         format!(
             "{}/{}/{}s",
-            self.picker.named("sticky"),
+            self.picker.name_for("sticky"),
             self.namespace,
             self.seconds
         )
@@ -115,14 +120,14 @@ impl Sticky {
         let translate = format!(
             "dnat {ip} to {} . {ip} daddr map @sticky{}",
             destination(*picker, family),
-            picker.kind()
+            picker.suffix()
         );
         let body = vec![
             // A failed lookup skips the rest of this rule: the client is new, or its endpoint was
             // removed.
             format!("{ip} daddr set {client} map {clients} {remember} {translate}"),
             format!("delete {clients} {{ {client} : {ip} daddr }}"),
-            format!("jump {}", picker.named("draw")),
+            format!("jump {}", picker.name_for("draw")),
             remember,
             translate,
             "drop".to_owned(),
@@ -131,7 +136,8 @@ impl Sticky {
     }
 
     /// Adds the endpoints of the destination `key`, and returns the verdict that picks among them.
-    /// `endpoints` must not be empty.
+    /// `endpoints` must not be empty. `avoided` are the endpoints on unreachable nodes, whose
+    /// clients get a substitute.
     pub fn add(
         self,
         rules: &mut RuleSet,
@@ -139,14 +145,14 @@ impl Sticky {
         endpoints: &[&Endpoint],
         avoided: &[Endpoint],
     ) -> String {
-        let (draw, listed) = (
-            self.picker.named("draw"),
-            format!("sticky{}", self.picker.kind()),
+        let (draw, sticky_map) = (
+            self.picker.name_for("draw"),
+            format!("sticky{}", self.picker.suffix()),
         );
         for ip in avoided.iter().map(|endpoint| endpoint.address.ip()) {
             let substitute = endpoints[caravel_net::number(ip) as usize % endpoints.len()].address;
             rules.element(
-                &listed,
+                &sticky_map,
                 format!("{key} . {ip}"),
                 format!("{} . {}", substitute.ip(), substitute.port()),
             );
@@ -155,7 +161,7 @@ impl Sticky {
             let ip = address.ip();
             rules.element(&draw, format!("{key} . {index}"), ip.to_string());
             rules.element(
-                &listed,
+                &sticky_map,
                 format!("{key} . {ip}"),
                 format!("{ip} . {}", address.port()),
             );
@@ -170,7 +176,8 @@ impl Sticky {
     }
 }
 
-/// A client is remembered with an IP, so of several endpoints with one IP only the first can be used.
+/// Removes endpoints with a duplicate IP. The affinity map stores only an IP for each client, so it
+/// could not tell them apart.
 pub(super) fn keep_distinct(endpoints: &mut Vec<&Endpoint>) {
     let mut seen = BTreeSet::new();
     endpoints.retain(|endpoint| seen.insert(endpoint.address.ip()));

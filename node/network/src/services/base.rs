@@ -1,4 +1,5 @@
-//! The *frame* of a family's table: the maps and chains that exist regardless of any Service. Pure.
+//! The permanent part of the Services' nftables table for one IP family: the maps and chains that
+//! exist regardless of any Service. Pure.
 
 use caravel_net::Family;
 use caravel_net::node::PROBE_PORT;
@@ -6,15 +7,15 @@ use caravel_net::node::PROBE_PORT;
 use super::machine::Machine;
 use crate::syntax::Syntax as _;
 
-/// Returns the nft commands that create the frame.
+/// Returns the nft commands that create the permanent maps and chains.
 ///
-/// - As upstream, traffic is masqueraded if it leaves the pod range, reaches a Service from outside
-///   that range, or returns to the sending pod through a Service. The masquerade mark is then
-///   cleared, or the tunnel's outer packet would inherit it.
-/// - The DNS address is local, but no host port or node port applies to it, so that none can take
-///   over the node's DNS server or API load balancer.
-/// - The chain `input` answers the TCP probes of other nodes before the host's firewall can drop
-///   them (ADR 89).
+/// - As with kube-proxy, traffic is masqueraded if it leaves the pod range, reaches a Service from
+///   outside that range, or returns to the sending pod through a Service. The masquerade mark is
+///   then cleared, or the tunnel's outer packet would inherit it.
+/// - The cluster DNS address is assigned to every node, but no host port or node port applies to
+///   it, so that none can take over the node's DNS server or API load balancer.
+/// - The chain `input` answers the other nodes' TCP liveness probes with a reset, before the host's
+///   firewall can drop them (ADR 89).
 pub(super) fn base(machine: &Machine, family: Family) -> String {
     let Some(cluster) = machine.cluster_cidr.of(family).map(|range| range.trunc()) else {
         return String::new();
@@ -25,7 +26,7 @@ pub(super) fn base(machine: &Machine, family: Family) -> String {
         Family::V4 => ("127.0.0.0/8", "224.0.0.0/4"),
         Family::V6 => ("::1", "ff00::/8"),
     };
-    let spare_dns = match family.has(dns) {
+    let exempt_dns = match family.has(dns) {
         true => format!("add rule {t} dispatch {ip} daddr {dns} return\n"),
         false => String::new(),
     };
@@ -45,12 +46,14 @@ pub(super) fn base(machine: &Machine, family: Family) -> String {
     } else {
         String::new()
     };
-    // Packets of connections to lost pods skip DNAT, because bridge netfilter would send their
-    // reset without reversing it.
+    // The set `lost` has the addresses on unreachable nodes whose connections are being reset. This
+    // matches a packet of such a connection, which the chain `refuse` rejects with a TCP reset. It
+    // must skip DNAT: with bridge netfilter, the reset would not be translated back, and the client
+    // would ignore it.
     let lost = format!("tcp flags & (syn | rst) == 0 {ip} daddr @lost");
     let dns_rules = super::dns::rules(machine, family);
     let loopback_rules = super::loopback::rules(machine, family);
-    let affinity_maps = super::affinity::frame(family);
+    let affinity_maps = super::affinity::permanent_maps(family);
     let mut base = format!(
         "\
 add map {t} services {{ type inet_proto . {addr} . inet_service : verdict; }}
@@ -71,7 +74,7 @@ add chain {t} dispatch
 add rule {t} dispatch {lost} return
 {dns_rules}add rule {t} dispatch {ip} saddr != {cluster} {ip} daddr @clusterips jump to-masquerade
 add rule {t} dispatch meta l4proto . {ip} daddr . th dport vmap @services
-{spare_dns}add rule {t} dispatch fib daddr type != local return
+{exempt_dns}add rule {t} dispatch fib daddr type != local return
 add rule {t} dispatch meta l4proto . {ip} daddr . th dport vmap @hostports
 {loopback_rules}add rule {t} dispatch {ip} daddr {loopback} return
 add rule {t} dispatch meta l4proto . th dport vmap @anyhostports
@@ -97,7 +100,9 @@ add chain {t} localout {{ type filter hook output priority filter - 10; policy a
 add rule {t} localout ct state new jump refuse
 "
     );
-    // Host ports on loopback need `route_localnet` on the bridge; `martians` does the check that this disables.
+    // Host ports on loopback need `route_localnet` on the bridge. That setting disables the
+    // kernel's check for loopback addresses in packets from other links, so the chain `martians`
+    // drops those.
     if family == Family::V4 {
         base += &format!(
             "\

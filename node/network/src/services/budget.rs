@@ -1,8 +1,10 @@
-//! Estimates what a Service's rules cost a node, and decides which Services of a namespace fit into
-//! the namespace's budget. Pure.
+//! Estimates what a Service's nftables rules cost a node, and decides which Services of a namespace
+//! fit into its *budget*: the limit on their total cost. A Service that does not fit is *refused*,
+//! and gets no rules. Pure.
 //!
 //! The unit is one map element, about 12 microseconds of nft's time. `docs/project/pools.md` has
-//! the measurements. The cost is estimated from the objects, because compiling them is part of it.
+//! the measurements. The cost is estimated without compiling the Service, because compiling is part
+//! of the work to be limited.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,22 +18,25 @@ use super::{frontends, reserved, sources};
 
 /// The budget of one namespace, per IP family.
 pub(super) const BUDGET: usize = 250_000;
+/// The costs of a rule and of a chain.
 const RULE: usize = 3;
 const CHAIN: usize = 3;
 /// The cost of a set. The kernel searches a list of all sets for each one that is added.
 const SET: usize = 40;
-/// The cost of an address range. nft reads the ranges of all sets back before every later
-/// transaction.
+/// The cost of an address range. It is high because nft reads all ranges back from the kernel
+/// before every later transaction.
 const RANGE: usize = 8;
 /// The number of endpoints that can be read or compared in one unit of time.
 const ENDPOINTS_PER_UNIT: usize = 8;
 
-/// The most endpoints of one port. `MAX_ELEMENTS` limits their total over all addresses and ports
-/// of a Service. Each node leaves out other endpoints.
+/// The most endpoints that a node uses for one port. If there are more, each node picks a different
+/// subset, so that all of them get traffic.
 const MAX_ENDPOINTS: usize = 1000;
+/// The most map elements for endpoints, over all addresses and ports of a Service.
 const MAX_ELEMENTS: usize = 100_000;
 
-pub(super) fn endpoints_of_port(ports: usize, addresses: usize) -> usize {
+/// Returns the most endpoints per port, for a Service with these numbers of ports and addresses.
+pub(super) fn max_endpoints_per_port(ports: usize, addresses: usize) -> usize {
     (MAX_ELEMENTS / (ports * (addresses + 1)).max(1)).clamp(1, MAX_ENDPOINTS)
 }
 
@@ -39,7 +44,7 @@ pub(super) fn endpoints_of_port(ports: usize, addresses: usize) -> usize {
 pub(super) fn exceeded_limit(inputs: &Inputs, machine: &Machine, family: Family) -> Option<usize> {
     let service = inputs.service.as_deref()?;
     let addresses = frontends::addresses(service, machine, family).len();
-    let limit = endpoints_of_port(Port::of_service(service).count(), addresses);
+    let limit = max_endpoints_per_port(Port::of_service(service).count(), addresses);
     let ready = inputs
         .endpoints(family)
         .filter(|endpoint| is_ready(endpoint));
@@ -56,14 +61,18 @@ pub(super) fn cost(inputs: &Inputs, machine: &Machine, family: Family) -> usize 
         return 0;
     };
     let ports = Port::of_service(service).count();
+    // `external` counts the destinations other than the cluster IP. Each destination has one list
+    // of endpoints, and an external one has a second with the traffic policy `Local`.
     let external = ports * (addresses - 1) + reserved::node_ports(service).count();
     let lists = ports + external * (1 + usize::from(balancer::is_local(service)));
     let endpoints = inputs.endpoints(family).count();
     let is_sticky = spec.session_affinity.as_deref() == Some("ClientIP");
-    let listed = endpoints.min(endpoints_of_port(ports, addresses)) * (1 + usize::from(is_sticky));
+    let listed =
+        endpoints.min(max_endpoints_per_port(ports, addresses)) * (1 + usize::from(is_sticky));
     let elements = 2 + ports + external + lists * listed + lists * endpoints / ENDPOINTS_PER_UNIT;
 
-    // Ports share their chains if they have the same number of endpoints.
+    // Ports share their chains if they have the same number of endpoints. That is assumed if every
+    // slice has all ports. Otherwise, `variants` is the most different numbers that there can be.
     let mut slices = inputs.slices(family);
     let is_uniform = slices.all(|slice| {
         slice
@@ -76,16 +85,16 @@ pub(super) fn cost(inputs: &Inputs, machine: &Machine, family: Family) -> usize 
     } else {
         ports.min(endpoints + 1).max(1)
     };
-    let outer_chains = if external > 0 {
+    let external_chains = if external > 0 {
         3 * (CHAIN + 3 * RULE)
     } else {
         0
     };
     let sticky_chains =
         usize::from(is_sticky) * if external > 0 { 4 } else { 1 } * (CHAIN + 6 * RULE);
-    let chains = variants * (outer_chains + sticky_chains) + (variants - 1) * SET;
+    let chains = variants * (external_chains + sticky_chains) + (variants - 1) * SET;
 
-    let ranges = match sources::written(service).len() {
+    let ranges = match sources::configured_ranges(service).len() {
         0 => 0,
         few @ ..=sources::MAX_RULES => CHAIN + (few + 1) * RULE,
         many => CHAIN + SET + many * RANGE,
@@ -99,6 +108,7 @@ pub(super) struct Ledger(BTreeMap<String, Account>);
 
 #[derive(Default)]
 struct Account {
+    /// Each Service's creation time and cost.
     costs: BTreeMap<Key, (Option<Timestamp>, usize)>,
     total: usize,
     /// The Services that get no rules.

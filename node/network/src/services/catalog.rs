@@ -1,4 +1,5 @@
-//! Each Service with its EndpointSlices, and which of them have changed since the rules were last compiled.
+//! The input of the Services' nftables rules: each Service with its EndpointSlices, and which
+//! Services have changed since the last *sync*, when the rules were last applied.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -13,13 +14,14 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::usage::{Usage, external_ips};
 
-/// `namespace/name`.
+/// A Service's key: `namespace/name`.
 pub(super) type Key = String;
 
 pub(super) fn namespace(key: &str) -> &str {
     key.split('/').next().unwrap_or_default()
 }
 
+/// A Service and its EndpointSlices. Slices may exist without their Service.
 #[derive(Clone, Debug, Default)]
 pub struct Inputs {
     pub service: Option<Arc<Service>>,
@@ -53,6 +55,7 @@ pub struct Catalog {
     pub(super) queue: Vec<Key>,
     /// The ports and IPs in use. It includes changes that are not yet in the rules.
     pub usage: Usage,
+    /// The Services of type LoadBalancer.
     balancers: BTreeSet<Key>,
     services: ObjectCache<Service>,
     slices: ObjectCache<EndpointSlice>,
@@ -145,7 +148,8 @@ impl Catalog {
         }
     }
 
-    /// Whether a Service of type LoadBalancer, or one that was, has changed since the last sync.
+    /// Whether a Service of type LoadBalancer, or one that had this type before, has changed since
+    /// the last sync.
     pub fn has_changed_balancers(&self) -> bool {
         self.before.iter().any(|(key, old)| {
             self.balancers.contains(key)
@@ -170,7 +174,8 @@ impl Catalog {
         }
     }
 
-    /// Undoes the changes of these Services, and returns them for [`Self::synced`].
+    /// Leaves the changes of these Services out of the current sync, by restoring their old inputs.
+    /// Returns their new inputs, which the caller passes to [`Self::synced`] afterwards.
     pub(super) fn postpone(&mut self, keys: Vec<Key>) -> Vec<(Key, Inputs)> {
         let undo = |key: Key| {
             let old = self.before.remove(&key)?;
@@ -180,7 +185,8 @@ impl Catalog {
         keys.into_iter().filter_map(undo).collect()
     }
 
-    /// Forgets all changes but the postponed ones.
+    /// Ends a sync: clears the list of changes, and then records the postponed ones again for the
+    /// next sync.
     pub(super) fn synced(&mut self, postponed: Vec<(Key, Inputs)>) {
         self.before.clear();
         self.queue.clear();
@@ -222,7 +228,7 @@ impl Catalog {
 }
 
 impl Inputs {
-    /// Whether the Service may have addresses beside its cluster IPs.
+    /// Whether the Service may have addresses besides its cluster IPs.
     pub(super) fn is_exposed(&self) -> bool {
         let service = self.service.as_deref();
         service.is_some_and(|service| {
@@ -232,8 +238,8 @@ impl Inputs {
 
     pub(super) fn cluster_ips(&self) -> impl Iterator<Item = IpAddr> {
         let spec = self.service.iter().flat_map(|service| &service.spec);
-        let written = spec.flat_map(|spec| spec.cluster_ips.iter().flatten());
-        written.filter_map(|ip| ip.parse().ok())
+        let listed = spec.flat_map(|spec| spec.cluster_ips.iter().flatten());
+        listed.filter_map(|ip| ip.parse().ok())
     }
 
     pub(super) fn slices(&self, family: Family) -> impl Iterator<Item = &EndpointSlice> {
@@ -246,7 +252,8 @@ impl Inputs {
             .flat_map(|slice| slice.endpoints.iter().flatten())
     }
 
-    /// The nodes that have a ready endpoint, or if there is none, one that still serves while it terminates.
+    /// Returns the nodes that have a ready endpoint. If no endpoint is ready, returns those that
+    /// have one that is terminating but still serving.
     pub fn serving_nodes(&self, family: Family) -> BTreeSet<&str> {
         let nodes = |is_usable: fn(&Endpoint) -> bool| {
             let usable = self

@@ -1,4 +1,8 @@
-//! Compiles one Service and its EndpointSlices into rules for the table of one IP family. Pure.
+//! Compiles one Service and its EndpointSlices into nftables rules for one IP family. Pure.
+//!
+//! A *destination* is a protocol, address and port of the Service, or a protocol and a node port.
+//! Each becomes an element of a verdict map, which leads to a *picker*: a shared chain that DNATs
+//! to a random endpoint. A destination without endpoints is rejected instead.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +14,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::ServiceSpec;
 
 use super::catalog::{Inputs, namespace};
-use super::endpoints::{Endpoint, by_port, choose, keep_share, serving};
+use super::endpoints::{Endpoint, by_port, choose, limit_per_node, serving};
 use super::machine::Machine;
 use super::picker::Picker;
 use super::ruleset::{Role, RuleSet, Shared, Sticky, UdpEndpoints};
@@ -27,11 +31,14 @@ struct Builder<'a> {
     chains: &'a mut BTreeMap<Vec<String>, String>,
     spec: &'a ServiceSpec,
     node: &'a str,
+    /// The cluster's pod range.
     pods: IpNet,
+    /// The port's part of its chains' names: `namespace/name/protocol/port`.
     id: String,
     protocol: String,
     endpoints: Vec<Endpoint>,
-    /// The endpoints on unreachable nodes, if there are others.
+    /// The endpoints that get no new traffic because their node is unreachable. It is empty if all
+    /// endpoints are on such nodes, because those are then used anyway.
     avoided: Vec<Endpoint>,
     /// The endpoints' addresses, if the port is UDP.
     udp: Option<Arc<UdpEndpoints>>,
@@ -63,7 +70,9 @@ pub(super) fn compile(
         if role == Role::Cluster {
             rules.shared.insert(Shared::ClusterIp(ip));
         }
-        // The other ports of a virtual address are refused, and the DNS address has the API load balancer.
+        // Cluster IPs and addresses from a load balancer pool belong to no machine, so connections
+        // to their unused ports are rejected. The DNS address is exempt, because the node's API
+        // load balancer listens on it too.
         if role == Role::Cluster && ip != machine.dns_ip
             || role == Role::Balancer && Mode::of(service) == Some(Mode::Pool)
         {
@@ -72,15 +81,15 @@ pub(super) fn compile(
     }
     let sources = sources::add(&mut rules, key, service, family);
     let ports = spec.ports.as_deref().unwrap_or_default();
-    let max_endpoints = budget::endpoints_of_port(ports.len(), addresses.len());
+    let max_endpoints = budget::max_endpoints_per_port(ports.len(), addresses.len());
     let slices = by_port(inputs.slices(family));
-    let proxy_ports = frontends::proxy_ports(service);
+    let ingress_proxy_ports = frontends::ingress_proxy_ports(service);
     let mut chains = BTreeMap::new();
-    for written in ports {
-        let Some(port) = Port::new(written.protocol.as_deref(), written.port) else {
+    for service_port in ports {
+        let Some(port) = Port::new(service_port.protocol.as_deref(), service_port.port) else {
             continue;
         };
-        let name = written.name.as_deref().unwrap_or_default();
+        let name = service_port.name.as_deref().unwrap_or_default();
         let [endpoints, avoided] = match (key, name) {
             ("default/kubernetes", "https") if family.has(machine.api.ip()) => {
                 [vec![Endpoint::on_this_node(machine.api)], Vec::new()]
@@ -90,13 +99,14 @@ pub(super) fn compile(
                 serving(listed.map_or(&[], Vec::as_slice), machine, family)
             }
         };
-        let near = endpoints
+        // A pod on this node may reach itself through the Service, which needs masquerading.
+        let maybe_local = endpoints
             .iter()
-            .filter(|endpoint| endpoint.local || endpoint.unplaced);
-        let near = near
+            .filter(|endpoint| endpoint.local || endpoint.has_no_node);
+        let maybe_local = maybe_local
             .map(|endpoint| endpoint.address.ip())
             .filter(|ip| pods.contains(ip));
-        rules.shared.extend(near.map(Shared::Hairpin));
+        rules.shared.extend(maybe_local.map(Shared::Hairpin));
         let protocol = port.protocol.to_lowercase();
         let mut builder = Builder {
             rules: &mut rules,
@@ -118,17 +128,20 @@ pub(super) fn compile(
         for (&ip, &role) in addresses.iter().filter(|entry| owns(*entry.0, port)) {
             let to = SocketAddr::new(ip, port.number);
             match role {
-                Role::Cluster => builder.internal(to),
-                Role::External | Role::NodePort => builder.external(to, None),
-                Role::Balancer | Role::Further if proxy_ports.contains(&port) => {}
-                Role::Balancer | Role::Further => builder.external(to, sources.as_deref()),
+                Role::Cluster => builder.add_internal(to),
+                Role::External | Role::NodePort => builder.add_external(to, None),
+                // Without DNAT, connections to these ports reach the Ingress proxy directly.
+                Role::Balancer | Role::UnlistedBalancer if ingress_proxy_ports.contains(&port) => {}
+                Role::Balancer | Role::UnlistedBalancer => {
+                    builder.add_external(to, sources.as_deref())
+                }
             }
         }
-        let node_port = written
+        let node_port = service_port
             .node_port
             .and_then(|number| Port::new(Some(port.protocol), number));
         if let Some(port) = node_port.filter(|port| owns(family.unspecified(), *port)) {
-            builder.external(SocketAddr::new(family.unspecified(), port.number), None);
+            builder.add_external(SocketAddr::new(family.unspecified(), port.number), None);
         }
     }
     rules
@@ -145,14 +158,16 @@ impl Builder<'_> {
         }
     }
 
-    /// The verdict that sends a connection for `key` to an endpoint; `None` if there is none.
+    /// Adds the endpoints of the destination `key`, and returns the verdict that picks one, or
+    /// `None` if there are none. `by_port` is true for a node port, and `local` allows only this
+    /// node's endpoints.
     fn pick(&mut self, key: &str, by_port: bool, local: bool) -> Option<String> {
         let mut chosen = choose(
             &self.endpoints,
             local,
             self.spec.traffic_distribution.as_deref(),
         );
-        keep_share(&mut chosen, self.max_endpoints, self.node);
+        limit_per_node(&mut chosen, self.max_endpoints, self.node);
         let is_sticky = self.spec.session_affinity.as_deref() == Some("ClientIP");
         if is_sticky {
             affinity::keep_distinct(&mut chosen);
@@ -173,8 +188,8 @@ impl Builder<'_> {
             seconds: seconds.unwrap_or(10800),
             picker,
         };
-        let room = if local { 0 } else { self.max_endpoints - count };
-        let avoided = &self.avoided[..room.min(self.avoided.len())];
+        let spare = if local { 0 } else { self.max_endpoints - count };
+        let avoided = &self.avoided[..spare.min(self.avoided.len())];
         Some(sticky.add(self.rules, key, &chosen, avoided))
     }
 
@@ -188,7 +203,8 @@ impl Builder<'_> {
         named.clone()
     }
 
-    fn internal(&mut self, to: SocketAddr) {
+    /// Adds the rules for a cluster IP.
+    fn add_internal(&mut self, to: SocketAddr) {
         let key = self.key(to);
         let local = self.spec.internal_traffic_policy.as_deref() == Some("Local");
         match self.pick(&key, false, local) {
@@ -197,35 +213,44 @@ impl Builder<'_> {
         }
     }
 
-    fn external(&mut self, to: SocketAddr, sources: Option<&str>) {
+    /// Adds the rules for a node port, an external IP or a load balancer's address. `sources` names
+    /// the chain that enforces `loadBalancerSourceRanges`.
+    fn add_external(&mut self, to: SocketAddr, sources: Option<&str>) {
         let (key, by_port) = (self.key(to), to.ip().is_unspecified());
         let (map, refused, kind) = match by_port {
             true => ("nodeports", "refusedports", "port"),
             false => ("services", "refused", "ext"),
         };
         let (family, pods) = (Family::of(to.ip()), self.pods);
-        let (ip, anywhere) = (family.ip(), self.pick(&key, by_port, false));
+        let (ip, any_endpoint) = (family.ip(), self.pick(&key, by_port, false));
         let mut body = Vec::new();
-        let outside = match anywhere {
-            Some(anywhere) if self.spec.external_traffic_policy.as_deref() == Some("Local") => {
-                // The policy `Local` applies to external clients: pods and the node itself reach
-                // every endpoint. A remote pod that arrives through WireGuard counts as external,
-                // because a third node's reply would bypass this one.
+        let for_external_clients = match any_endpoint {
+            Some(any_endpoint) if self.spec.external_traffic_policy.as_deref() == Some("Local") => {
+                // The policy `Local` restricts only external clients: pods and the node itself
+                // reach every endpoint. A pod of another node that arrives through WireGuard counts
+                // as external, because an endpoint on a third node would reply to it directly, and
+                // the DNAT would not be reversed.
                 let (pods, link) = (pods.trunc(), caravel_wireguard::LINK);
-                body.push(format!("{ip} saddr {pods} iifname != {link} {anywhere}"));
+                body.push(format!(
+                    "{ip} saddr {pods} iifname != {link} {any_endpoint}"
+                ));
                 body.push("fib saddr type local jump to-masquerade".to_owned());
-                body.push(format!("fib saddr type local {anywhere}"));
+                body.push(format!("fib saddr type local {any_endpoint}"));
                 self.pick(&key, by_port, true)
             }
-            anywhere => {
-                body.extend(anywhere.as_ref().map(|_| "jump to-masquerade".to_owned()));
-                anywhere
+            any_endpoint => {
+                body.extend(
+                    any_endpoint
+                        .as_ref()
+                        .map(|_| "jump to-masquerade".to_owned()),
+                );
+                any_endpoint
             }
         };
-        if outside.is_none() {
+        if for_external_clients.is_none() {
             self.rules.element(refused, key.clone(), REFUSE);
         }
-        body.extend(outside);
+        body.extend(for_external_clients);
         let mut chain = self.chain(kind, body);
         if let Some(sources) = sources {
             chain = self.chain(

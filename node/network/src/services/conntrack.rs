@@ -1,5 +1,6 @@
 //! Reads and deletes conntrack entries through ctnetlink: the flows of a deleted pod's IP, and
-//! selected TCP flows. `udp` moves UDP flows. Numbers: linux/netfilter/nfnetlink_conntrack.h.
+//! selected TCP flows. The module `udp` keeps UDP flows on valid endpoints. The constants are from
+//! linux/netfilter/nfnetlink_conntrack.h.
 
 pub(super) mod udp;
 
@@ -56,8 +57,8 @@ pub(super) struct TcpFlow {
     pub state: TcpState,
     /// Whether the handshake has completed.
     pub is_assured: bool,
-    /// The packets that the client and the server have sent. A flow that is older than
-    /// `nf_conntrack_acct=1` has no counters.
+    /// The packets that the client and the server have sent. A flow that began before the sysctl
+    /// `nf_conntrack_acct` was enabled has no counters.
     pub packets: [Option<u64>; 2],
 }
 
@@ -68,7 +69,7 @@ pub(super) fn forget_tcp(mut select: impl FnMut(&TcpFlow) -> bool) -> io::Result
 
 fn tcp_flow(flow: &[u8]) -> Option<TcpFlow> {
     let state = match TCP_STATE.into_iter().try_fold(flow, attribute)? {
-        // SYN_SENT; then SYN_RECV, ESTABLISHED, FIN_WAIT and CLOSE_WAIT.
+        // State 1 is SYN_SENT. States 2 to 5 are SYN_RECV, ESTABLISHED, FIN_WAIT and CLOSE_WAIT.
         [1] => TcpState::Connecting,
         [2..=5] => TcpState::Open,
         _ => TcpState::Closed,
@@ -86,7 +87,8 @@ fn tcp_flow(flow: &[u8]) -> Option<TcpFlow> {
     })
 }
 
-/// Removes every flow to or from `ip`. Established flows bypass NetworkPolicies, so a new pod must not inherit them.
+/// Removes every flow to or from `ip`. Established flows bypass NetworkPolicies, so a new pod must
+/// not inherit those of the IP's previous owner.
 ///
 /// # Errors
 /// When the kernel does not list its flows.
@@ -132,8 +134,8 @@ impl Netlink {
         Ok(Self(socket))
     }
 
-    /// Calls `visit` with the address family and the attributes of each flow, except those in
-    /// other programs' zones.
+    /// Calls `visit` with the address family and the attributes of each flow, if it is in the
+    /// default conntrack zone or in Caravel's own.
     fn dump(&self, mut visit: impl FnMut(u8, &[u8])) -> io::Result<()> {
         let fd = self.0.as_raw_fd();
         let request = message(GET, libc::NLM_F_DUMP, libc::AF_UNSPEC as u8, &[]);
@@ -221,7 +223,7 @@ fn socket_address(
 fn address(tuple: &[u8], which: u16) -> Option<IpAddr> {
     let addresses = attribute(tuple, TUPLE_IP)?;
     match attribute(addresses, which) {
-        Some(four) => Some(<[u8; 4]>::try_from(four).ok()?.into()),
+        Some(ipv4) => Some(<[u8; 4]>::try_from(ipv4).ok()?.into()),
         None => Some(
             <[u8; 16]>::try_from(attribute(addresses, which + 2)?)
                 .ok()?

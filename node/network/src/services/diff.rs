@@ -10,7 +10,7 @@ use super::ruleset::RuleSet;
 /// A script for `nft -f -`. Empty when nothing is to be done.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RuleDiff {
-    /// The commands, one a line.
+    /// The commands, one per line.
     pub script: String,
 }
 
@@ -31,8 +31,11 @@ pub(super) fn diff(table: &str, old: &RuleSet, new: &RuleSet) -> String {
             "set"
         }
     };
-    for (name, it) in new.sets.iter().filter(|set| !old.sets.contains_key(set.0)) {
-        lines.push(format!("add {} {table} {name} {{ {it} }}", kind(it)));
+    for (name, declaration) in new.sets.iter().filter(|set| !old.sets.contains_key(set.0)) {
+        lines.push(format!(
+            "add {} {table} {name} {{ {declaration} }}",
+            kind(declaration)
+        ));
     }
     let changed = || {
         new.chains
@@ -61,27 +64,27 @@ pub(super) fn diff(table: &str, old: &RuleSet, new: &RuleSet) -> String {
             let differing = elements
                 .iter()
                 .filter(|element| others.get(element.0) != Some(element.1));
-            let written =
+            let entries =
                 differing.map(|(key, value)| match verb == "delete" || value.is_empty() {
                     true => key.clone(),
                     false => format!("{key} : {value}"),
                 });
-            let written = Vec::from_iter(written).join(", ");
-            if !written.is_empty() {
-                lines.push(format!("{verb} element {table} {set} {{ {written} }}"));
+            let entries = Vec::from_iter(entries).join(", ");
+            if !entries.is_empty() {
+                lines.push(format!("{verb} element {table} {set} {{ {entries} }}"));
             }
         }
     }
     // Flush all unused chains before deleting any, because they refer to each other.
     for verb in ["flush", "delete"] {
-        let leaving = old
+        let unused = old
             .chains
             .keys()
             .filter(|name| !new.chains.contains_key(*name));
-        lines.extend(leaving.map(|name| format!("{verb} chain {table} {name}")));
+        lines.extend(unused.map(|name| format!("{verb} chain {table} {name}")));
     }
-    for (name, it) in old.sets.iter().filter(|set| !new.sets.contains_key(set.0)) {
-        lines.push(format!("delete {} {table} {name}", kind(it)));
+    for (name, declaration) in old.sets.iter().filter(|set| !new.sets.contains_key(set.0)) {
+        lines.push(format!("delete {} {table} {name}", kind(declaration)));
     }
     lines.into_iter().map(|line| line + "\n").collect()
 }

@@ -15,8 +15,8 @@ use super::machine::Machine;
 pub(crate) struct Endpoint {
     pub address: SocketAddr,
     pub local: bool,
-    /// The endpoint names no node, so it may be a pod on this one.
-    pub unplaced: bool,
+    /// Whether the endpoint lacks a `nodeName`. It may then be a pod on this node.
+    pub has_no_node: bool,
     pub same_zone: bool,
     /// If false, the endpoint is terminating but still serving.
     pub ready: bool,
@@ -27,7 +27,7 @@ impl Endpoint {
         Self {
             address,
             local: true,
-            unplaced: false,
+            has_no_node: false,
             same_zone: true,
             ready: true,
         }
@@ -74,7 +74,7 @@ pub(crate) fn serving(
     machine: &Machine,
     family: Family,
 ) -> [Vec<Endpoint>; 2] {
-    let mut chosen = Vec::new();
+    let mut usable = Vec::new();
     let mut unreachable = Vec::new();
     for &(slice, number) in slices {
         let all = slice.endpoints.iter().flatten();
@@ -89,34 +89,36 @@ pub(crate) fn serving(
             let is_dns_port = machine.serves_dns
                 && family.has(machine.dns_ip)
                 && [DNS_PORT, DNS_METRICS_PORT].contains(&number);
+            // If WireGuard cannot reach a `hostNetwork` endpoint at its node's IP, the address of
+            // that node's pod bridge is used instead.
             let ip = match machine.bridge_address(endpoint) {
-                // On the bridge address, cluster DNS would answer instead of the endpoint.
+                // Skip the endpoint, because cluster DNS answers on this port of a bridge address.
                 Some(_) if is_dns_port => continue,
                 Some(bridge) => ip.and(Some(bridge)),
                 None => ip,
             };
-            // A packet gets only one DNAT, so the rule from the bridge address to the DNS address
-            // would not apply.
+            // This node's endpoint of `kube-dns` is its bridge address, which another rule DNATs to
+            // the DNS address. A packet gets only one DNAT, so use the DNS address directly.
             let is_own_dns = ip == machine.gateway(family) && is_dns_port;
             let ip = ip.map(|ip| if is_own_dns { machine.dns_ip } else { ip });
             let list = if machine.reaches(endpoint) {
-                &mut chosen
+                &mut usable
             } else {
                 &mut unreachable
             };
             list.extend(ip.map(|ip| Endpoint {
                 address: SocketAddr::new(ip, number),
                 local: endpoint.node_name.as_deref() == Some(&machine.node),
-                unplaced: endpoint.node_name.is_none(),
+                has_no_node: endpoint.node_name.is_none(),
                 same_zone: machine.zone.is_some() && endpoint.zone == machine.zone,
                 ready: is_ready(endpoint),
             }));
         }
     }
-    if chosen.is_empty() {
-        chosen = std::mem::take(&mut unreachable);
+    if usable.is_empty() {
+        usable = std::mem::take(&mut unreachable);
     }
-    [chosen, unreachable].map(|mut endpoints| {
+    [usable, unreachable].map(|mut endpoints| {
         endpoints.sort();
         endpoints.dedup();
         endpoints
@@ -145,9 +147,10 @@ pub(crate) fn choose<'a>(
         .collect()
 }
 
-/// Keeps at most `limit` endpoints. Each node keeps others, so that all endpoints get traffic, and
-/// it keeps the same ones when further endpoints come and go.
-pub(super) fn keep_share(endpoints: &mut Vec<&Endpoint>, limit: usize, node: &str) {
+/// Keeps at most `limit` endpoints, by rendezvous hashing with the node's name. Each node thus
+/// keeps a different subset, so that all endpoints get traffic, and its subset barely changes when
+/// endpoints are added or removed.
+pub(super) fn limit_per_node(endpoints: &mut Vec<&Endpoint>, limit: usize, node: &str) {
     if endpoints.len() > limit {
         let hasher = BuildHasherDefault::<DefaultHasher>::default();
         endpoints.sort_by_cached_key(|endpoint| hasher.hash_one((node, endpoint.address)));

@@ -8,7 +8,7 @@ use caravel_net::Family;
 use super::{Firewall, FirewallError, RuleDiff};
 use crate::syntax::Syntax as _;
 
-/// State of the tables, by family, as the scripts so far have left them.
+/// The nftables tables by IP family, after the scripts that were applied so far.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FakeFirewall {
     pub(super) tables: BTreeMap<String, Table>,
@@ -44,10 +44,10 @@ impl Firewall for FakeFirewall {
 
 fn step(tables: &mut BTreeMap<String, Table>, line: &str) -> Result<(), String> {
     let (verb, rest) = line.split_once(' ').ok_or("no verb")?;
-    let (what, rest) = rest.split_once(' ').ok_or("no object")?;
+    let (object_type, rest) = rest.split_once(' ').ok_or("no object")?;
     let (family, rest) = rest.split_once(" caravel").ok_or("another table")?;
     let rest = rest.trim_start();
-    if what == "table" {
+    if object_type == "table" {
         match verb {
             "add" => drop(tables.entry(family.into()).or_default()),
             _ => drop(tables.remove(family).ok_or("no such table")?),
@@ -56,8 +56,8 @@ fn step(tables: &mut BTreeMap<String, Table>, line: &str) -> Result<(), String> 
     }
     let table = tables.get_mut(family).ok_or("no table")?;
     let (name, body) = rest.split_once(' ').unwrap_or((rest, ""));
-    let missing = || format!("no such {what}");
-    match (verb, what) {
+    let missing = || format!("no such {object_type}");
+    match (verb, object_type) {
         ("add", "chain") => drop(table.chains.entry(name.into()).or_default()),
         ("flush", "chain") => table.chains.get_mut(name).ok_or_else(missing)?.clear(),
         ("delete", "chain") => drop(table.chains.remove(name).ok_or_else(missing)?),
@@ -98,7 +98,7 @@ fn check(table: &Table) -> Result<(), String> {
                 return Err(format!("no chain {} in: {rule}", pair[1]));
             }
         }
-        for name in words.iter().filter_map(|w| w.strip_prefix('@')) {
+        for name in words.iter().filter_map(|word| word.strip_prefix('@')) {
             if !table.maps.contains_key(name) {
                 return Err(format!("no set {name} in: {rule}"));
             }

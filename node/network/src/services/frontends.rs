@@ -1,4 +1,8 @@
 //! A Service's *frontends*: the addresses and ports for which this node has DNAT rules. Pure.
+//!
+//! A load balancer has one of two modes. With `Mode::Pool`, its address comes from a pool, and
+//! every node translates it. With `Mode::Nodes`, each node that its status lists serves it on that
+//! node's own addresses, on the ports that the control plane has granted to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,54 +27,57 @@ pub(super) fn addresses(
     family: Family,
 ) -> BTreeMap<IpAddr, Role> {
     let spec = (service.spec.as_ref()).filter(|spec| spec.type_.as_deref() != Some("ExternalName"));
-    let written = spec.iter().flat_map(|spec| {
+    let cluster_ips = spec.iter().flat_map(|spec| {
         spec.cluster_ip
             .iter()
             .chain(spec.cluster_ips.iter().flatten())
     });
-    let cluster_ip = family.find(written.filter_map(|ip| ip.parse().ok()));
-    let is_answered_here = |ip: &IpAddr| machine.serves_dns && *ip == machine.dns_ip;
-    let Some(cluster_ip) = cluster_ip.filter(|ip| !is_answered_here(ip)) else {
+    let cluster_ip = family.find(cluster_ips.filter_map(|ip| ip.parse().ok()));
+    let is_builtin_dns = |ip: &IpAddr| machine.serves_dns && *ip == machine.dns_ip;
+    let Some(cluster_ip) = cluster_ip.filter(|ip| !is_builtin_dns(ip)) else {
         return BTreeMap::new();
     };
-    let mut balanced: Vec<IpAddr> = balancer::addresses(service).collect();
-    let mut further = Vec::new();
+    let mut balancer_ips: Vec<IpAddr> = balancer::addresses(service).collect();
+    let mut unlisted = Vec::new();
     if Mode::of(service) == Some(Mode::Nodes) {
         // Only a node itself knows which of its ports are free, so other nodes do not translate its
         // address.
-        let is_listed = machine.addresses.iter().any(|ip| balanced.contains(ip));
-        let granted = &balancer::granted_ports(service) | &proxy_ports(service);
+        let is_listed = machine.addresses.iter().any(|ip| balancer_ips.contains(ip));
+        let granted = &balancer::granted_ports(service) | &ingress_proxy_ports(service);
         let is_free = Port::of_service(service)
             .all(|port| granted.contains(&port) && !machine.ports_in_use.contains(&port));
-        balanced.clear();
+        balancer_ips.clear();
         if is_listed && is_free {
-            balanced.clone_from(&machine.addresses);
-            further = further_addresses(service, machine);
+            balancer_ips.clone_from(&machine.addresses);
+            unlisted = unlisted_addresses(service, machine);
         }
     }
     let external = spec
         .iter()
         .flat_map(|spec| spec.external_ips.iter().flatten());
-    let others = (balanced.into_iter().map(|ip| (ip, Role::Balancer)))
+    let others = (balancer_ips.into_iter().map(|ip| (ip, Role::Balancer)))
         .chain(external.filter_map(|ip| Some((ip.parse().ok()?, Role::External))))
         .filter(|(ip, _)| !ip.is_unspecified() && !ip.is_loopback());
     let mut others: Vec<_> = others.collect();
-    further.retain(|ip| others.iter().all(|(other, _)| other != ip));
-    others.extend(further.into_iter().map(|ip| (ip, Role::Further)));
+    unlisted.retain(|ip| others.iter().all(|(other, _)| other != ip));
+    others.extend(unlisted.into_iter().map(|ip| (ip, Role::UnlistedBalancer)));
     let others = (others.into_iter())
-        .filter(|(ip, role)| family.has(*ip) && !reserved::is_address(*ip, *role, machine))
+        .filter(|(ip, role)| family.has(*ip) && !reserved::is_reserved_address(*ip, *role, machine))
         .take(MAX_DESTINATIONS / Port::of_service(service).count().max(1));
-    // The last role of an address counts. An external IP is not subject to source ranges.
+    // If an address occurs twice, the later role wins. So an address that is both a load balancer's
+    // and an external IP counts as external, and is not subject to source ranges.
     others.chain([(cluster_ip, Role::Cluster)]).collect()
 }
 
-/// Returns the ports that a Gateway shares with the Ingresses (ADR 81). Its Service reserves them,
-/// but has no DNAT for them, so they reach the proxy directly.
-pub(super) fn proxy_ports(service: &Service) -> BTreeSet<Port> {
+/// Returns the ports that a Gateway's Service shares with the Ingresses (ADR 81), as listed in the
+/// message of its load balancer condition. The Service reserves them, but gets no DNAT rules for
+/// them, so connections reach the node's Ingress proxy directly.
+pub(super) fn ingress_proxy_ports(service: &Service) -> BTreeSet<Port> {
     &balancer::shared_ports(service) - &balancer::granted_ports(service)
 }
 
-/// Each address and port that the Service names, reserved ports included. A node port has the unspecified address.
+/// Returns each address and port that the Service asks for, even ports that are reserved for
+/// something else. A node port has the unspecified address.
 pub(super) fn destinations(
     service: &Service,
     machine: &Machine,
@@ -87,9 +94,9 @@ pub(super) fn destinations(
     all
 }
 
-/// Returns the machine's other private addresses on which all ports of a load balancer are free. A
-/// load balancer that requests a specific address gets none.
-fn further_addresses(service: &Service, machine: &Machine) -> Vec<IpAddr> {
+/// Returns the machine's private addresses that its Node does not list, and on which all ports of a
+/// load balancer are free. A load balancer that requests a specific address gets none.
+fn unlisted_addresses(service: &Service, machine: &Machine) -> Vec<IpAddr> {
     let mut annotations = service.metadata.annotations.iter().flatten();
     let names_address = |key: &str| {
         key.to_lowercase()
@@ -103,6 +110,7 @@ fn further_addresses(service: &Service, machine: &Machine) -> Vec<IpAddr> {
     if field.is_some_and(|ip| !ip.is_empty()) || annotations.any(|(key, _)| names_address(key)) {
         return Vec::new();
     }
+    // Serving on loopback needs the IPv4 address of the pod bridge.
     let is_usable = |ip: IpAddr, in_use: &BTreeSet<Port>| {
         let is_reserved = |port: Port| ip.is_loopback() && port.number == machine.api.port();
         !is_public(ip)
@@ -121,12 +129,12 @@ fn further_addresses(service: &Service, machine: &Machine) -> Vec<IpAddr> {
 fn is_public(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => {
-            let is_shared = matches!(ip.octets(), [100, 64..=127, ..]);
+            let is_carrier_grade_nat = matches!(ip.octets(), [100, 64..=127, ..]);
             !(ip.is_private()
                 || ip.is_loopback()
                 || ip.is_link_local()
                 || ip.is_documentation()
-                || is_shared)
+                || is_carrier_grade_nat)
         }
         IpAddr::V6(ip) => matches!(ip.segments(), [0x2000..=0x3fff, ..]),
     }

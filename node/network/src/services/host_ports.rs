@@ -1,4 +1,4 @@
-//! The rules for the pods' host ports. Pure.
+//! The nftables rules for the pods' host ports. Pure.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -44,9 +44,10 @@ pub(super) fn compile(ports: &[HostPort], machine: &Machine, family: Family) -> 
                 format!("goto {chain}"),
             );
         }
-        // `anyhostports` does not apply to loopback, so that address gets its own entry. Only IPv4
-        // can be routed from loopback, and no pod may take the port on which the node reaches the
-        // API servers.
+        // The map `hostports` is for ports on one address. A port without a `hostIP` gets an entry
+        // for 127.0.0.1 here too, because the map `anyhostports` does not apply to loopback. On
+        // loopback, only IPv4 can be routed to a pod, and the port of the node's API load balancer
+        // must stay free.
         let ip = host_ip.unwrap_or(Ipv4Addr::LOCALHOST.into());
         if !ip.is_loopback() || family == Family::V4 && number != machine.api.port() {
             rules.element(

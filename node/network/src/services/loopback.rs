@@ -1,15 +1,20 @@
-//! The rules that serve node ports and load balancers on 127.0.0.1. Pure.
+//! The nftables rules that serve node ports and load balancers on 127.0.0.1. Pure.
 //!
-//! The kernel routes no packet with a loopback address off the machine, unless `route_localnet` is set on every link, which lets
-//! neighbours reach the machine's loopback services whenever the rules are flushed (CVE-2020-8558). So instead the packets of such a
-//! connection carry the bridge's address while they are routed. Conntrack has seen 127.0.0.1 by then, and masquerading hides both.
+//! The kernel does not route a packet with a loopback address off the machine, unless
+//! `route_localnet` is set on every link. That setting is unsafe: whenever the rules are flushed,
+//! it lets neighbours reach the machine's loopback services (CVE-2020-8558).
+//!
+//! Instead, these rules replace 127.0.0.1 with the address of the pod bridge while a packet is
+//! routed, and restore it in replies. Conntrack has already recorded the connection with 127.0.0.1,
+//! and the endpoint sees neither address, because the connection is masqueraded.
 
 use caravel_net::Family;
 
 use super::machine::Machine;
 
-/// Returns the rules for the table `ip caravel`, which follow the `hostports` lookup in `dispatch`.
-/// The port on which the node reaches the API servers is excluded.
+/// Returns the rules for the table `ip caravel`, whose chain `dispatch` must have the first of them
+/// right after its lookup of host ports. The port on which the node reaches the API servers is
+/// excluded.
 pub(super) fn rules(machine: &Machine, family: Family) -> String {
     let Some(bridge) = machine.gateway(family).filter(|_| family == Family::V4) else {
         return String::new();

@@ -1,5 +1,5 @@
-//! The properties of this node and of the cluster's configuration that the Services' rules depend
-//! on.
+//! The properties of this node and of the cluster's configuration that the Services' nftables rules
+//! depend on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -17,21 +17,23 @@ pub struct Machine {
     pub node: String,
     /// The node's zone, for `trafficDistribution`.
     pub zone: Option<String>,
-    /// The node's internal and external IPs, on which it serves load balancers without an address
-    /// pool.
+    /// The node's internal and external IPs. A load balancer that has no address from a pool is
+    /// served on these.
     pub addresses: Vec<IpAddr>,
     /// The ports in use on `addresses`, which no load balancer gets.
     pub ports_in_use: BTreeSet<Port>,
-    /// The machine's other addresses and 127.0.0.1, on which it also serves those load balancers,
-    /// each with its ports in use.
+    /// The machine's addresses that the Node does not list, including 127.0.0.1, each with its
+    /// ports in use. The same load balancers are served on these too.
     pub other_addresses: BTreeMap<IpAddr, BTreeSet<Port>>,
-    /// No Service gets these ports on any machine of the cluster, even while they are closed.
+    /// The ports, such as SSH's, that no Service gets on any machine of the cluster, even while
+    /// nothing listens on them.
     pub reserved_ports: BTreeSet<Port>,
-    /// The ports of the API servers, which may also be reached at addresses that this node does not know.
+    /// The ports of the API servers. No external IP gets them, whatever its address, because an API
+    /// server may also be reached at addresses that this node does not know.
     pub api_ports: BTreeSet<Port>,
     pub occupied: Occupied,
-    /// The addresses to use in place of node IPs that WireGuard does not carry. Empty without
-    /// WireGuard.
+    /// For each node whose IP is not routed through WireGuard, the address of its pod bridge, which
+    /// endpoints at that IP are reached at instead. It is empty without WireGuard.
     pub bridge_addresses: Arc<BridgeAddresses>,
     /// The nodes that no longer answer this node's probes.
     pub unreachable_nodes: Arc<BTreeSet<String>>,
@@ -39,15 +41,17 @@ pub struct Machine {
     pub pod_ranges: Option<Cidrs>,
     /// The ranges that cluster IPs are taken from.
     pub ranges: BTreeSet<IpNet>,
-    /// Ranges of all pods of the cluster. Each family has a table.
+    /// The ranges of all pods of the cluster. Each of their IP families gets an nftables table.
     pub cluster_cidr: Cidrs,
-    /// Address of the DNS Service. It is local, also if this machine does not answer queries.
+    /// The cluster IP of the DNS Service. It is assigned to this machine, even if `serves_dns` is
+    /// false.
     pub dns_ip: IpAddr,
-    /// If false, the Service with that address gets rules like any other.
+    /// Whether the node runs its own DNS server. If not, the Service with `dns_ip` gets rules like
+    /// any other.
     pub serves_dns: bool,
     pub dns_ports: DnsPorts,
     /// The node's API load balancer. It is the endpoint of `default/kubernetes` in place of the API
-    /// servers, one of which may just have died.
+    /// servers, because their list may include one that has just died.
     pub api: SocketAddr,
     /// Whether pods' connections out of the cluster are masqueraded here. A CNI plugin decides that itself.
     pub masquerades_pods: bool,
@@ -67,6 +71,7 @@ pub struct Occupied {
     pub ingress_ports: BTreeSet<(IpAddr, Port)>,
     /// Load balancers' addresses from the pool, each with a namespace that has it.
     pub pool_addresses: BTreeSet<(IpAddr, String)>,
+    /// The node ports in use that a load balancer or an external IP also asks for.
     pub node_ports: BTreeSet<Port>,
 }
 
@@ -89,7 +94,8 @@ impl Machine {
         self.addresses.contains(&ip) || self.other_addresses.contains_key(&ip)
     }
 
-    /// The address to dial instead, if the endpoint is at an internal IP that WireGuard does not carry to its node.
+    /// Returns the address of the pod bridge on the endpoint's node, if the endpoint is at a node
+    /// IP that is not routed through WireGuard.
     pub(super) fn bridge_address(&self, endpoint: &Endpoint) -> Option<IpAddr> {
         let of_node = self.bridge_addresses.get(endpoint.node_name.as_ref()?)?;
         let ip: IpAddr = endpoint.addresses.first()?.parse().ok()?;

@@ -14,7 +14,8 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use super::{Firewall, FirewallError, RuleDiff};
 use crate::syntax::Syntax as _;
 
-/// The time limit grows with the script, so that a slow machine can still replace a whole table.
+/// The base time limit of one run of `nft`. It grows with the script, so that a slow machine can
+/// still replace a whole table.
 const LIMIT: Duration = Duration::from_secs(30);
 const LIMIT_PER_MEBIBYTE: Duration = Duration::from_secs(10);
 const MAX_OUTPUT: usize = 1 << 20;
@@ -28,7 +29,8 @@ impl Firewall for Nft {
         if change.is_empty() {
             return Ok(());
         }
-        let _own = crate::monitor::OwnTransaction::begin();
+        // Tell this process's netlink monitors that the coming notifications are its own.
+        let _own_transaction = crate::monitor::OwnTransaction::begin();
         nft(&["-f", "-"], &change.script).map(drop)
     }
 
@@ -104,8 +106,9 @@ fn run(
 /// Returns a stdin that already holds all of `input`, so that writing cannot block, and a killed
 /// daemon cannot leave nft with half a script.
 ///
-/// SELinux lets nft inherit a pipe, but replaces a memfd with `/dev/null`, on which nft succeeds. A memfd is therefore only for a
-/// script above 1 MiB, where this process may not enlarge a pipe that much.
+/// A pipe is preferred. SELinux lets nft inherit one, but replaces a memfd with `/dev/null`, and
+/// nft then succeeds without applying anything. A memfd is used only if the pipe cannot be made
+/// large enough, which can happen for a script above 1 MiB.
 fn prefilled_stdin(input: &str) -> std::io::Result<Stdio> {
     let (reader, mut writer) = std::io::pipe()?;
     let size = i32::try_from(input.len().max(1));

@@ -1,4 +1,12 @@
-//! Decides when the TCP connections to an unreachable node's pods are sampled, redirected or reset. Pure.
+//! Schedules what happens to the TCP connections with the pods of an unreachable node. Pure.
+//!
+//! An *outage* begins when a node stops answering this node's probes. A *sample* reads the packet
+//! counters of all connections from conntrack, and a connection is *silent* if the samples show no
+//! packets from the unreachable node. [`Action`] describes the steps:
+//!
+//! - From the start, connections are sampled, and those still in their handshake are redirected.
+//! - After 8 s, silent connections are reset.
+//! - If the node returns, the remaining connections are verified after 5 s and after 30 s.
 
 #[cfg(test)]
 mod flow_tests;
@@ -27,7 +35,8 @@ pub(super) enum Action {
     /// Deletes the conntrack entries of unanswered SYNs, so that a retransmission picks a new
     /// endpoint.
     Redirect,
-    /// Samples the packet counters of the connections. It accompanies the next two actions.
+    /// Samples the packet counters of the connections. `Reset` and `ResetAll` need its result, so
+    /// it is always planned with them.
     Sample,
     /// Resets the silent connections whose client has another endpoint to connect to.
     Reset,
@@ -41,7 +50,10 @@ pub(super) enum Action {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Unreachable,
-    Returned { verified: usize },
+    /// The node answers again. `verified` counts the `Verify` actions so far.
+    Returned {
+        verified: usize,
+    },
 }
 
 struct Outage {
@@ -57,12 +69,14 @@ pub(super) type Ranges = BTreeMap<String, Vec<IpNet>>;
 #[derive(Default)]
 pub(super) struct Outages {
     nodes: BTreeMap<String, Outage>,
-    owes_redirect: bool,
+    /// Whether the Service rules have changed since the last redirect, so that another one is due.
+    is_redirect_pending: bool,
     last_sample: Option<Instant>,
 }
 
 impl Outages {
-    /// Returns the nodes for each action that is due. `ranges_of` returns `None` for a deleted Node.
+    /// Returns the nodes for each action that is due. `ranges_of` returns a node's pod ranges, or
+    /// `None` for a deleted Node. `has_new_rules` says whether the Service rules have just changed.
     pub fn plan(
         &mut self,
         unreachable: &BTreeSet<String>,
@@ -82,13 +96,13 @@ impl Outages {
             }
         }
         let is_recent = |node: &String| now < self.nodes[node].since + REDIRECT_FOR;
-        self.owes_redirect =
-            (self.owes_redirect || has_new_rules) && unreachable.iter().any(is_recent);
+        self.is_redirect_pending =
+            (self.is_redirect_pending || has_new_rules) && unreachable.iter().any(is_recent);
         let next_sample = self.last_sample.zip(self.period(now));
-        let samples = !unreachable.is_empty()
+        let is_sample_due = !unreachable.is_empty()
             && next_sample.is_none_or(|(last, period)| now >= last + period);
-        let redirects = samples && std::mem::take(&mut self.owes_redirect);
-        if samples {
+        let is_redirect_due = is_sample_due && std::mem::take(&mut self.is_redirect_pending);
+        if is_sample_due {
             self.last_sample = Some(now);
         }
         let mut plan = BTreeMap::<_, Ranges>::new();
@@ -106,9 +120,12 @@ impl Outages {
             };
             match phase {
                 Phase::Unreachable if unreachable.contains(node) => {
-                    add(Action::Redirect, redirects && now < *since + REDIRECT_FOR);
-                    add(Action::Sample, samples);
-                    add(Action::Reset, samples && now >= *since + RESET_AFTER);
+                    add(
+                        Action::Redirect,
+                        is_redirect_due && now < *since + REDIRECT_FOR,
+                    );
+                    add(Action::Sample, is_sample_due);
+                    add(Action::Reset, is_sample_due && now >= *since + RESET_AFTER);
                 }
                 Phase::Unreachable if ranges_of(node).is_none() => {
                     add(Action::Sample, true);
@@ -135,7 +152,7 @@ impl Outages {
     /// the age of the latest outage.
     pub fn period(&self, now: Instant) -> Option<Duration> {
         let period = |outage: &Outage| match (now - outage.since).as_secs() {
-            _ if self.owes_redirect => MIN_PERIOD,
+            _ if self.is_redirect_pending => MIN_PERIOD,
             0..15 => MIN_PERIOD,
             15..600 => Duration::from_secs(10),
             _ => Duration::from_secs(60),

@@ -1,7 +1,8 @@
 //! Load balancing: the chain and map that pick a random endpoint for a new connection. Pure.
 //!
-//! All destinations with the same number of endpoints share one *picker*. Its chain draws a random
-//! index, and looks up the destination and that index in its map.
+//! A *destination* is a protocol, address and port of a Service. All destinations with the same
+//! number of endpoints share one *picker*. Its chain draws a random index, and looks up the
+//! destination and that index in its map.
 //!
 //! ```text
 //! @services   tcp . 10.43.0.5 . 80       : goto pick/2
@@ -19,22 +20,23 @@ use super::ruleset::{RuleSet, Shared};
 use crate::syntax::Syntax as _;
 
 impl Picker {
-    /// Returns the suffix that marks names for node ports and for local endpoints.
-    pub fn kind(self) -> String {
+    /// Returns the suffix of the picker's names: `-port` for node ports, and `-local` if it has
+    /// only this node's endpoints.
+    pub fn suffix(self) -> String {
         let port = if self.by_port { "-port" } else { "" };
         let local = if self.local { "-local" } else { "" };
         format!("{port}{local}")
     }
 
     /// Returns the name of the picker's chain and map, such as `pick-port/2`.
-    pub fn named(self, purpose: &str) -> String {
-        format!("{purpose}{}/{}", self.kind(), self.count)
+    pub fn name_for(self, purpose: &str) -> String {
+        format!("{purpose}{}/{}", self.suffix(), self.count)
     }
 
-    /// Declares the chain and its map. They are always added together, because nft 1.0.6 refuses a
-    /// rule on such a map once it has read the map back from the kernel.
+    /// Declares the chain and its map. They are always added in one transaction, because nft 1.0.6
+    /// refuses to add a rule that uses an existing map of this type.
     pub fn declare(self, rules: &mut RuleSet, family: Family) {
-        let (name, ip) = (self.named("pick"), family.ip());
+        let (name, ip) = (self.name_for("pick"), family.ip());
         let address = if self.by_port {
             String::new()
         } else {
@@ -54,7 +56,7 @@ impl Picker {
 
     /// Adds the endpoints of the destination `key`, and returns the verdict that picks among them.
     pub fn add(self, rules: &mut RuleSet, key: &str, endpoints: &[&Endpoint]) -> String {
-        let name = self.named("pick");
+        let name = self.name_for("pick");
         rules.shared.insert(Shared::Picker(self));
         let elements = rules.elements.entry(name.clone()).or_default();
         for (index, Endpoint { address, .. }) in endpoints.iter().enumerate() {
@@ -69,7 +71,7 @@ pub(super) fn translate(protocol: &str, to: SocketAddr) -> String {
     format!("meta l4proto {protocol} dnat to {to}")
 }
 
-/// An address as a part of a name, which may not contain colons.
+/// Formats an address for use in a chain's name, which may not contain colons.
 pub(super) fn label(address: SocketAddr) -> String {
     format!("{}/{}", address.ip(), address.port()).replace(':', ".")
 }

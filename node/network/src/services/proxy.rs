@@ -1,4 +1,4 @@
-//! Keeps the kernel's rules in sync with the catalog of Services.
+//! Keeps the kernel's nftables rules in sync with the Services and EndpointSlices in a [`Catalog`].
 
 use std::collections::BTreeMap;
 
@@ -14,12 +14,15 @@ pub struct ServiceProxy<F> {
     pub(super) firewall: F,
     /// The tables as the kernel has them. Empty while that is unknown.
     tables: Vec<Table>,
+    /// Decides which large changes wait for a later transaction, so that small ones are not
+    /// delayed.
     turns: Turns,
     problems: Vec<Problem>,
 }
 
 impl<F: Firewall> ServiceProxy<F> {
-    /// Nothing is known of the kernel's rules yet: the first `sync` replaces them whole.
+    /// Creates a proxy that knows nothing of the kernel's rules, so its first `sync` replaces them
+    /// completely.
     pub fn new(firewall: F) -> Self {
         Self {
             catalog: Catalog::default(),
@@ -39,10 +42,11 @@ impl<F: Firewall> ServiceProxy<F> {
         host_ports: &[HostPort],
     ) -> Result<bool, FirewallError> {
         let mut known = std::mem::take(&mut self.tables);
-        // Postpone nothing if a table is replaced, or the postponed Services would lose their
-        // traffic.
-        let is_kept = !known.is_empty() && known.iter().all(|table| table.fits(machine));
-        let waiting = if is_kept {
+        // Postpone nothing if a table must be rebuilt, because a postponed Service could be missing
+        // from the new table, and would lose its traffic.
+        let keeps_tables =
+            !known.is_empty() && known.iter().all(|table| table.can_be_kept(machine));
+        let waiting = if keeps_tables {
             self.turns.postponed(&self.catalog, machine)
         } else {
             Vec::new()
@@ -52,10 +56,12 @@ impl<F: Firewall> ServiceProxy<F> {
         let (mut script, mut tables, mut udp) = (String::new(), Vec::new(), UdpRoutes::new());
         for family in machine.cluster_cidr.families() {
             let name = format!("{} caravel", family.ip());
-            let fitting = known
-                .extract_if(.., |table| table.family == family && table.fits(machine))
+            let reusable = known
+                .extract_if(.., |table| {
+                    table.family == family && table.can_be_kept(machine)
+                })
                 .next();
-            let mut table = fitting.unwrap_or_else(|| {
+            let mut table = reusable.unwrap_or_else(|| {
                 script += &format!(
                     "{}add table {name}\n{}",
                     removal(&name),
@@ -100,7 +106,8 @@ impl<F: Firewall> ServiceProxy<F> {
         std::mem::take(&mut self.problems)
     }
 
-    /// Returns the Services that lack rules in one IP family, as `NAMESPACE/NAME`, each with the cause.
+    /// Returns the Services that this node does not fully serve, as `NAMESPACE/NAME`, each with the
+    /// cause. They are those of the first IP family that has any.
     pub fn declined(&self) -> Option<&BTreeMap<String, String>> {
         let mut families = self.tables.iter().map(|table| &table.declined);
         families.find(|declined| !declined.is_empty())

@@ -1,4 +1,5 @@
-//! The addresses and ports that no Service may take, whatever field names them (ADR 42). Pure.
+//! The addresses and ports that no Service may take, whether as a node port, an external IP or a
+//! load balancer (ADR 42). Pure.
 
 use std::net::IpAddr;
 
@@ -9,10 +10,11 @@ use k8s_openapi::api::core::v1::Service;
 use super::machine::Machine;
 use super::ruleset::Role;
 
-/// Whether an address is reserved, so that no Service gets rules for it. Not for cluster IPs.
-pub(super) fn is_address(ip: IpAddr, role: Role, machine: &Machine) -> bool {
-    // Only a machine itself knows which of its ports are free, so other nodes do not translate its
-    // address.
+/// Whether an address is reserved, so that no Service gets rules for it. `role` says why the
+/// Service has the address, and must not be `Role::Cluster`.
+pub(super) fn is_reserved_address(ip: IpAddr, role: Role, machine: &Machine) -> bool {
+    // An external IP that is another machine's address gets rules only on that machine, because
+    // only it knows which of its ports are free.
     let is_other_machine = machine.occupied.machines.contains(&ip) && !machine.has_address(ip);
     machine.cluster_cidr.contains(ip)
         || machine.pod_ranges.is_some_and(|own| own.contains(ip))
@@ -22,7 +24,8 @@ pub(super) fn is_address(ip: IpAddr, role: Role, machine: &Machine) -> bool {
 }
 
 /// Describes what already uses the address and port, if `service` therefore may not. The
-/// unspecified address stands for a node port.
+/// unspecified address stands for a node port. `record` tells whether the Service or the Ingress
+/// proxy asked for a port first.
 pub(super) fn user_of(
     (ip, port): (IpAddr, Port),
     role: Role,
@@ -34,20 +37,21 @@ pub(super) fn user_of(
     }
     let is_own = machine.has_address(ip);
     let is_machine = is_own || role == Role::NodePort || machine.occupied.machines.contains(&ip);
-    let is_others_node_port = || {
+    let is_other_services_node_port = || {
         machine.occupied.node_ports.contains(&port) && node_ports(service).all(|own| own != port)
     };
-    let is_others_pool_address = || {
+    let is_other_namespaces_pool_address = || {
         let from = machine.occupied.pool_addresses.range((ip, String::new())..);
-        let mut holders = from.take_while(|(address, _)| *address == ip).peekable();
-        holders.peek().is_some()
-            && holders.all(|(_, holder)| Some(holder) != service.metadata.namespace.as_ref())
+        let mut namespaces = from.take_while(|(address, _)| *address == ip).peekable();
+        namespaces.peek().is_some()
+            && namespaces
+                .all(|(_, namespace)| Some(namespace) != service.metadata.namespace.as_ref())
     };
     if (is_machine || role == Role::External) && machine.api_ports.contains(&port) {
         Some("the API server")
     } else if is_machine && machine.reserved_ports.contains(&port) {
         Some("the machine itself")
-    } else if is_own && is_others_node_port() {
+    } else if is_own && is_other_services_node_port() {
         Some("another Service's node port")
     } else if role == Role::External && machine.occupied.ports.contains(&(ip, port)) {
         Some("a program or a host port")
@@ -56,7 +60,7 @@ pub(super) fn user_of(
         && record.yields_to_ingress(ip, port)
     {
         Some("the Ingress proxy")
-    } else if role == Role::External && is_others_pool_address() {
+    } else if role == Role::External && is_other_namespaces_pool_address() {
         Some("another namespace's load balancer")
     } else {
         None

@@ -1,9 +1,12 @@
-//! Redirects and resets the TCP connections of pods on unreachable nodes (ADR 89).
+//! Redirects and resets the TCP connections with pods on unreachable nodes, so that their peers do
+//! not hang (ADR 89). The end of a connection that is not on such a node is its *survivor*.
 //!
-//! A reset needs a sequence number that only the surviving end of the connection knows. So that end
-//! is sent a forged SYN-ACK, to which it replies with a challenge ACK (RFC 5961). The conntrack
-//! entry has been deleted, so the ACK counts as a new flow, and the rule for the set `lost` rejects
-//! it with a valid reset.
+//! A valid reset needs a sequence number that only the survivor knows, so it takes three steps:
+//!
+//! - The pod's address is added to the nftables set `lost`, and the conntrack entry is deleted.
+//! - The survivor is sent a forged SYN-ACK, to which it replies with a challenge ACK (RFC 5961).
+//! - That ACK counts as a new flow to an address in `lost`, so a rule rejects it with a TCP reset,
+//!   whose sequence number comes from the ACK.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io;
@@ -34,9 +37,10 @@ pub struct Cluster<'a> {
     pub slices: &'a dyn Fn() -> Vec<Arc<EndpointSlice>>,
 }
 
+/// The result of [`Connections::release`].
 #[derive(Default)]
 pub struct Released {
-    /// The unreachable nodes with whose pods packets pass in both directions.
+    /// The nodes that count as unreachable, but whose pods still exchange packets with this node.
     pub alive: BTreeSet<String>,
     /// Whether the table `caravel` was changed.
     pub has_changed_table: bool,
@@ -56,7 +60,8 @@ impl Connections {
         self.outages.period(Instant::now())
     }
 
-    /// Takes the actions that are due. The rules must already avoid the unreachable nodes.
+    /// Redirects, resets or verifies the connections for which that is due. `has_new_rules` says
+    /// whether the Service rules have just changed. They must already avoid the unreachable nodes.
     pub fn release(&mut self, cluster: &Cluster<'_>, has_new_rules: bool) -> Released {
         let unreachable = &cluster.machine.unreachable_nodes;
         let plan = self.outages.plan(
@@ -71,11 +76,12 @@ impl Connections {
             let result = match action {
                 Action::Redirect => redirect(&lost()),
                 Action::Sample => self.sample(&lost(), nodes).and_then(|sample| {
-                    let doomed = to_reset(&sample, &plan, cluster);
+                    let connections = to_reset(&sample, &plan, cluster);
                     released.alive = sample.alive;
-                    released.has_changed_table = !doomed.is_empty();
-                    reset(&doomed)
+                    released.has_changed_table = !connections.is_empty();
+                    reset(&connections)
                 }),
+                // `Action::Sample` has already done these, since they need its result.
                 Action::Reset | Action::ResetAll => Ok(()),
                 Action::Verify => verify(&lost()),
             };
@@ -87,6 +93,7 @@ impl Connections {
         released
     }
 
+    /// Reads the packet counters of the connections with these nodes, without deleting any.
     fn sample(&mut self, lost: &LostPods, nodes: &Ranges) -> io::Result<Sample> {
         let mut sample = Sample {
             time: self.first_sample.get_or_insert_with(Instant::now).elapsed(),
@@ -135,6 +142,7 @@ fn to_reset(
     tuples.collect()
 }
 
+/// Deletes the conntrack entries of unanswered SYNs, so that a retransmission picks a new endpoint.
 fn redirect(lost: &LostPods) -> io::Result<()> {
     conntrack::forget_tcp(|flow| flow.state == TcpState::Connecting && lost.end(flow).is_some())
 }
@@ -155,6 +163,8 @@ fn reset(connections: &[(Tuple, Tuple)]) -> io::Result<()> {
     challenge(&survivors)
 }
 
+/// Makes each survivor send an ACK after its peer's node has returned. A pod that no longer knows
+/// the connection replies with a reset.
 fn verify(lost: &LostPods) -> io::Result<()> {
     let mut survivors = Vec::new();
     conntrack::forget_tcp(|flow| {
@@ -165,11 +175,13 @@ fn verify(lost: &LostPods) -> io::Result<()> {
     challenge(&survivors)
 }
 
+/// Builds the script that adds the survivors' peers to the set `lost`.
 fn rejection(survivors: &[Tuple]) -> RuleDiff {
     let destinations = BTreeSet::from_iter(survivors.iter().map(|tuple| tuple.destination.ip()));
     let mut script = String::new();
     for ip in destinations {
-        // Adding an element again does not renew its timeout.
+        // Adding an element again does not renew its timeout, so it is deleted in between. The
+        // first `add` keeps that deletion from failing.
         for verb in ["add", "delete", "add"] {
             script += &format!(
                 "{verb} element {} caravel lost {{ {ip} }}\n",

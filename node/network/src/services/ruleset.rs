@@ -1,4 +1,6 @@
-//! A part of one nftables table, as data.
+//! The data types for a part of the Services' nftables table, such as the rules of one Service.
+//!
+//! A *destination* is a protocol, address and port of a Service, or a protocol and a node port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +12,8 @@ pub type UdpRoutes = BTreeMap<SocketAddr, Arc<UdpEndpoints>>;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct UdpEndpoints {
     pub(super) usable: BTreeSet<SocketAddr>,
-    /// The endpoints on unreachable nodes, if there are others.
+    /// The endpoints that get no new traffic because their node is unreachable. It is empty if all
+    /// endpoints are on such nodes, because those are then used anyway.
     pub(super) avoided: BTreeSet<SocketAddr>,
 }
 
@@ -23,15 +26,16 @@ pub(super) enum Role {
     Balancer,
     External,
     /// A load balancer on an address of the machine that the Node does not list.
-    Further,
+    UnlistedBalancer,
 }
 
-/// The shared chain and map for destinations with `count` endpoints.
+/// Identifies the chain and the map that pick a random endpoint. All destinations with `count`
+/// endpoints share them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Picker {
-    /// For node ports, whose key has no address.
+    /// Whether the picker is for node ports, whose map keys have no address.
     pub by_port: bool,
-    /// For the list of local endpoints, which a traffic policy of `Local` uses.
+    /// Whether the picker has only this node's endpoints, for the traffic policy `Local`.
     pub local: bool,
     pub count: usize,
 }
@@ -53,7 +57,8 @@ pub(super) enum Shared {
     Draw(Picker),
     /// The map in which a namespace's Services remember their clients.
     Affinity(String),
-    /// A deleted Service and a new one may have the same cluster IP for a moment.
+    /// An element of the set of cluster IPs. It is shared because a deleted Service and a new one
+    /// may have the same cluster IP for a moment.
     ClusterIp(IpAddr),
     /// A local pod that is an endpoint. Its connections to itself through a Service are
     /// masqueraded.
@@ -66,7 +71,7 @@ pub(super) enum Shared {
 pub(super) struct RuleSet {
     /// Regular chains: their rules in order.
     pub chains: BTreeMap<String, Vec<String>>,
-    /// The declarations of sets and maps, except the permanent ones of `base`.
+    /// The declarations of sets and maps, except those that the table always has.
     pub sets: BTreeMap<String, String>,
     /// By set or map: each key with its value, which is empty in a set.
     pub elements: BTreeMap<String, BTreeMap<String, String>>,
@@ -81,8 +86,8 @@ impl RuleSet {
         elements.insert(key, value.into());
     }
 
-    /// Adds the contents of `other`, whose names must differ from those here. The caller handles
-    /// `shared`.
+    /// Adds the contents of `other`, whose names must differ from those here. `other.shared` is
+    /// dropped, because the caller counts the users of shared objects itself.
     pub fn merge(&mut self, other: Self) {
         self.chains.extend(other.chains);
         self.sets.extend(other.sets);

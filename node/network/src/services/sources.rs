@@ -1,4 +1,4 @@
-//! The chain that enforces `loadBalancerSourceRanges`. Pure.
+//! Builds the nftables chain that enforces `loadBalancerSourceRanges`. Pure.
 
 use caravel_api::storage::annotation;
 use caravel_net::{Family, balancer, number};
@@ -15,7 +15,7 @@ const ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges
 pub(super) const MAX_RULES: usize = 8;
 
 /// Returns the source ranges from the Service's spec, or else from the legacy annotation.
-pub(super) fn written(service: &Service) -> Vec<&str> {
+pub(super) fn configured_ranges(service: &Service) -> Vec<&str> {
     let spec = service.spec.iter();
     let field = spec.flat_map(|spec| spec.load_balancer_source_ranges.iter().flatten());
     let mut ranges: Vec<&str> = field.map(String::as_str).collect();
@@ -37,9 +37,9 @@ pub(super) fn add(
     service: &Service,
     family: Family,
 ) -> Option<String> {
-    let written = written(service);
-    written.first()?;
-    let parsed = written
+    let configured_ranges = configured_ranges(service);
+    configured_ranges.first()?;
+    let parsed = configured_ranges
         .iter()
         .filter_map(|text| text.trim().parse::<IpNet>().ok());
     let ranges = Vec::from_iter(parsed.filter(|range| family.has(range.addr())));

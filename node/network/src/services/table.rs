@@ -1,7 +1,12 @@
-//! Maintains the Services' table of one IP family by recompiling only what has changed. Pure.
+//! Maintains the Services' nftables table of one IP family by recompiling only what has changed.
+//! Pure.
 //!
 //! No rules are stored. To compute a diff, a Service's old rules are compiled again from its old
 //! objects.
+//!
+//! A Service may lack rules for two reasons. Its *claim* to an address and port may lose to another
+//! Service's, or the port may be reserved. Or it is *refused*, because its namespace's Services
+//! exceed their *budget*, the limit on the cost of their rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -35,8 +40,11 @@ pub(super) struct Table {
     machine: Machine,
     host_ports: Vec<HostPort>,
     claims: BTreeSet<Claim>,
+    /// The number of users of each chain, map or element that Services share.
     users: BTreeMap<Shared, usize>,
+    /// The cost of each Service, and which Services are refused.
     ledger: Ledger,
+    /// Whether `advance` has not been called yet.
     is_empty: bool,
     /// The new problems, until the caller takes them.
     pub problems: Vec<Problem>,
@@ -45,7 +53,7 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// Returns a table that has only the permanent rules of `base`.
+    /// Returns a table that has only the permanent rules, which exist regardless of any Service.
     pub fn new(family: Family, machine: &Machine) -> Self {
         Self {
             family,
@@ -61,7 +69,7 @@ impl Table {
     }
 
     /// Whether the permanent rules are the same on `machine`, so that the table can be kept.
-    pub fn fits(&self, machine: &Machine) -> bool {
+    pub fn can_be_kept(&self, machine: &Machine) -> bool {
         super::base::base(&self.machine, self.family) == super::base::base(machine, self.family)
     }
 
@@ -78,6 +86,9 @@ impl Table {
         if was_empty || self.machine != *machine {
             keys.extend(self.affected_services(catalog, machine, was_empty));
         }
+        // `written` returns a Service's inputs from the catalog. `now` and `then` return the inputs
+        // for its new and its old rules, which are empty while it is refused. `flipped` has the
+        // Services that have just become refused, or no longer are.
         let written = |key: &Key| catalog.all.get(key).unwrap_or(&none);
         let mut ledger = std::mem::take(&mut self.ledger);
         let flipped = ledger.update(
@@ -101,6 +112,7 @@ impl Table {
                 catalog.before.get(key).unwrap_or_else(|| written(key))
             }
         };
+        // Collect the old claims in `gone` and the new ones in `come`, and report problems.
         let (mut gone, mut come) = (Vec::new(), Vec::new());
         for key in &keys {
             let (old_claims, old_conflict) = self.claims_of(key, then(key), &self.machine);
@@ -133,7 +145,8 @@ impl Table {
                 });
             }
         }
-        // Another Service may lose or gain an address and port.
+        // Also recompile the other Services that claim one of these addresses and ports, because
+        // the winner may have changed.
         let contested: BTreeSet<_> = gone
             .iter()
             .chain(&come)
@@ -155,6 +168,7 @@ impl Table {
         let (mut new, acquired) = self.rules(keys.iter().map(|key| (key, now(key))));
         self.ledger = ledger;
 
+        // A shared object is created for its first user, and deleted after its last.
         for shared in acquired {
             let users = self.users.entry(shared.clone()).or_default();
             *users += 1;
@@ -187,26 +201,29 @@ impl Table {
     /// Returns the Services whose rules may differ because `machine` has changed.
     fn affected_services(&self, catalog: &Catalog, machine: &Machine, was_empty: bool) -> Vec<Key> {
         let old = &self.machine;
-        let remainder = Machine {
+        // These three fields affect only some Services. A change of any other field affects all.
+        let with_old_selective_fields = Machine {
             occupied: old.occupied.clone(),
             bridge_addresses: old.bridge_addresses.clone(),
             unreachable_nodes: old.unreachable_nodes.clone(),
             ..machine.clone()
         };
-        let concerns_all = was_empty || *old != remainder;
-        let has_other_paths = old.bridge_addresses != machine.bridge_addresses
+        let affects_all = was_empty || *old != with_old_selective_fields;
+        let paths_changed = old.bridge_addresses != machine.bridge_addresses
             || old.unreachable_nodes != machine.unreachable_nodes;
-        let has_moved = |inputs: &Inputs| {
-            has_other_paths
+        let has_rerouted_endpoint = |inputs: &Inputs| {
+            paths_changed
                 && inputs.endpoints(self.family).any(|endpoint| {
                     old.bridge_address(endpoint) != machine.bridge_address(endpoint)
                         || old.reaches(endpoint) != machine.reaches(endpoint)
                 })
         };
         let all = catalog.all.iter();
-        all.filter(|(_, inputs)| concerns_all || inputs.is_exposed() || has_moved(inputs))
-            .map(|(key, _)| key.clone())
-            .collect()
+        all.filter(|(_, inputs)| {
+            affects_all || inputs.is_exposed() || has_rerouted_endpoint(inputs)
+        })
+        .map(|(key, _)| key.clone())
+        .collect()
     }
 
     /// Returns the Service's claims, without reserved ports. Also returns a message about the first

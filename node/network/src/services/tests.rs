@@ -1,4 +1,8 @@
 //! Tests the rules that Services compile to, on the fake firewall and on the kernel's.
+//!
+//! The maps `services` and `nodeports` send a protocol, address and port to a chain such as
+//! `pick/2`, which picks one of two endpoints from the map of the same name. With session affinity,
+//! `sticky` and `draw` do that instead. `refused` has the ports without endpoints.
 
 use std::sync::Arc;
 
@@ -57,7 +61,7 @@ pub(super) fn machine() -> Machine {
     }
 }
 
-/// `more` adds to the spec, or replaces parts of it.
+/// Returns a Service with one port. `more` adds to its spec, or replaces parts of it.
 pub(super) fn service(name: &str, more: Value) -> Value {
     let mut spec = json!({"clusterIP": "10.43.0.5", "ports": [{"port": 80}]});
     spec.as_object_mut()
@@ -66,6 +70,9 @@ pub(super) fn service(name: &str, more: Value) -> Value {
     json!({"metadata": {"namespace": "ns", "name": name}, "spec": spec})
 }
 
+/// Returns a LoadBalancer Service with the addresses `ips`, to which the control plane has granted
+/// the ports 80 and 81. `reason` is `PoolAddress` for addresses from a pool, `NodeAddresses` for
+/// those of nodes, and anything else for another controller's.
 fn balancer(reason: &str, ips: &[&str], more: Value) -> Value {
     let mut service = service("a", more);
     service["spec"]["type"] = json!("LoadBalancer");
@@ -75,7 +82,8 @@ fn balancer(reason: &str, ips: &[&str], more: Value) -> Value {
     service
 }
 
-/// An address in 10.42.1.0/24 or fd42:0:0:1::/64 is on this node. With a `-` it terminates and still serves.
+/// Returns an EndpointSlice. An address in 10.42.1.0/24 or fd42:0:0:1::/64 is on this node, `one`,
+/// and any other on `two`. A leading `-` marks an endpoint that is terminating but still serving.
 pub(super) fn slice(service: &str, addresses: &[&str]) -> Value {
     let endpoint = |written: &&str| {
         let ip = written.trim_start_matches('-');
@@ -110,9 +118,10 @@ fn sync(
     proxy.sync(&machine(), host_ports).unwrap()
 }
 
-/// What the tables hold beyond their frames, without the pickers' chains and the cluster IPs.
+/// Returns the map elements and chains that these objects add to the tables, as text. It leaves out
+/// the shared chains that pick endpoints, and the sets of cluster IPs and virtual IPs.
 fn text(objects: &[Value], host_ports: &[HostPort]) -> String {
-    let [frame, full] = [(&[][..], &[][..]), (objects, host_ports)].map(|(objects, ports)| {
+    let [empty, full] = [(&[][..], &[][..]), (objects, host_ports)].map(|(objects, ports)| {
         let mut proxy = ServiceProxy::new(FakeFirewall::default());
         sync(&mut proxy, objects, ports);
         proxy.firewall.tables
@@ -127,7 +136,7 @@ fn text(objects: &[Value], host_ports: &[HostPort]) -> String {
             );
         }
         let is_own = |name: &String| {
-            !frame[family].chains.contains_key(name)
+            !empty[family].chains.contains_key(name)
                 && !["pick", "draw", "sticky"]
                     .iter()
                     .any(|shared| name.starts_with(shared))
@@ -141,6 +150,9 @@ fn text(objects: &[Value], host_ports: &[HostPort]) -> String {
 
 #[test]
 fn an_endpoint_follows_the_bridge_address_of_its_own_node() {
+    // With WireGuard, an endpoint at a node's IP may have to be reached at that node's bridge
+    // address. Columns: the node that has such a replacement, the endpoint's port, and the expected
+    // endpoint. Port 53 gets none, because cluster DNS answers there.
     for (node, port, expected) in [
         ("two", 8080, "10.42.2.1 . 8080"),
         ("three", 8080, "192.0.2.2 . 8080"),
@@ -182,7 +194,7 @@ fn without_built_in_dns_its_service_has_rules_and_the_api_port_stays_open() {
 }
 
 #[test]
-fn endpoints_on_an_unreachable_node_are_used_only_as_the_last() {
+fn endpoints_on_an_unreachable_node_are_used_only_if_there_are_no_others() {
     for (listed, used) in [
         (&["10.42.1.2", "10.42.2.2"][..], &["10.42.1.2"][..]),
         (&["-10.42.1.2", "10.42.2.2"], &["10.42.1.2"]),
@@ -210,7 +222,7 @@ fn endpoints_on_an_unreachable_node_are_used_only_as_the_last() {
 }
 
 #[test]
-fn a_sticky_client_of_an_unreachable_node_gets_a_substitute_and_keeps_its_endpoint() {
+fn a_sticky_client_gets_a_substitute_endpoint_until_its_node_returns() {
     let mut proxy = ServiceProxy::new(FakeFirewall::default());
     let sticky = service("a", json!({"sessionAffinity": "ClientIP"}));
     let endpoints = slice("a", &["10.42.1.2", "10.42.2.2"]);
@@ -231,6 +243,7 @@ fn a_sticky_client_of_an_unreachable_node_gets_a_substitute_and_keeps_its_endpoi
     assert_eq!(proxy.firewall, before);
 }
 
+/// Returns the test cases: a label, the Services and slices, and the expected output of `text`.
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn cases() -> Vec<(&'static str, Vec<Value>, &'static str)> {
     let plain = || service("a", json!({}));
@@ -254,8 +267,10 @@ fn cases() -> Vec<(&'static str, Vec<Value>, &'static str)> {
     #[rustfmt::skip] // a table
     let cases = vec![
         ("no endpoint is refused", vec![plain()], refused),
+        // A terminating endpoint without a `serving` condition counts as serving.
         ("an endpoint serves unless it says otherwise", vec![plain(), terminating], to_far),
         ("a cluster IP needs no chain", vec![plain(), far()], to_far),
+        // Terminating endpoints are used if no endpoint is ready.
         ("only ending endpoints serve on", vec![plain(), slice("a", &["-10.42.2.2"])], to_far),
         ("ready endpoints come first", vec![plain(), slice("a", &["10.42.2.2", "-10.42.2.3"])], to_far),
         ("terminating endpoints share the traffic, wherever they are",
@@ -270,11 +285,15 @@ services: tcp . 10.43.0.5 . 80 goto pick/2"),
         ("this node's endpoint of kube-dns is the DNS address", vec![plain(), dns], "\
 pick/1: tcp . 10.43.0.5 . 80 . 0 10.43.0.10 . 53
 services: tcp . 10.43.0.5 . 80 goto pick/1"),
+        // A Service that is labelled for another proxy gets no rules.
         ("another proxy's", vec![labelled(plain(), "service.kubernetes.io/service-proxy-name"), far()], ""),
         ("a headless slice", vec![plain(), labelled(far(), "service.kubernetes.io/headless")], refused),
+        // `default/kubernetes` leads to the node's API load balancer.
         ("the API is reached by this machine's own way", vec![api], "\
 pick/1: tcp . 10.43.0.5 . 443 . 0 10.43.0.10 . 6444
 services: tcp . 10.43.0.5 . 443 goto pick/1"),
+        // A local endpoint is added to `hairpins`, so that its connections to itself are
+        // masqueraded.
         ("a node port, and the way back of a pod's call to itself",
             vec![service("a", json!({"ports": node_port, "trafficDistribution": "PreferSameNode"})), slice("a", &["10.42.1.2", "10.42.2.2"])], "\
 hairpins: 10.42.1.2 . 10.42.1.2
@@ -344,7 +363,9 @@ ext/ns/a/tcp/80: "),
         ("a node that is not listed", vec![balancer("NodeAddresses", &["192.0.2.2"], json!({}))], refused),
         ("a port that was not granted", vec![balancer("NodeAddresses", &["192.0.2.1"], json!({"ports": [{"port": 22}]}))],
             "refused: tcp . 10.43.0.5 . 22 goto no-endpoint"),
+        // The unspecified address is ignored.
         ("an address that is every address", vec![balancer("Other", &["0.0.0.0"], json!({}))], refused),
+        // A program on the machine already uses port 81.
         ("a port of the machine", vec![balancer("NodeAddresses", &["192.0.2.1"], json!({"ports": [{"port": 81}]}))],
             "refused: tcp . 10.43.0.5 . 81 goto no-endpoint"),
         ("an external IP does not take a cluster IP",
@@ -448,7 +469,8 @@ fn changes_lead_to_the_same_tables_as_a_fresh_start() {
             ServiceProxy::new(FakeFirewall::default()),
             &host_ports()[..draw(3)],
         );
-        // Usually only the changed objects are passed on; after a list, all are.
+        // Usually the catalog gets only the changed objects, as from a watch. Sometimes it gets
+        // all, as from a list.
         let is_list = draw(10) == 0;
         if !is_list {
             let name = ObjectName::new("ns", name);
@@ -518,7 +540,7 @@ fn a_changed_slice_compiles_one_service_however_many_there_are() {
 }
 
 #[test]
-fn shared_ports_reach_the_proxy_and_no_other_service() {
+fn ports_that_a_gateway_shares_with_the_ingress_proxy_get_no_dnat() {
     let ports = json!({"ports": [{"port": 80}, {"port": 443}, {"port": 8443}]});
     let mut gateway = balancer("NodeAddresses", &["192.0.2.1"], ports);
     let stored = include_str!("../../../../tests/upgrade/gateway/shared-condition.txt");

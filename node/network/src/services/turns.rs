@@ -1,9 +1,10 @@
-//! Schedules changed Services into transactions, so that one namespace's costly changes do not
-//! delay the others. Pure.
+//! Schedules changed Services into nftables transactions, so that one namespace's costly changes do
+//! not delay the others. Pure.
 //!
-//! A namespace whose pending changes cost at most `TURN` is *small*, and goes into every
-//! transaction. The other namespaces take *turns* in round-robin order, one per transaction. If
-//! small changes are pending after a turn, they get a transaction to themselves.
+//! A namespace is *small* if its pending changes cost at most `TURN_LIMIT`, and otherwise *large*.
+//! Every transaction has the changes of all small namespaces. The large ones take *turns* in
+//! round-robin order: a transaction has the changes of at most one, up to that limit. If small
+//! changes are pending after a turn, the next transaction has only those, so that it is quick.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +12,15 @@ use super::budget::cost;
 use super::catalog::{Catalog, Key, namespace};
 use super::machine::Machine;
 
-/// The cost limit of one turn. The Service that crosses it is still included.
-const TURN: usize = 10_000;
+/// The cost limit of one turn, in map elements. The Service that exceeds it is still included.
+const TURN_LIMIT: usize = 10_000;
 
 #[derive(Default)]
 pub(super) struct Turns {
     /// The namespace that had the last turn.
     last: String,
-    is_resting: bool,
+    /// Whether the last transaction included a large namespace's turn.
+    had_turn: bool,
 }
 
 impl Turns {
@@ -28,8 +30,8 @@ impl Turns {
         let mut fits = Vec::new();
         for key in &catalog.queue {
             let spent = spent.entry(namespace(key)).or_default();
-            fits.push(*spent <= TURN);
-            if *spent <= TURN {
+            fits.push(*spent <= TURN_LIMIT);
+            if *spent <= TURN_LIMIT {
                 for inputs in catalog
                     .before
                     .get(key)
@@ -43,15 +45,19 @@ impl Turns {
                 }
             }
         }
-        let is_small = |namespace: &str| spent.get(namespace).is_some_and(|spent| *spent <= TURN);
+        let is_small = |namespace: &str| {
+            spent
+                .get(namespace)
+                .is_some_and(|spent| *spent <= TURN_LIMIT)
+        };
         let mut large = spent
             .keys()
             .copied()
             .filter(|namespace| !is_small(namespace));
         let next = large.clone().find(|namespace| **namespace > *self.last);
-        let may_rest = self.is_resting && spent.keys().any(|namespace| is_small(namespace));
-        let turn = next.or_else(|| large.next()).filter(|_| !may_rest);
-        self.is_resting = turn.is_some();
+        let skips_turn = self.had_turn && spent.keys().any(|namespace| is_small(namespace));
+        let turn = next.or_else(|| large.next()).filter(|_| !skips_turn);
+        self.had_turn = turn.is_some();
         if let Some(turn) = turn {
             turn.clone_into(&mut self.last);
         }

@@ -24,7 +24,8 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// `step` is 1 for a Service that is added, and -1 for one that is removed.
+    /// Updates the counts for one Service. `step` is 1 for a Service that is added, and -1 for one
+    /// that is removed.
     pub(super) fn count(&mut self, service: &Service, step: isize) {
         let is_on_nodes = balancer::is_balanced(service)
             && balancer::condition(service).is_some()

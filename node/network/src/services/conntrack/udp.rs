@@ -3,9 +3,10 @@
 //! UDP flows are never closed, so a client that keeps its source port would be sent to a dead pod
 //! forever. The flows of a former endpoint are therefore deleted.
 //!
-//! Those of an endpoint on an unreachable node are *parked*: they move to a conntrack zone that no
-//! packet uses, and the client's next packet picks another endpoint. If the node returns, they
-//! move back. The kernel holds this state, so it survives a restart of the daemon.
+//! The flows of an *avoided* endpoint, one on an unreachable node, are *parked*: they move to a
+//! conntrack zone that no packet uses, and the client's next packet picks another endpoint. If the
+//! node returns, they move back. The kernel holds this state, so it survives a restart of the
+//! daemon.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -19,12 +20,13 @@ use super::{
 use crate::raw::octets;
 use crate::services::ruleset::UdpRoutes;
 
-/// The zone of parked flows.
+/// The conntrack zone of parked flows, a 16-bit number.
 pub(super) const PARKED: &[u8] = b"cv";
 const PARKED_SECONDS: u32 = 24 * 3600;
 /// The kernel's default timeout of a UDP stream.
 const RESTORED_SECONDS: u32 = 120;
-/// A packet can recreate the flow that a restored one is about to replace.
+/// The most attempts to restore a flow. The client's current flow is deleted first, and its next
+/// packet can recreate that before the restored one is inserted.
 const ATTEMPTS: usize = 5;
 
 const NEW: u16 = 0x100;
@@ -34,7 +36,9 @@ const NAT_DESTINATION: u16 = 13;
 const STATUS_SEEN_REPLY: u32 = 2;
 const STATUS_CONFIRMED: u32 = 8;
 
-/// Restoring comes last, because the flow that it replaces may have a change of its own.
+/// What to do with a flow. Changes are applied in this order. Restoring comes last, because the
+/// current flow that it replaces may have to be deleted or parked too, which would otherwise remove
+/// the restored one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Change {
     Delete,
@@ -104,7 +108,8 @@ impl Flow {
         key
     }
 
-    /// If the flow has been parked before, its first endpoint is kept.
+    /// Copies the flow to the parking zone. If the client already has a parked flow, that one is
+    /// kept, so that the client returns to its first endpoint.
     fn park(&self, netlink: &Netlink) -> io::Result<()> {
         let attributes = [self.key(true), encode_tuple(TUPLE_REPLY, self.reply)].concat();
         match self.create(netlink, &attributes, PARKED_SECONDS) {
@@ -135,7 +140,8 @@ impl Flow {
     }
 
     fn create(&self, netlink: &Netlink, attributes: &[u8], seconds: u32) -> io::Result<()> {
-        // A firewall may accept the flow only if it is established.
+        // Keep the flag that a reply was seen, because a firewall may accept only established
+        // flows.
         let status = STATUS_CONFIRMED | (self.status & STATUS_SEEN_REPLY);
         let mut attributes = attributes.to_vec();
         attributes.extend(encode(STATUS, &status.to_be_bytes()));
@@ -207,7 +213,8 @@ mod tests {
                 let at = |port| SocketAddr::new(ip.parse().unwrap(), port);
                 let [client, first, second] =
                     [1, 2, 3].map(|port| UdpSocket::bind(at(port)).unwrap());
-                let set = |usable: u16, avoided: &[u16]| {
+                // Makes port 53 lead to the endpoint on port `usable`, and reconciles the flows.
+                let route_to = |usable: u16, avoided: &[u16]| {
                     run(&format!(
                         "nft 'flush ruleset; table {family} t {{ \
                         chain o {{ type nat hook output priority -100; udp dport 53 dnat to {}; }}; \
@@ -240,17 +247,17 @@ mod tests {
                     Netlink::open().unwrap().dump(visit).unwrap();
                     count
                 };
-                set(2, &[]);
+                route_to(2, &[]);
                 let seen = exchange(&first);
-                set(3, &[2]);
+                route_to(3, &[2]);
                 exchange(&second);
-                set(2, &[]);
+                route_to(2, &[]);
                 assert_eq!((exchange(&first), parked()), (seen, 0));
-                set(3, &[2]);
+                route_to(3, &[2]);
                 exchange(&second);
-                set(3, &[]);
+                route_to(3, &[]);
                 assert_eq!(parked(), 0);
-                set(2, &[3]);
+                route_to(2, &[3]);
                 assert_eq!(parked(), 1);
                 forget_address(at(1).ip()).unwrap();
                 assert_eq!(parked(), 0);

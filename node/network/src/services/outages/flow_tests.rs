@@ -1,4 +1,11 @@
-//! Tests which connections are reset, and which show that their node is alive.
+//! Tests which TCP connections with an unreachable node are reset, and which show that the node is
+//! alive after all.
+//!
+//! - A connection's *lost* end is on the unreachable node, here `two`. The other end is its
+//!   *survivor*.
+//! - A *sample* is one reading of conntrack's packet counters.
+//! - A connection is *idle* if its lost end has sent nothing since the previous sample. It is
+//!   *silent*, and may be reset, if no pod of that node has been heard from for a long time.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -36,7 +43,7 @@ fn lost() -> LostPods {
     let host_network = LostEnd {
         node: "two".into(),
         is_server: true,
-        is_evidence: false,
+        shows_pod_network_works: false,
     };
     LostPods {
         ranges: vec![("10.42.2.0/24".parse().unwrap(), "two".into())],
@@ -46,11 +53,13 @@ fn lost() -> LostPods {
 
 #[test]
 fn only_connections_with_a_lost_pod_have_a_survivor() {
+    // Columns: the case, the client, the address that it connected to, the server after DNAT, and
+    // the expected survivor.
     #[rustfmt::skip] // a table
     let cases = [
         ("through a Service", "10.42.1.2", "10.43.0.6", "10.42.2.2", Some("10.42.1.2")),
         ("from the lost pod", "10.42.2.2", "10.42.1.3", "10.42.1.3", Some("10.42.1.3")),
-        ("a living endpoint", "10.42.1.2", "10.43.0.5", "10.42.3.2", None),
+        ("an endpoint on a reachable node", "10.42.1.2", "10.43.0.5", "10.42.3.2", None),
         ("a hostNetwork endpoint", "10.42.1.2", "10.43.0.5", "192.0.2.2", Some("10.42.1.2")),
         ("listed only by another Service", "10.42.1.2", "10.43.0.6", "192.0.2.2", None),
         ("between the machines", "192.0.2.1", "192.0.2.2", "192.0.2.2", None),
@@ -63,7 +72,7 @@ fn only_connections_with_a_lost_pod_have_a_survivor() {
 }
 
 #[test]
-fn any_packet_prevents_resets_and_only_an_exchange_ends_the_verdict() {
+fn any_packet_prevents_resets_and_only_a_two_way_exchange_shows_the_node_alive() {
     let idle = flow("10.42.1.9", "10.43.0.6", "10.42.2.9");
     let pod = flow("10.42.1.2", "10.43.0.6", "10.42.2.2");
     let host = flow("10.42.1.2", "10.43.0.5", "192.0.2.2");
@@ -71,8 +80,10 @@ fn any_packet_prevents_resets_and_only_an_exchange_ends_the_verdict() {
         is_assured: false,
         ..pod
     };
-    // Each character is a sample: the server's packets so far, `?` without counters, or `-` while
-    // the flow does not exist. The results are the silent flows, with `idle`, and whether the node is alive.
+    // Columns: the case, the flow, its samples, the number of silent flows at the end, and whether
+    // the node is alive. That number includes `idle`, a second flow that never gets a packet. Each
+    // character is one sample: the server's packets so far, `?` without counters, or `-` while the
+    // flow does not exist.
     #[rustfmt::skip] // a table
     let cases = [
         ("silence", pod, "1111111", 2, false),
@@ -196,11 +207,18 @@ fn a_connection_is_kept_if_its_service_has_no_other_endpoint() {
         (&[near, "10.42.1.3"], &[], inbound, true),
         (&[near, far], &[], inbound, false),
     ];
-    for (of_a, of_headless, flow, is_kept) in cases {
-        let slices = [slice("a", of_a), slice("headless", of_headless)]
-            .map(|slice| Arc::new(from_value(slice).unwrap()));
+    for (endpoints_of_a, endpoints_of_headless, flow, is_kept) in cases {
+        let slices = [
+            slice("a", endpoints_of_a),
+            slice("headless", endpoints_of_headless),
+        ]
+        .map(|slice| Arc::new(from_value(slice).unwrap()));
         let servers = [flow.reply.source.ip()].into();
         let last = LastEndpoints::new(&servers, &slices, &catalog, &machine);
-        assert_eq!(last.contains(&flow), is_kept, "{of_a:?} {of_headless:?}");
+        assert_eq!(
+            last.contains(&flow),
+            is_kept,
+            "{endpoints_of_a:?} {endpoints_of_headless:?}"
+        );
     }
 }

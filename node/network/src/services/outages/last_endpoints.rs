@@ -1,5 +1,8 @@
-//! Finds the connections whose client has no other endpoint to connect to. A reset would not help
-//! such a client, and would break a connection that may still recover. Pure.
+//! Finds the connections with an unreachable node that should not be reset, because their client
+//! has no other endpoint to connect to. A reset would not help such a client, and would break a
+//! connection that may still recover. Pure.
+//!
+//! A *server* here is the IP of the endpoint that a connection reached.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,9 +17,10 @@ use crate::services::{Catalog, Inputs, Machine};
 
 #[derive(Default)]
 pub(in crate::services) struct LastEndpoints {
-    /// The servers of which at least one Service has no other endpoint.
+    /// The servers that are the only usable endpoint of at least one Service.
     last: BTreeSet<IpAddr>,
-    /// Pairs of a cluster IP and a server, where that Service has another endpoint.
+    /// Pairs of a cluster IP and a server, where the Service with that cluster IP has another
+    /// endpoint.
     replaceable: BTreeSet<(IpAddr, IpAddr)>,
 }
 
@@ -55,7 +59,8 @@ impl LastEndpoints {
                 listed.extend(servers.contains(&ip).then(|| (ip, is_local(endpoint))));
             }
             for (server, is_here) in listed {
-                // If the server is on this node, the lost end is its client, which needs an endpoint on another one.
+                // If the server is on this node, the client is on the unreachable one. From there
+                // this node is unreachable too, so the client needs an endpoint elsewhere.
                 let others = if is_here { &remote } else { &reachable };
                 if others.iter().all(|other| *other == server) {
                     found.last.insert(server);
@@ -69,8 +74,9 @@ impl LastEndpoints {
         found
     }
 
-    /// Only a connection to a cluster IP shows its Service. Any other counts as belonging to all
-    /// Services of its server.
+    /// Whether the connection's server is its client's last endpoint. If the client did not connect
+    /// to a cluster IP, its Service is unknown, and it is enough that the server is the last
+    /// endpoint of any Service.
     pub fn contains(&self, flow: &TcpFlow) -> bool {
         let server = flow.reply.source.ip();
         let dialed = flow.original.destination.ip();

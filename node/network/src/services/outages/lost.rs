@@ -1,4 +1,5 @@
-//! Finds the end of a connection that is a pod on an unreachable node. Pure.
+//! Finds a connection's *lost* end: the client or the server, if it is a pod on an unreachable
+//! node. The other end is the *survivor*. Pure.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,12 +17,13 @@ pub(in crate::services) struct LostEnd {
     pub node: Arc<str>,
     pub is_server: bool,
     /// Whether packets from this end show that the node's pods can be reached. On the built-in
-    /// network, those of a `hostNetwork` pod do not.
-    pub is_evidence: bool,
+    /// network, those of a `hostNetwork` pod do not, because they take another path than pod
+    /// traffic.
+    pub shows_pod_network_works: bool,
 }
 
 impl LostEnd {
-    /// Returns the tuple with which the other end sends.
+    /// Returns the tuple with which the surviving end sends.
     pub fn survivor(&self, flow: &TcpFlow) -> Tuple {
         if self.is_server {
             flow.original
@@ -30,6 +32,7 @@ impl LostEnd {
         }
     }
 
+    /// Returns the number of packets that the lost end has sent, if conntrack counts them.
     pub fn packets(&self, flow: &TcpFlow) -> Option<u64> {
         flow.packets[usize::from(self.is_server)]
     }
@@ -37,6 +40,7 @@ impl LostEnd {
 
 /// The pods on a set of unreachable nodes.
 pub(in crate::services) struct LostPods {
+    /// Each pod range with the name of its node.
     pub(super) ranges: Vec<(IpNet, Arc<str>)>,
     /// The lost endpoints, by a cluster IP of their Service and their own IP. The endpoint's IP
     /// alone proves nothing, because a tenant can list any address under any node.
@@ -54,7 +58,10 @@ impl LostPods {
                     let end = LostEnd {
                         node: node.as_str().into(),
                         is_server: true,
-                        is_evidence: ranges.is_empty(),
+                        // A node has no ranges here on a CNI plugin's network. Otherwise, `end`
+                        // finds its pods by their range, and this entry matters only for a
+                        // `hostNetwork` pod.
+                        shows_pod_network_works: ranges.is_empty(),
                     };
                     Some(((cluster_ip, endpoint.addresses.first()?.parse().ok()?), end))
                 }));
@@ -79,7 +86,7 @@ impl LostPods {
             Some(LostEnd {
                 node: node.clone(),
                 is_server,
-                is_evidence: true,
+                shows_pod_network_works: true,
             })
         };
         let server = flow.reply.source.ip();

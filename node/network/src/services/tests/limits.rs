@@ -1,4 +1,8 @@
-//! What a Service may not take, and what one namespace may cost the others.
+//! Tests which addresses and ports a Service may not take, and the limits that keep one namespace
+//! from slowing a node down for the others.
+//!
+//! A namespace's *budget* limits the estimated cost of its rules to 250,000 units. A change that
+//! costs over 10,000 units is large, and only one namespace's large change is applied per `sync`.
 
 use std::net::{IpAddr, TcpListener, TcpStream};
 use std::process::Command;
@@ -30,7 +34,8 @@ fn served(proxy: &ServiceProxy<FakeFirewall>) -> String {
     Vec::from_iter(ips.map(|ip| ip.replace("10.43.0.", ""))).join(" ")
 }
 
-/// Returns a Service that costs about eight units per range, and is cheap to compile.
+/// Returns a Service with the cluster IP 10.43.0.`host` and this many source ranges. Each range
+/// costs about eight units, but is cheap to compile. A higher `host` makes an older Service.
 fn costly(host: u8, ranges: usize) -> Value {
     let mut service = service(
         "a",
@@ -41,7 +46,7 @@ fn costly(host: u8, ranges: usize) -> Value {
 }
 
 #[test]
-fn beyond_the_limit_each_node_routes_to_other_endpoints() {
+fn above_the_endpoint_limit_each_node_uses_a_different_subset() {
     let ips =
         Vec::from_iter((0..1500).map(|index| format!("10.42.{}.{}", 2 + index / 250, index % 250)));
     let mut endpoints = slice("a", &Vec::from_iter(ips.iter().map(String::as_str)));
@@ -68,6 +73,7 @@ fn beyond_the_limit_each_node_routes_to_other_endpoints() {
     assert_eq!(used.len(), 1500);
 }
 
+/// A *frontend* is an external IP, a load balancer's address or a node port.
 #[test]
 fn no_frontend_takes_a_reserved_port_or_a_pods_address() {
     #[rustfmt::skip] // a table
@@ -116,8 +122,10 @@ fn an_external_ip_stays_with_whoever_had_it_first() {
     machine.occupied.ingress_ports = [(own, caravel_net::Port::tcp(80))].into();
     machine.occupied.pool_addresses = [([203, 0, 113, 9].into(), "b".into())].into();
     let own = own.to_string();
-    // Columns: the address, the annotation of the older Service in namespace a, whether namespace b
-    // names the address too, and the last byte of the endpoint that gets the traffic.
+    // Columns: the external IP, the annotation of the older Service in namespace a, whether
+    // namespace b asks for the IP too, and the last byte of the endpoint that gets the traffic. In
+    // the annotation, `ingress=0` says that the Ingress proxy had the port first, and `TCP/80=...`
+    // that the port was added at that later time.
     for (ip, record, has_rival, expected) in [
         (own.as_str(), "", false, Some(1)),
         (own.as_str(), "ingress=0", false, None),
@@ -194,10 +202,10 @@ fn a_namespace_over_its_budget_loses_only_its_newest_services() {
         let declined = old.is_some().then(|| "a/new".to_owned());
         set(&mut proxy, "a/old", old);
         proxy.sync(&machine(), &[]).unwrap();
-        let lasting = proxy
+        let still_declined = proxy
             .declined()
             .map(|all| all.keys().cloned().collect::<String>());
-        assert_eq!(lasting, declined);
+        assert_eq!(still_declined, declined);
         assert_eq!(served(&proxy), expected);
     }
 }
@@ -208,6 +216,8 @@ fn a_small_change_waits_for_no_backlog_of_services() {
     for (key, host) in [("a/z", 1), ("a/y", 2), ("b/x", 3)] {
         set(&mut proxy, key, Some(costly(host, 2000)));
     }
+    // Each row is one `sync`: the host number of a small Service that is added before it, and the
+    // Services that have rules after it.
     for (small, expected) in [
         (None, "1"),
         (Some(9), "1 9"),
@@ -226,6 +236,8 @@ fn a_small_change_waits_for_no_backlog_of_services() {
     assert!(!proxy.has_backlog());
 }
 
+/// Tests session affinity with real connections: a client changes its endpoint only when that
+/// endpoint is removed.
 #[test]
 fn the_kernel_keeps_a_client_with_its_endpoint_until_that_is_gone() {
     if caravel_support::skip::without_root() {
