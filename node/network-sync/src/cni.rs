@@ -1,5 +1,5 @@
-//! Runs CNI plugins for this node (ADR 67): checks their status and their datapath, and retries
-//! failed DELs.
+//! Runs CNI plugins for this node (ADR 67): checks that they are ready and that their pods' packets
+//! pass the host's netfilter rules, and retries the CNI DEL calls that failed.
 
 pub(crate) mod datapath;
 pub(crate) mod deletions;
@@ -18,14 +18,17 @@ use caravel_node_state::events::Events;
 use crate::settings::Settings;
 use crate::shared::facts::Facts;
 
+/// The CNI capability with which a plugin implements host ports.
 pub const PORT_MAPPINGS: &str = "portMappings";
 
-/// The handle through which pods use CNI plugins. Its datapath checks are in `datapath.rs`.
+/// The handle through which the code that starts a pod uses CNI plugins. Its datapath checks are in
+/// `datapath.rs`.
 #[derive(Clone)]
 pub struct Cni {
     pub(crate) settings: Arc<Settings>,
     pub(crate) attachments: Arc<Attachments>,
     pub(crate) events: Events,
+    /// The observations that the network components share.
     pub(crate) facts: Arc<Facts>,
 }
 

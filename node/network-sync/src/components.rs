@@ -1,4 +1,9 @@
-//! Gives each network component its inputs. Creating a component or a handle never touches the kernel.
+//! Creates the node's network components, and gives each its inputs. Creating a component or a
+//! handle never touches the kernel.
+//!
+//! A *component* is a named loop that the daemon supervises and restarts. The health of an
+//! *auxiliary* one does not affect the node's readiness. A *finite* one may return, and a
+//! *graceful* one gets time to finish at shutdown.
 //!
 //! A method returns `None` for a component that the settings disable.
 
@@ -50,6 +55,7 @@ use crate::standalone::{Standalone, StandaloneNetwork};
 /// The handles that the network takes from the rest of the node. The daemon runs the reflectors.
 pub struct Inputs {
     pub settings: Arc<Settings>,
+    /// The state of the helper processes that outlive the daemon, such as the DNS server.
     pub residents: Residents,
     pub api: Api,
     pub connectivity: Connectivity,
@@ -69,10 +75,13 @@ pub struct Inputs {
 /// Creates the components, and the state that outlives their restarts. No component receives this struct.
 pub struct Network {
     inputs: Inputs,
+    /// The observations that the components publish for each other.
     facts: Arc<Facts>,
     bridge: Bridge,
+    /// Observes the links that have the node's IPs.
     uplink: UplinkObserver,
     policies: Policies,
+    /// The handle for the network of static pods, while the node runs without an API server.
     standalone: Standalone,
     announcements: watch::Sender<Announcements>,
     config_warnings: Arc<Mutex<Warnings>>,
@@ -125,12 +134,14 @@ impl Network {
         })
     }
 
-    /// Sets the annotations with which the Node registers. A real node passes [`crate::host_interfaces`].
+    /// Lists the machine's links, and sets the network annotations with which the Node registers. A
+    /// real node passes [`crate::host_interfaces`].
     pub fn observe_uplink(&self, list: ListInterfaces) -> impl Future<Output = ()> + Send + use<> {
         let uplink = self.uplink.clone();
         async move { drop(uplink.observe(list).await) }
     }
 
+    /// Returns a watch of the built-in pod network, which is `None` until the node has a pod CIDR.
     pub fn opened(&self) -> OpenedNetwork {
         self.bridge.for_pods()
     }
@@ -337,7 +348,8 @@ impl Network {
         Component::restarting("saved-network", inputs, Saver::run).auxiliary()
     }
 
-    /// Must not run on the offline cache: another node may have taken over a load balancer's address.
+    /// Announces load balancers' addresses. It must not run while the node works from its offline
+    /// cache of the API, because another node may have taken over an address since.
     pub fn announcements(&self, stop: CancellationToken) -> Component {
         let inputs = Announcer {
             node: self.inputs.settings.name.clone(),

@@ -1,4 +1,5 @@
-//! A stand-in for the components that drive the kernel. It publishes what they would on a machine where nothing fails.
+//! A fake for the network components that configure the kernel, for simulations. It publishes the
+//! same pod network, health and policy revision as they would on a machine where nothing fails.
 
 use std::sync::Arc;
 
@@ -16,7 +17,8 @@ use crate::settings::Settings;
 use crate::shared::bridge::Bridge;
 use crate::standalone::Standalone;
 
-/// The components that drive the kernel with `pod-network: builtin`.
+/// The names of the components that the fake replaces. They configure the kernel with
+/// `pod-network: builtin`.
 pub const REPLACED: [&str; 7] = [
     "standalone-network",
     "network-links",
@@ -53,6 +55,7 @@ impl FakeKernel {
         loop {
             let assigned = own_ranges(&self.settings, &self.nodes);
             let current = opened.borrow().as_ref().map(|network| network.ranges());
+            // A node that starts without an API server uses the pod CIDRs that it saved earlier.
             let saved = requested
                 .borrow()
                 .as_ref()

@@ -1,7 +1,7 @@
 //! The node's network components, which reconcile the kernel with the cluster's objects through `caravel-network`.
 //!
-//! The kernel's state outlives the components. One that restarts leaves that state in place until
-//! it can replace it completely.
+//! A *component* is a named loop that the daemon supervises. The kernel's state outlives the
+//! components: one that restarts leaves that state in place until it can replace it completely.
 //!
 //! The daemon creates one [`Network`], and starts it in this order:
 //!
@@ -9,8 +9,9 @@
 //! 2. [`Network::observe_uplink`], and then the registration of the Node. Static pods use [`Standalone`] if that takes long.
 //! 3. [`require_probe`], and then the reflectors and all other components.
 //!
-//! Pod actors use [`OpenedNetwork`], [`Cni`], [`Policies`] and [`Network::rules_changed`]. A simulation passes `fake::no_interfaces`
-//! in step 2, and replaces the `fake::REPLACED` components with `Network::fake`.
+//! The tasks that run pods use [`OpenedNetwork`], [`Cni`], [`Policies`] and
+//! [`Network::rules_changed`]. A simulation passes `fake::no_interfaces` in step 2, and replaces
+//! the `fake::REPLACED` components with `Network::fake`.
 
 mod cni;
 mod components;

@@ -1,7 +1,13 @@
-//! Reconciles the pod range, the bridge, the pods' veths, routes, the tunnel and sysctls. It runs
-//! when a Node changes, on netlink events, and periodically.
+//! Reconciles the node's pod network: the bridge, the pods' veths, the routes to other nodes, the
+//! VXLAN or WireGuard link, and sysctls. It runs when a Node changes, on netlink events, and
+//! periodically.
 //!
-//! A failure on this machine makes the node NotReady. A route that fails because of what another node reports never does.
+//! A failure on this machine makes the node NotReady. A route that fails because of what another
+//! node reports is only a warning.
+//!
+//! The *uplink* is the links that have the node's IPs. A *guard* is an nftables table that protects
+//! a tunnel: for VXLAN it filters the tunnel's port, and for WireGuard it drops unencrypted pod
+//! traffic.
 
 pub(crate) mod desired;
 pub(crate) mod encryption;
@@ -67,6 +73,7 @@ pub(crate) struct LinkSync {
     pub had_address: Arc<AtomicBool>,
     /// Receives the pod network once the node has a range, and again when the range changes.
     pub bridge: Bridge,
+    /// The observations that the network components publish for each other.
     pub facts: Arc<Facts>,
     pub rules_changed: Arc<Notify>,
     pub annotations: Annotations,
@@ -90,7 +97,7 @@ impl LinkSync {
             host_routes: HostRoutes::default(),
         };
         let mut service_ranges = self.facts.service_ranges.subscribe();
-        let mut answers = self.facts.answers.subscribe();
+        let mut wireguard_answers = self.facts.wireguard_answers.subscribe();
         let mut last = None;
         let mut due = Instant::now();
         loop {
@@ -106,7 +113,7 @@ impl LinkSync {
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 () = self.links_changed.notified() => {}
-                Ok(()) = answers.changed() => due = Instant::now(),
+                Ok(()) = wireguard_answers.changed() => due = Instant::now(),
                 () = reconciler.encryption.guard.changed() => due = Instant::now(),
                 () = netlink.changed() => due = due.min(Instant::now() + SETTLE),
                 Ok(()) = service_ranges.changed() => due = Instant::now(),
@@ -145,6 +152,7 @@ struct Reconciler<'a> {
     failing_since: Option<Instant>,
     refused_routes: Warnings,
     uplink: Arc<Uplink>,
+    /// The guard of the VXLAN port.
     guard: Guard,
     encryption: Encryption,
     host_routes: HostRoutes,
@@ -152,22 +160,23 @@ struct Reconciler<'a> {
 
 impl Reconciler<'_> {
     async fn reconcile(&mut self, wanted: &DesiredLinks) {
-        let _round = busy();
+        let _stall_guard = busy();
         self.uplink = self.inputs.uplink.observe(host_interfaces).await;
-        let network = self.repair(wanted).await.err().map(|error| {
+        let network_problem = self.repair(wanted).await.err().map(|error| {
             format!("container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:{error}")
         });
-        // The Service rules wait for the bridge addresses, and a WireGuard failure must not delay
-        // them.
+        // The Service rules wait until it is known which node IPs must be replaced by bridge
+        // addresses for WireGuard. If that step has failed, publish an empty list, so that they are
+        // not blocked.
         let bridge_addresses = &self.inputs.facts.bridge_addresses;
         if bridge_addresses.borrow().is_none() {
             bridge_addresses.send_replace(Some(Arc::default()));
             self.inputs.rules_changed.notify_one();
         }
-        let address = self.address_problem(wanted);
-        let failing = network.is_some() || address.is_some();
+        let address_problem = self.address_problem(wanted);
+        let failing = network_problem.is_some() || address_problem.is_some();
         self.failing_since = failing.then(|| self.failing_since.unwrap_or_else(Instant::now));
-        let is_new = self
+        let is_recent = self
             .failing_since
             .is_some_and(|at| at.elapsed() < TOLERATED);
         let is_up = if self.inputs.settings.has_plugin_network() {
@@ -175,15 +184,15 @@ impl Reconciler<'_> {
         } else {
             self.inputs.bridge.get().is_some()
         };
-        if !is_new || !is_up {
+        if !is_recent || !is_up {
             let was_lost = self.inputs.has_problem(Part::Address);
-            if address.is_some() && !was_lost {
+            if address_problem.is_some() && !was_lost {
                 // Reconnect, because connections from the lost address hang, and the NotReady
                 // status must reach the API server.
                 let _ = tokio::time::timeout(RETRY, self.inputs.api.reconnect()).await;
             }
-            health::report(&self.inputs.health, Part::Network, network);
-            health::report(&self.inputs.health, Part::Address, address);
+            health::report(&self.inputs.health, Part::Network, network_problem);
+            health::report(&self.inputs.health, Part::Address, address_problem);
         }
     }
 
@@ -213,7 +222,7 @@ impl Reconciler<'_> {
         };
         let next_hops = Arc::new(plan.routes.iter().map(|route| route.via).collect());
         publish(&self.inputs.facts.next_hops, next_hops);
-        let endpoint = self.uplink.tunnel.as_ref();
+        let own_tunnel = self.uplink.tunnel.as_ref();
         let is_tunnelled = !plan.remotes.is_empty();
         let mtu = match encrypted {
             Some(_) => self.uplink.encrypted_pod_mtu(settings.mtu),
@@ -236,8 +245,8 @@ impl Reconciler<'_> {
             .filter_map(|view| Some((view.uid.clone(), view.netns.clone()?)))
             .collect();
         network.repair(&pods, mtu).await?;
-        let rules = tunnel::guard(endpoint, &plan.remotes, &settings.bridge);
-        let unguarded = self.guard.apply(rules, is_tunnelled).await.err();
+        let rules = tunnel::guard(own_tunnel, &plan.remotes, &settings.bridge);
+        let guard_error = self.guard.apply(rules, is_tunnelled).await.err();
         let refused = match &encrypted {
             Some((key, plan)) => {
                 self.encryption
@@ -246,16 +255,17 @@ impl Reconciler<'_> {
             }
             None => {
                 network
-                    .set_peers(&plan, endpoint.filter(|_| unguarded.is_none()))
+                    .set_peers(&plan, own_tunnel.filter(|_| guard_error.is_none()))
                     .await?
             }
         };
-        let apart = |range| format!("the node of {range} and this one have no IP family in common");
-        let taken = |range| format!("the pod range {range} is a part of another node's");
+        let no_common_family =
+            |range| format!("the node of {range} and this one have no IP family in common");
+        let overlaps = |range| format!("the pod range {range} is a part of another node's");
         let refused: Vec<String> = (refused.iter().map(ToString::to_string))
-            .chain(unguarded.map(|error| error.to_string()))
-            .chain(plan.unreachable.iter().map(apart))
-            .chain(plan.overlapping.iter().map(taken))
+            .chain(guard_error.map(|error| error.to_string()))
+            .chain(plan.unreachable.iter().map(no_common_family))
+            .chain(plan.overlapping.iter().map(overlaps))
             .collect();
         let remedy =
             "pods on the two nodes cannot reach each other; see `caravel doctor --network`";
@@ -274,6 +284,7 @@ impl Reconciler<'_> {
         Ok(())
     }
 
+    /// Prepares the host if a CNI plugin provides the pod network.
     async fn repair_under_plugin(
         &mut self,
         wanted: &DesiredLinks,

@@ -1,5 +1,9 @@
 //! Probes the other nodes, and tells the Service rules and the Ingress proxy which are unreachable
 //! (ADR 89). It works without an API server.
+//!
+//! The failure detector works in *rounds* of 250 ms, in each of which it pings a few peers. A
+//! *hint* is a message from a peer that a third node has stopped answering, and makes this node
+//! probe it too.
 
 mod report;
 
@@ -33,7 +37,8 @@ use report::{Report, Silence};
 /// The unreachable nodes' names as a JSON list, in the Ingress proxy's working directory. The
 /// daemon also reads it after a restart.
 const FILE: &str = "unreachable-nodes.json";
-/// The pause between batches of hints, which limits the CPU time that a flood of them takes.
+/// The pause after each batch of received hints, which limits the CPU time that a flood of them
+/// takes.
 const HINT_PAUSE: Duration = Duration::from_millis(10);
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -98,6 +103,7 @@ impl PeerProbes {
         }
         let mut tcp = Tcp::new(own);
         let mut published = None;
+        // The warning is shown for as long as this variable holds it.
         let mut _notice = None;
         let mut report = Report::default();
         let mut warnings = Warnings::default();
@@ -114,12 +120,16 @@ impl PeerProbes {
             for from in answers.into_iter().chain(tcp.answers()) {
                 detector.answered(from);
             }
+            // The Service proxy reports unreachable nodes whose pods still exchange packets with
+            // this one. They no longer count as unreachable.
             for node in std::mem::take(&mut *self.facts.alive_nodes.lock()) {
                 if let Some(address) = addresses.get(&node) {
                     tracing::info!(%node, "a node misses its probes, but its pods respond");
                     detector.contradicted(*address);
                 }
             }
+            // Skip the round if answers may have been dropped in a flood, or healthy peers would be
+            // suspected.
             if is_complete {
                 let messages = detector.round();
                 tcp.send(&messages);
@@ -159,6 +169,7 @@ impl PeerProbes {
         }
     }
 
+    /// Returns the nodes that are Ready according to the API, but do not answer probes.
     fn silent_ready_nodes(
         &self,
         detector: &Detector,
@@ -175,6 +186,7 @@ impl PeerProbes {
         addresses.iter().filter_map(if_ready).collect()
     }
 
+    /// Returns this node's probe address, or `None` if it has none or there are no peers.
     fn own_address(&self, addresses: &Addresses) -> Option<IpAddr> {
         addresses
             .get(&self.settings.name)
@@ -182,8 +194,8 @@ impl PeerProbes {
             .filter(|_| addresses.len() > 1)
     }
 
-    /// Returns the nodes' bridge addresses, so that probes take the path of pod traffic. A CNI
-    /// plugin's network may have none, so internal IPs are used there.
+    /// Returns the address of each node's pod bridge, so that probes take the path of pod traffic.
+    /// A CNI plugin's network may have none, so internal IPs are used there.
     fn addresses(&self) -> Addresses {
         if self.settings.disable_peer_probes {
             return Addresses::new();
@@ -261,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_released_file_is_read_and_written_again() {
+    fn the_file_of_an_earlier_release_is_read_and_written_again() {
         let names =
             load(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/upgrade/formats"));
         assert_eq!(Vec::from_iter(&names), ["node-2"]);

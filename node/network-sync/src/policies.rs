@@ -1,4 +1,5 @@
-//! Enforces NetworkPolicies: `feed` receives them, and `rules` loads them into the kernel.
+//! Enforces NetworkPolicies. The module `feed` receives them from an API server, and `rules` loads
+//! them into the kernel.
 //!
 //! A new pod waits until it is *covered*: until the kernel's rules include the pod's IP and every
 //! policy that is older than the pod.
@@ -50,8 +51,8 @@ pub struct Policies {
 pub(crate) struct Received {
     /// `None` until the first stream has delivered a complete snapshot.
     pub objects: Option<Arc<Objects>>,
-    /// Every policy up to this revision is in `objects`. It is `u64::MAX` while the API server's
-    /// release does not support NetworkPolicy.
+    /// Every policy up to this revision is in `objects`. It is `u64::MAX`, so that no pod waits, if
+    /// NetworkPolicy is disabled on this node or unknown to the API server's release.
     pub revision: u64,
 }
 
@@ -94,11 +95,14 @@ impl Policies {
     /// entries of its IPs. Call it after the pod has its IP and before any container starts.
     pub async fn cover(&self, pod: &Pod, attached: Attached) -> Result<(), CoverError> {
         if self.connectivity.is_standalone() {
-            // A standalone node starts only the pods of namespaces without policies.
+            // A standalone node, which runs without an API server, starts only pods in namespaces
+            // that had no policies, so there is nothing to wait for.
             return Ok(());
         }
         let Attached { ip, second_ip } = attached;
         let uid = pod.metadata.uid();
+        // A static pod has no resourceVersion, so it waits only for the first policies to be
+        // applied.
         let revision = if is_static(uid) {
             1
         } else {

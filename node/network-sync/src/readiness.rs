@@ -1,9 +1,10 @@
 //! Keeps the host's firewall open for pods, and makes the node NotReady while a pod could not reach
 //! DNS, the API or other pods.
 //!
-//! The full probe, from namespaces on the bridge, runs at startup, after a firewall change, and
-//! repeatedly while it fails. In between, the host only queries its DNS server. No check needs an
-//! API server, so an outage or a partition does not affect the result.
+//! The full probe, from temporary network namespaces that are attached to the bridge like pods,
+//! runs at startup, after a firewall change, and repeatedly while it fails. In between, the host
+//! only queries its DNS server. No check needs an API server, so an outage or a partition does not
+//! affect the result.
 
 pub(crate) mod residents;
 mod verdict;
@@ -31,14 +32,15 @@ use crate::shared::bridge::KernelNetwork;
 use crate::shared::netlink::Subscription;
 use verdict::Fault;
 
-/// The polling period. It finds changes of the legacy iptables, which send no notification.
+/// The polling period. Polling finds changes to the legacy iptables, which send no notification.
 const PERIOD: Duration = Duration::from_secs(30);
 /// The period of the full probe. It is long because each run leaves a few lines in the kernel's
 /// log.
 const PROBE_PERIOD: Duration = Duration::from_secs(1800);
 /// The delay after a notification, because a firewall makes many changes when it starts.
 const SETTLE: Duration = Duration::from_secs(1);
-/// The first delay is short because, at the start, the DNS server may be about to listen.
+/// The back-off after a failed probe. Its first delay is short, because at startup the DNS server
+/// may be about to listen.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
 /// Keeps a Node that is not Ready yet in that state until its first probe succeeds. A Node that is
@@ -61,9 +63,9 @@ struct Streak(Option<(Instant, u32)>);
 impl Streak {
     /// Adds a failure, and returns their number and the time since the first.
     fn extend(&mut self) -> (u32, Duration) {
-        let (since, rounds) = self.0.get_or_insert((Instant::now(), 0));
-        *rounds = rounds.saturating_add(1);
-        (*rounds, since.elapsed())
+        let (since, count) = self.0.get_or_insert((Instant::now(), 0));
+        *count = count.saturating_add(1);
+        (*count, since.elapsed())
     }
 }
 
@@ -71,8 +73,9 @@ impl Streak {
 #[derive(Default)]
 struct Failures {
     all: Streak,
-    /// Only the consecutive `Blocked` faults, so that those of a busy machine do not count against
-    /// the firewall.
+    /// Only the consecutive `Blocked` faults, in which the host gets a response and a pod does not.
+    /// They are counted separately, so that timeouts on an overloaded machine are not blamed on the
+    /// firewall.
     blocked: Streak,
     notice: Option<Warning>,
 }
@@ -82,6 +85,8 @@ pub(crate) struct Readiness {
     pub settings: Arc<Settings>,
     pub network: KernelNetwork,
     pub services: Store<Service>,
+    /// The ports to which the Service rules send DNS queries. It is `None` until those rules are
+    /// applied.
     pub translated_to: watch::Sender<Option<DnsPorts>>,
     pub health: watch::Sender<Health>,
 }
@@ -111,7 +116,7 @@ impl Readiness {
                 }
             }
 
-            let round = busy();
+            let stall_guard = busy();
             let targets = self.targets();
             let is_fresh = probed_at.is_some_and(|at| at.elapsed() < PROBE_PERIOD);
             let mut delay = PERIOD;
@@ -125,7 +130,7 @@ impl Readiness {
                     probed_at = Some(Instant::now());
                 }
             }
-            drop(round);
+            drop(stall_guard);
             tokio::select! {
                 () = sleep(delay) => continue,
                 () = netlink.changed() => sleep(SETTLE).await,
@@ -137,7 +142,7 @@ impl Readiness {
 
     /// Adds the node's rules to iptables. Returns whether its output, a listing or an error, differs from `last_output`.
     async fn open_firewall(&self, last_output: &mut Option<String>) -> bool {
-        let _round = busy();
+        let _stall_guard = busy();
         let needs = self.settings.firewall_needs();
         let result = spawn_blocking(move || firewall::allow(&needs)).await;
         let output = Some(
@@ -166,14 +171,14 @@ impl Readiness {
     /// Reports the fault if it has lasted long enough, and returns the delay before the next probe.
     async fn record_failure(&self, fault: &Fault, failures: &mut Failures) -> Duration {
         tracing::debug!(?fault, "the probe of the pod network failed");
-        let (mut rounds, mut duration) = failures.all.extend();
-        let delay = RETRY.delay(rounds);
+        let (mut count, mut duration) = failures.all.extend();
+        let delay = RETRY.delay(count);
         if matches!(fault, Fault::Blocked(_)) {
-            (rounds, duration) = failures.blocked.extend();
+            (count, duration) = failures.blocked.extend();
         } else {
             failures.blocked = Streak::default();
         }
-        if fault.is_established(rounds, duration) {
+        if fault.is_persistent(count, duration) {
             self.report(fault, &mut failures.notice).await;
         }
         delay
@@ -196,7 +201,8 @@ impl Readiness {
         };
         match network.probe(targets).await {
             Ok(None | Some(ProbeResults::ALL)) => Ok(()),
-            // The host is probed again, because a process may have exited meanwhile.
+            // The host is probed again, because the DNS server or the load balancer may have exited
+            // meanwhile, which is not the firewall's fault.
             Ok(Some(reached)) => from_host().await.and(Err(Fault::Blocked(reached))),
             Err(error) => Err(Fault::NoProbe(error)),
         }
@@ -216,7 +222,7 @@ impl Readiness {
 
     /// Returns what to probe. The API is probed at the address of its Service, as pods reach it. If
     /// an edit has made that Service unusable, the node's load balancer is probed directly, so that
-    /// not every node fails.
+    /// one edit cannot make every node NotReady.
     fn targets(&self) -> Targets {
         let settings = &self.settings;
         let service = self

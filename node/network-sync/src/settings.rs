@@ -14,6 +14,7 @@ pub enum NetworkMode {
     Builtin,
     /// The built-in network, followed by chained CNI plugins.
     Chained,
+    /// CNI plugins alone.
     Cni,
 }
 
@@ -29,7 +30,8 @@ pub struct CniConfig {
     pub dns: bool,
 }
 
-/// Each field has the name and the meaning of a field of the agent's `NodeConfig`.
+/// The network's settings. Each field has the name and the meaning of a field of the agent's
+/// `NodeConfig`.
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub name: String,
@@ -42,12 +44,15 @@ pub struct Settings {
     pub cluster_domain: String,
     pub cluster_cidr: Cidrs,
     pub cluster_dns: IpAddr,
+    /// The address at which pods reach the node's API load balancer.
     pub api_for_pods: SocketAddr,
     pub cni: CniConfig,
     pub bridge: String,
     pub mtu: u32,
     pub vxlan_port: u16,
     pub wireguard_port: u16,
+    /// `Some(true)` uses VXLAN to all nodes and `Some(false)` to none. `None` decides for each
+    /// peer.
     pub tunnels: Option<bool>,
     pub allow_blocked_pods: bool,
     pub disable_peer_probes: bool,
@@ -72,7 +77,7 @@ impl Settings {
         std::iter::once(self.node_ip).chain(self.second_ip)
     }
 
-    /// The IPAM state, with a file for each pod that has an address.
+    /// The directory of the IPAM state, with a file for each pod that has an address.
     pub fn address_dir(&self) -> PathBuf {
         self.data_dir.join("network")
     }
@@ -94,7 +99,8 @@ impl Settings {
         self.run_dir.join("wireguard.status")
     }
 
-    /// The Ingress proxy reads this file while WireGuard is on.
+    /// The file that tells the Ingress proxy which node IPs are not routed through WireGuard, and
+    /// which address to use instead. It exists while WireGuard is on.
     pub fn bridge_addresses_file(&self) -> PathBuf {
         self.run_dir.join("bridge-addresses.json")
     }

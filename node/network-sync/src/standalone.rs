@@ -46,9 +46,10 @@ enum SetupError {
 pub struct Standalone {
     connectivity: Connectivity,
     pub(crate) requested: watch::Sender<Option<SavedNetwork>>,
-    /// The component holds this lock while it may change the kernel. The value records whether the
-    /// kernel had no Service rules at its first start. After a restart, it could not tell its own
-    /// rules from the previous daemon's.
+    /// `StandaloneNetwork` holds this lock while it may change the kernel. The value says whether
+    /// it manages the Service rules, which it does only if the kernel had none when it first
+    /// started. The value is kept here because after a restart of that loop, its own rules would
+    /// look like the previous daemon's.
     owns_rules: Arc<Mutex<Option<bool>>>,
 }
 
@@ -61,8 +62,8 @@ impl Standalone {
         }
     }
 
-    /// Requests the network's setup. Returns when the node is no longer standalone, and the other
-    /// components may take over the kernel.
+    /// Requests the network's setup. Returns when the node is no longer standalone, and the regular
+    /// network loops may take over the kernel.
     pub async fn serve(&self, saved: &SavedNetwork) {
         self.requested.send_replace(Some(saved.clone()));
         self.connectivity.until_standalone_ends().await;
@@ -122,7 +123,7 @@ impl StandaloneNetwork {
         encryption: Option<&mut Encryption>,
         proxy: Option<&mut ServiceProxy<Nft>>,
     ) -> Result<(), SetupError> {
-        let _round = busy();
+        let _stall_guard = busy();
         if let Some(encryption) = encryption {
             encryption.block_clear_text(&self.settings).await?;
         }
@@ -156,7 +157,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_handover_waits_for_registration_and_for_the_last_round() {
+    async fn the_handover_waits_for_registration_and_for_the_running_reconcile() {
         let saved = r#"{"podCidrs": "10.42.0.0/24", "namespacesWithPolicies": []}"#;
         let saved = serde_json::from_str(saved).unwrap();
         let connectivity = Connectivity::default();
@@ -166,10 +167,10 @@ mod tests {
         assert!(serving.as_mut().now_or_never().is_none());
         assert_eq!(standalone.requested.borrow().as_ref(), Some(&saved));
 
-        let round = standalone.owns_rules.lock().await;
+        let lock_guard = standalone.owns_rules.lock().await;
         connectivity.set_standalone(false);
         assert!(serving.as_mut().now_or_never().is_none());
-        drop(round);
+        drop(lock_guard);
         assert!(serving.now_or_never().is_some());
     }
 }

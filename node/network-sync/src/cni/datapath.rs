@@ -1,5 +1,6 @@
-//! Checks that the packets of pods on a CNI plugin's network pass the host's netfilter hooks. The built-in Services and NetworkPolicy
-//! see no other packets, and a policy must never be silently ignored.
+//! Checks the *datapath* of pods on a CNI plugin's network: whether their packets pass the host's
+//! netfilter hooks. The built-in Services and NetworkPolicy apply only to packets that do, and a
+//! policy must never be silently ignored.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -20,6 +21,7 @@ use super::Cni;
 use crate::shared::warnings::{NodeEvents, Warnings};
 
 const PERIOD: Duration = Duration::from_secs(30);
+/// The common end of the error messages below.
 const UNENFORCEABLE: &str = "past the node's packet rules, so the built-in NetworkPolicy cannot be enforced. Set `disable-network-policy: true` on the node to leave policies to the plugin";
 
 #[derive(Debug, thiserror::Error)]
@@ -83,7 +85,8 @@ impl Cni {
     }
 }
 
-/// Reports the running pods that were connected while policies were left to the plugin, and keeps `br_netfilter` enabled.
+/// Warns of running pods that bypass NetworkPolicy, and keeps `br_netfilter` enabled. Such pods
+/// exist if they were connected before the built-in NetworkPolicy was enabled.
 #[derive(Clone)]
 pub(crate) struct DatapathCheck {
     pub cni: Cni,
@@ -96,7 +99,7 @@ impl DatapathCheck {
         let mut bypassing = self.inspect_running_pods().await;
         let mut warnings = Warnings::default();
         loop {
-            let round = busy();
+            let stall_guard = busy();
             bypassing.retain(|uid| self.cni.attachments.addresses(uid).is_some());
             let mut problems = Vec::new();
             if !bypassing.is_empty() {
@@ -113,14 +116,14 @@ impl DatapathCheck {
                 problems.push((message, "load that module".to_owned()));
             }
             warnings.set(&self.node_events, "PacketRulesBypassed", problems);
-            drop(round);
+            drop(stall_guard);
             tokio::time::sleep(PERIOD).await;
         }
     }
 
     /// Records whether any pod is on a bridge, and returns the UIDs of the pods that bypass NetworkPolicy.
     async fn inspect_running_pods(&self) -> Vec<String> {
-        let _round = busy();
+        let _stall_guard = busy();
         let cni = &self.cni;
         let is_refused = cni.load().is_ok_and(|network| cni.admit(&network).is_err());
         let mut bypassing = Vec::new();

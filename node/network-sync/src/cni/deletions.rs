@@ -10,8 +10,9 @@ use caravel_supervisor::busy_for;
 use crate::shared::warnings::{NodeEvents, Warnings};
 
 const PERIOD: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(60));
-/// A round may wait for a plugin's timeout once for each deleted pod.
-const ROUND_LIMIT: Duration = Duration::from_secs(3600);
+/// The time after which one pass counts as stalled. It is long because a pass may wait for a
+/// plugin's timeout once for each deleted pod.
+const STALL_LIMIT: Duration = Duration::from_secs(3600);
 const MAX_REPORTED: usize = 4;
 
 #[derive(Clone)]
@@ -25,9 +26,9 @@ impl Deletions {
         let mut warnings = Warnings::default();
         let mut period = PERIOD;
         loop {
-            let round = busy_for(ROUND_LIMIT);
+            let stall_guard = busy_for(STALL_LIMIT);
             let failures = self.attachments.retry_deletions().await;
-            drop(round);
+            drop(stall_guard);
             if failures.is_empty() {
                 period.reset();
             }

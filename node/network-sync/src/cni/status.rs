@@ -41,17 +41,20 @@ enum StatusError {
 #[derive(Clone)]
 pub(crate) struct StatusCheck {
     pub cni: Cni,
-    /// Shared by the first check and the loop, so that an invalid file is reported only once.
+    /// The active warnings. `prepare` and `run` share them, so that an invalid file is reported
+    /// only once.
     pub config_warnings: Arc<Mutex<Warnings>>,
     pub node_events: NodeEvents,
     pub health: watch::Sender<Health>,
 }
 
 impl StatusCheck {
+    /// Installs or removes the built-in plugin, and runs the first check before the node registers.
     pub async fn prepare(&self) {
         blocking(|| self.install());
         let result = if self.cni.attachments.is_empty() {
-            // The plugin's own agent may be a pod that waits for this node's start.
+            // Do not wait long: the plugin may need its agent pod, which cannot run before this
+            // node has started.
             timeout(PERIOD, self.check())
                 .await
                 .unwrap_or(Err(StatusError::Timeout))
@@ -66,7 +69,7 @@ impl StatusCheck {
         let mut has_failed = false;
         let mut gc_at = Instant::now();
         loop {
-            let round = busy();
+            let stall_guard = busy();
             let result = self.check().await;
             // Ignore a single failure, which may be caused by a file that is being written.
             if result.is_ok() || has_failed {
@@ -82,7 +85,7 @@ impl StatusCheck {
                     tracing::warn!(%error, "the CNI plugins' garbage collection failed");
                 }
             }
-            drop(round);
+            drop(stall_guard);
             sleep(if has_failed { RETRY } else { PERIOD }).await;
         }
     }

@@ -1,4 +1,5 @@
-//! Computes the desired state of the links from the cluster's Nodes and its default ServiceCIDR.
+//! Computes the desired state of the node's pod network from the cluster's Nodes and its default
+//! ServiceCIDR, whose annotation sets the encryption mode.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -71,8 +72,9 @@ fn peers(nodes: &[Arc<Node>], own: &str) -> Vec<PeerNode> {
         .iter()
         .filter(|node| node.metadata.name.as_deref() != Some(own))
         .collect();
-    // Order the nodes by when they got their range, so that the first keeps it in a conflict. Nodes
-    // without a recorded rank are ordered by age.
+    // Order the nodes by when they got their pod range, so that the first keeps it in a conflict.
+    // Admission records that order as a *rank* if a new range overlaps others. Nodes of equal rank
+    // are ordered by age.
     others.sort_by_key(|node| {
         (
             pod_range_rank(node),

@@ -3,6 +3,11 @@
 //!
 //! WireGuard is on while the node has a key. Only an explicit `none` in the cluster's setting
 //! removes the key, so no outage causes a fallback to clear text.
+//!
+//! The *holder* of a node IP is the node that has proved to own it, by answering a WireGuard ping
+//! at that address. Pods' traffic to such an IP is routed through WireGuard to its holder, and the
+//! guard drops it on any other link. The holders are saved, so that the guard covers their IPs
+//! after a reboot, before any ping is answered.
 
 mod files;
 pub(crate) mod paths;
@@ -47,6 +52,7 @@ impl Encryption {
         }
     }
 
+    /// Whether WireGuard was on when the node last knew the cluster's setting.
     pub fn was_on(settings: &Settings) -> bool {
         blocking(|| settings.wireguard_dir().exists())
     }
@@ -77,7 +83,7 @@ impl Encryption {
             };
             let key = blocking(|| files::load_or_create_key(&directory, is_taken));
             let doing = format!("keep the WireGuard key in {}", directory.display());
-            self.key = Some(key.map_err(failed(doing))?);
+            self.key = Some(key.map_err(io_error(doing))?);
         } else if was_on {
             self.switch_off(settings).await?;
         }
@@ -96,6 +102,8 @@ impl Encryption {
                 encryption::plan(own, peers, settings.cluster_cidr, &self.holders),
             )
         });
+        // Tell the Service rules which node IPs are not routed through WireGuard. They use the
+        // address of that node's pod bridge instead.
         let bridges = planned
             .as_ref()
             .map(|(_, plan)| plan.bridge_addresses.clone());
@@ -122,14 +130,21 @@ impl Encryption {
         is_on
     }
 
+    /// Recomputes the holders from the latest answers to WireGuard's pings, and saves them.
     fn update_holders(&mut self, inputs: &LinkSync, peers: &[PeerNode]) {
-        // The offline cache has no other nodes, so an update would forget all holders.
+        // Without an API server, the node reads from its offline cache, which lists no other Nodes.
+        // An update would then forget all holders.
         if inputs.connectivity.is_offline() {
             return;
         }
         let settings = &inputs.settings;
-        let answers = inputs.facts.answers.borrow().clone();
-        let holders = encryption::holders(&self.holders, peers, &answers, settings.wireguard_port);
+        let wireguard_answers = inputs.facts.wireguard_answers.borrow().clone();
+        let holders = encryption::holders(
+            &self.holders,
+            peers,
+            &wireguard_answers,
+            settings.wireguard_port,
+        );
         if holders != self.holders
             && let Err(error) =
                 blocking(|| files::save_holders(&settings.wireguard_dir(), &holders))
@@ -139,11 +154,12 @@ impl Encryption {
         self.holders = holders;
     }
 
-    /// Removes all WireGuard state. Its directory is removed last, so that a failure is retried.
+    /// Removes all WireGuard state. Its directory is removed last: while that exists, WireGuard
+    /// counts as on, so a failed removal is retried.
     async fn switch_off(&mut self, settings: &Settings) -> Result<(), NetworkError> {
         let ignore_missing = |result: io::Result<()>| match result {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            other => other.map_err(failed("switch WireGuard off".into())),
+            other => other.map_err(io_error("switch WireGuard off".into())),
         };
         for file in [
             settings.wireguard_config_file(),
@@ -161,7 +177,8 @@ impl Encryption {
         Ok(())
     }
 
-    /// Applies the guard from the saved addresses, for a node that does not know its peers yet.
+    /// Applies the guard for the IPs of the saved holders, on a node that does not know its peers
+    /// yet.
     pub async fn block_clear_text(&mut self, settings: &Settings) -> Result<(), NetworkError> {
         self.holders = blocking(|| files::load_holders(&settings.wireguard_dir()));
         self.apply_guard(settings, self.holders.keys().copied().collect())
@@ -189,7 +206,7 @@ impl Encryption {
             .apply(rules, true)
             .await
             .map_err(io::Error::other);
-        applied.map_err(failed("block clear text between nodes".into()))
+        applied.map_err(io_error("block clear text between nodes".into()))
     }
 
     /// Applies the guard and the routes, and writes the configuration for `caravel wireguard`.
@@ -203,6 +220,8 @@ impl Encryption {
     ) -> Result<Vec<LinkError>, NetworkError> {
         let guarded = plan.node_ips.iter().chain(self.holders.keys()).copied();
         if let Err(error) = self.apply_guard(settings, guarded.collect()).await {
+            // Without the guard, packets could leave unencrypted, so remove the routes to other
+            // nodes.
             network.set_peers(&RoutePlan::default(), None).await?;
             return Err(error);
         }
@@ -223,7 +242,7 @@ impl Encryption {
             let bridges = serde_json::to_vec(&plan.bridge_addresses)?;
             write_if_changed(&settings.bridge_addresses_file(), &bridges)
         });
-        written.map_err(failed("write WireGuard's peers".into()))?;
+        written.map_err(io_error("write WireGuard's peers".into()))?;
         Ok(refused)
     }
 }
@@ -235,6 +254,6 @@ fn write_if_changed(file: &Path, bytes: &[u8]) -> io::Result<()> {
     record::replace(file, bytes)
 }
 
-fn failed(doing: String) -> impl FnOnce(io::Error) -> NetworkError {
+fn io_error(doing: String) -> impl FnOnce(io::Error) -> NetworkError {
     |source| NetworkError::Io { doing, source }
 }

@@ -1,4 +1,6 @@
-//! Applies an nftables table that guards VXLAN or WireGuard, and notices when another process changes it.
+//! Applies a *guard*, and notices when another process changes it. A guard is an nftables table
+//! that protects a tunnel: for VXLAN it filters the tunnel's port, and for WireGuard it drops
+//! unencrypted pod traffic.
 
 use caravel_host::spawn_blocking;
 use caravel_network::services::Nft;
@@ -29,10 +31,11 @@ impl Guard {
         if self.applied.take().as_ref() != Some(&rules) {
             self.events = has_table.then(|| Subscription::new((self.monitor)()));
             let change = rules.clone();
-            // Ignore a failed removal: without a tunnel, the kernel need not support this table
-            // family.
+            // Ignore a failed removal: without a tunnel, the kernel need not support the nftables
+            // family `inet`.
             (spawn_blocking(move || Nft.apply(&change)).await)
                 .or_else(|error| if has_table { Err(error) } else { Ok(()) })?;
+            // Discard the notifications of this change.
             self.events.as_ref().map(Subscription::drain);
         }
         self.applied = Some(rules);

@@ -58,7 +58,8 @@ async fn reconcile(
             links.route_services(&ranges, &sources, link).await?;
         }
     }
-    // Do not check the pod range with a CNI plugin, whose routes look like the host's.
+    // Do not check the pod range with a CNI plugin, because the plugin's routes to pods would be
+    // mistaken for networks of the host.
     ranges.extend(
         settings
             .cluster_cidr
@@ -68,7 +69,8 @@ async fn reconcile(
     let mut overlaps = links
         .overlaps(&ranges, interfaces, &settings.bridge)
         .await?;
-    // With `overlay: never` the administrator routes the pod ranges.
+    // With `overlay: never` the administrator routes the pod ranges, so routes through a gateway
+    // into that range are expected.
     let is_intended = |overlap: &Overlap| {
         settings.tunnels == Some(false)
             && settings.cluster_cidr.contains(overlap.host.addr())

@@ -1,5 +1,5 @@
-//! Reconciles the host's settings when a CNI plugin provides the pod network, in place of the
-//! bridge, the routes and the tunnel.
+//! Reconciles the host's settings when a CNI plugin provides the pod network. The built-in bridge,
+//! routes and tunnel are then not used.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,6 +14,7 @@ use super::uplink::Uplink;
 use crate::settings::Settings;
 
 const NO_ENCRYPTION: &str = "the cluster has `pod-encryption: wireguard`, which needs the built-in network, and this node has `pod-network: cni`. Set `pod-encryption: none` and use the plugin's own encryption";
+/// The Node annotations in which Calico publishes the addresses of its tunnel links.
 const CALICO_TUNNELS: [&str; 4] = [
     "projectcalico.org/IPv4IPIPTunnelAddr",
     "projectcalico.org/IPv4VXLANTunnelAddr",
@@ -53,8 +54,8 @@ pub(super) async fn reconcile(settings: &Settings, is_encrypted: bool) -> Result
 }
 
 /// Whether the host has the first address of each of its pod ranges. DNS and node ports on loopback
-/// are served through that address, but a plugin may assign it to its bridge, to a pod, or not at
-/// all.
+/// are served through that address, which is possible only if the plugin has put it on its bridge.
+/// It may also give it to a pod, or not use it.
 pub(super) fn has_gateways(ranges: Cidrs, uplink: &Uplink) -> bool {
     let is_local = |range| {
         uplink
@@ -79,6 +80,7 @@ pub(super) fn source_addresses(nodes: &[Arc<Node>], own: &str) -> BTreeSet<IpAdd
                 .iter()
                 .filter_map(|key| annotation(key)?.parse::<IpAddr>().ok()),
         );
+        // Flannel's tunnel link has the network address of the node's pod range.
         let flannel = annotation(FLANNEL).and_then(|_| node::pod_ranges(other));
         all.extend(
             flannel

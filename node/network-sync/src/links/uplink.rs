@@ -1,4 +1,6 @@
-//! Observes the *uplink*: the links that have the node's IPs, with their segments and MTU.
+//! Observes the *uplink*: the links that have the node's IPs, with their MTU and their *segments*,
+//! the networks that they reach without a router. Other nodes need the segments to choose between a
+//! direct route and the VXLAN tunnel.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -15,13 +17,16 @@ use tokio::sync::Notify;
 use crate::settings::Settings;
 use crate::shared::facts::{Facts, publish};
 
-/// The limit exists because each address multiplies the rules of every load balancer.
+/// The most addresses besides the node's IPs on which Services are served. Each one multiplies the
+/// rules of every load balancer.
 const MAX_OTHER_ADDRESSES: usize = 32;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Uplink {
+    /// The node's IPs and segments.
     pub site: Site,
     pub mtu: u32,
+    /// This node's end of the VXLAN tunnel.
     pub tunnel: Option<Tunnel>,
     pub interfaces: Vec<Interface>,
 }

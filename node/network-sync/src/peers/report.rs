@@ -7,7 +7,8 @@ use tokio::time::Instant;
 
 pub(super) const REASON: &str = "PeerProbesFailing";
 const PERIOD: Duration = Duration::from_secs(2);
-/// A dead node is NotReady before this time has passed, and a new one has been probed.
+/// The delay before a peer is reported. By then a dead node has become NotReady, and a new node has
+/// had time to answer, so neither is reported.
 const REPORT_AFTER: Duration = Duration::from_secs(60);
 const MAX_NAMES: usize = 5;
 const REMEDY: &str = "check the pod network with `caravel doctor --network`, and allow ICMP echo or TCP port 9 \
@@ -15,9 +16,10 @@ const REMEDY: &str = "check the pod network with `caravel doctor --network`, and
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Silence {
-    /// The peer counts as unreachable.
+    /// The peer has stopped answering, so this node's Services avoid its pods.
     Avoided,
-    /// The peer does not count as unreachable, so its death would not be noticed.
+    /// A firewall seems to block the probes. Services still use the peer's pods, and if it dies,
+    /// the probes will not notice.
     Blocked,
 }
 
@@ -77,6 +79,7 @@ mod tests {
 
     #[test]
     fn a_ready_peer_is_reported_after_a_minute_of_silence() {
+        // Columns: the second, the peer's state, and the end of the expected message.
         #[rustfmt::skip] // a table
         let steps = [
             (0, Some(Avoided), ""),

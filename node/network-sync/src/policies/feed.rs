@@ -1,4 +1,6 @@
-//! Receives the API server's stream of NetworkPolicies and their peers. The last state is kept while no server responds.
+//! Receives the API server's stream of NetworkPolicies, and of the namespaces and pods that they
+//! may select. Updates arrive in batches that each end with `Update::Synced`, and the first batch
+//! is a full snapshot. The last state is kept while no server responds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,9 +62,11 @@ impl Feed {
                 tokio::time::sleep(RESUME).await;
                 continue;
             };
-            // The request in `lacks_policies` also fails over to another server if this one is
-            // down.
+            // Call `lacks_policies` first, whatever the error is: if this server is down, that
+            // request makes the client fail over to another.
             if lacks_policies(&self.api).await && error.is_refused() {
+                // The server's release has no NetworkPolicy. If no server has sent any policies
+                // either, let pods start without them.
                 if self.policies.received.lock().objects.is_none() {
                     self.policies.received.lock().revision = u64::MAX;
                     self.policies.request_sync();
@@ -90,7 +94,7 @@ impl Feed {
         let mut is_first = true;
         let mut bytes = 0;
         while let Some(line) = tokio::time::timeout(HEARTBEAT * 3, lines.next()).await? {
-            let _round = caravel_supervisor::busy();
+            let _stall_guard = caravel_supervisor::busy();
             let line = line?;
             bytes += line.len();
             // Yield now and then, or all buffered lines would be parsed in one poll.
@@ -161,6 +165,7 @@ fn set<T>(all: &mut OrdMap<String, Arc<T>>, key: String, value: Option<T>) {
     };
 }
 
+/// Whether the API server does not serve the NetworkPolicy resource at all.
 async fn lacks_policies(api: &Api) -> bool {
     let Ok(request) = http::Request::get(POLICIES).body(Vec::new()) else {
         return false;

@@ -1,6 +1,11 @@
-//! Reconciles the NetworkPolicy rules, and publishes which pods they cover.
+//! Reconciles the NetworkPolicy rules, and publishes which pods they *cover*: those whose IP and
+//! policies are in the kernel's rules. A new pod starts only once it is covered.
 //!
 //! The kernel's previous rules stay in force until the policies and all pods of the node are known.
+//!
+//! Each sync recompiles at most one namespace with policies, and those that still wait are *stale*.
+//! A policy that exceeds its namespace's *budget*, the limit on the cost of its rules, allows no
+//! traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -30,7 +35,8 @@ use crate::shared::bridge::KernelNetwork;
 use crate::shared::netlink::Subscription;
 use crate::shared::warnings::{Declined, NodeEvents, Warnings};
 
-/// Limits the rate at which another process can make the node rebuild its tables.
+/// The pause after another process has changed the tables. It limits the rate at which that process
+/// can make the node rebuild them.
 const SETTLE: Duration = Duration::from_millis(250);
 const RETRY: Duration = Duration::from_secs(1);
 const PERIOD: Duration = Duration::from_secs(60);
@@ -42,6 +48,8 @@ pub(crate) struct PolicyRules {
     pub pods: Pods,
     pub attachments: Arc<Attachments>,
     pub network: KernelNetwork,
+    /// The source addresses of the other nodes' own packets, such as those of their Ingress
+    /// proxies.
     pub next_hops: watch::Receiver<Arc<BTreeSet<IpAddr>>>,
     pub services: Store<Service>,
     pub slices: Store<EndpointSlice>,
@@ -61,7 +69,7 @@ impl PolicyRules {
         let mut applied: Option<(Arc<Objects>, Machine)> = None;
         let mut reported = BTreeSet::new();
         loop {
-            let round = busy();
+            let stall_guard = busy();
             let Received { objects, revision } = self.policies.received.lock().clone();
             if netlink.drain() {
                 enforcer.invalidate();
@@ -113,7 +121,7 @@ impl PolicyRules {
                     in_force.error.clone_from(&error);
                 });
             }
-            drop(round);
+            drop(stall_guard);
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 () = self.policies.changed.notified(), if error.is_none() => {}
@@ -134,7 +142,8 @@ impl PolicyRules {
         }
     }
 
-    /// Returns `None` until the node's pods are known.
+    /// Returns the properties of this node that the rules depend on, or `None` until its pod ranges
+    /// and its pods are known.
     async fn machine(&self, needs_rules: bool) -> Option<Machine> {
         let network = self.network.borrow().clone();
         let cluster = self.settings.cluster_cidr;
@@ -171,6 +180,8 @@ impl PolicyRules {
         Some(machine)
     }
 
+    /// Returns the addresses by which a policy may allow the API: the cluster IP of
+    /// `default/kubernetes`, and its endpoints.
     fn api_aliases(&self) -> Vec<SocketAddr> {
         let service = self
             .services
@@ -225,7 +236,7 @@ async fn sync(
 }
 
 async fn check(mut enforcer: Enforcer<Nft>) -> Enforcer<Nft> {
-    let _round = busy();
+    let _stall_guard = busy();
     spawn_blocking(move || {
         enforcer.check();
         enforcer

@@ -1,7 +1,8 @@
-//! Decides from the probes' results whether the node is NotReady. Pure.
+//! Decides whether a failed self-test of the pod network makes the node NotReady. The test probes
+//! cluster DNS and the API load balancer, from the host and from a stand-in for a pod. Pure.
 //!
-//! A fault counts only if it repeats. One that an overloaded machine could cause must also last
-//! much longer than one that it could not.
+//! A fault counts only if it repeats. A fault that mere overload could cause must also last much
+//! longer than a firewall block, which overload cannot explain.
 
 use std::time::Duration;
 
@@ -21,11 +22,11 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    /// Whether the fault makes the node NotReady after `rounds` consecutive failures over `time`.
-    pub fn is_established(&self, rounds: u32, time: Duration) -> bool {
+    /// Whether the fault makes the node NotReady after `failures` consecutive failures over `time`.
+    pub fn is_persistent(&self, failures: u32, time: Duration) -> bool {
         match self {
-            Self::Blocked(_) => rounds >= 3 && time >= Duration::from_secs(10),
-            Self::Silent(_) | Self::NoProbe(_) => rounds >= 10 && time >= Duration::from_secs(60),
+            Self::Blocked(_) => failures >= 3 && time >= Duration::from_secs(10),
+            Self::Silent(_) | Self::NoProbe(_) => failures >= 10 && time >= Duration::from_secs(60),
         }
     }
 
@@ -79,7 +80,9 @@ mod tests {
             dns: false,
             ..ProbeResults::ALL
         };
-        for (fault, rounds, seconds, expected) in [
+        // Columns: the fault, its consecutive failures, their duration, and whether the node is
+        // NotReady.
+        for (fault, failures, seconds, expected) in [
             (Fault::Blocked(reached), 3, 10, true),
             (Fault::Blocked(reached), 20, 9, false),
             // A daemon that was paused has seen one failure, however long ago.
@@ -90,9 +93,9 @@ mod tests {
         ] {
             let time = Duration::from_secs(seconds);
             assert_eq!(
-                fault.is_established(rounds, time),
+                fault.is_persistent(failures, time),
                 expected,
-                "{fault:?} {rounds} {seconds}"
+                "{fault:?} {failures} {seconds}"
             );
         }
         assert_eq!(Fault::Blocked(reached).hooks(), [Hook::Input]);

@@ -1,5 +1,7 @@
-//! Takes part in the elections for the load balancers' pool addresses that this node can serve, and
-//! evaluates the node's fitness to own one.
+//! Takes part in the elections that decide which node answers ARP and NDP for each load balancer
+//! address from a pool. It also evaluates the node's *fitness* to own such an address: an owner
+//! that is NotReady or cut off from the network reports poor fitness, so that another node takes
+//! over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -28,13 +30,15 @@ use crate::settings::Settings;
 use crate::shared::api_servers::api_endpoints;
 
 const PERIOD: Duration = Duration::from_millis(500);
-/// Exceeds the kernel's delay before it retransmits a lost SYN.
+/// The timeout of the check whether the node is cut off. It is long enough for the kernel to
+/// retransmit one lost SYN.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1200);
-/// The most API servers to probe, and also the most nodes.
+/// The check connects to at most this many other nodes, and to as many API servers.
 const MAX_PROBED: usize = 3;
 
-/// Returns the pool addresses that this node can serve. An address that is on no node's segment
-/// gets the node's IP as its fallback, and is announced on that link.
+/// Returns the pool addresses that this node can serve. Normally an address is announced on the
+/// link whose network contains it. If no node has such a link, the address is paired with the
+/// node's IP, and is announced on the link that has that IP.
 pub(super) fn candidates(
     catalog: &Catalog,
     nodes: &Store<Node>,
@@ -115,7 +119,7 @@ impl Announcer {
                     .wait_for(|wanted| !wanted.addresses.is_empty())
                     .await;
             }
-            let round = busy();
+            let stall_guard = busy();
             let current = owned.borrow().clone();
             for address in current.difference(&logged) {
                 tracing::info!(%address, "announcing a load balancer address");
@@ -136,7 +140,7 @@ impl Announcer {
             self.announcements.send_if_modified(|wanted| {
                 std::mem::replace(&mut wanted.fitness, fitness) != fitness
             });
-            drop(round);
+            drop(stall_guard);
             tokio::time::sleep(PERIOD).await;
         }
     }

@@ -12,17 +12,19 @@ use caravel_network::listeners::{self, Listeners};
 use caravel_network::services::{HostPort, Machine, Usage};
 use caravel_privileges::SharedFile;
 
-/// The most socket records to read. An Ingress proxy records two listeners, and leaves the records
-/// behind when it is killed.
+/// The most files to read from the directory in which the Ingress proxy records its sockets'
+/// inodes. Each proxy process writes two, and leaves them behind when it is killed.
 const MAX_LISTENERS: usize = 4096;
-/// The polling period. A program that starts to listen later gets its port back within this time.
+/// The polling period. If a program starts to listen on a port that a Service has taken, the
+/// Service's rule is removed within this time.
 pub(super) const PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(super) struct BusyPorts {
+    /// Whether anything requests ports on this machine, so that they must be polled.
     is_watching: bool,
-    /// The listening sockets without the Ingress proxy's, because the leader decides conflicts
-    /// between the proxy and a load balancer.
+    /// The listening sockets without the Ingress proxy's, because the control plane, not the node,
+    /// decides whether the proxy or a load balancer gets a port.
     listening: Listeners,
     /// All listening sockets. They are read only while an external IP is an address of this
     /// machine.
@@ -51,9 +53,9 @@ impl BusyPorts {
                 .own_addresses()
                 .filter(|ip| usage.external_ips.contains_key(ip)),
         );
-        let has_external = !external.is_empty();
-        self.is_watching = has_proxy || has_external || !usage.balanced_ports.is_empty();
-        let is_stale = has_external != self.all_listening.is_some()
+        let has_external_ip = !external.is_empty();
+        self.is_watching = has_proxy || has_external_ip || !usage.balanced_ports.is_empty();
+        let is_stale = has_external_ip != self.all_listening.is_some()
             || self.read_at.is_none_or(|at| at.elapsed() >= PERIOD / 2);
         if is_stale && self.is_watching {
             let files = proxy.into_iter().flatten().take(MAX_LISTENERS).flatten();
@@ -61,27 +63,31 @@ impl BusyPorts {
                 .filter_map(|file| file.file_name().to_str()?.parse().ok())
                 .collect();
             self.listening = listeners::read(&inodes);
-            self.all_listening = has_external.then(|| listeners::read(&BTreeSet::new()));
+            self.all_listening = has_external_ip.then(|| listeners::read(&BTreeSet::new()));
             self.read_at = Some(Instant::now());
         }
         let open = |listening: &Listeners, addresses: &[IpAddr]| {
             let mut ports = listening.ports(addresses);
-            let is_there = |port: &&HostPort| port.host_ip.is_none_or(|ip| addresses.contains(&ip));
+            let is_on_addresses =
+                |port: &&HostPort| port.host_ip.is_none_or(|ip| addresses.contains(&ip));
             ports.extend(
                 host_ports
                     .iter()
-                    .filter(is_there)
+                    .filter(is_on_addresses)
                     .map(|host_port| host_port.port),
             );
             ports
         };
         // List only ports that something requests, because each change of `machine` recompiles
         // Services.
-        let is_balanced = |port: &Port| usage.balanced_ports.contains_key(port);
-        let is_external = |port: &Port| has_external && usage.external_ports.contains_key(port);
+        let is_load_balancer_port = |port: &Port| usage.balanced_ports.contains_key(port);
+        let is_external_ip_port =
+            |port: &Port| has_external_ip && usage.external_ports.contains_key(port);
         let in_use = |addresses: &[IpAddr]| {
             let mut ports = open(&self.listening, addresses);
-            ports.retain(|port| is_balanced(port) || has_proxy && INGRESS_PORTS.contains(port));
+            ports.retain(|port| {
+                is_load_balancer_port(port) || has_proxy && INGRESS_PORTS.contains(port)
+            });
             ports
         };
         machine.ports_in_use = in_use(&machine.addresses);
@@ -90,9 +96,12 @@ impl BusyPorts {
         }
         if let Some(listening) = &self.all_listening {
             for ip in external {
-                let of_programs = open(&self.listening, &[ip]);
-                for port in open(listening, &[ip]).into_iter().filter(is_external) {
-                    if of_programs.contains(&port) {
+                let without_proxy = open(&self.listening, &[ip]);
+                for port in open(listening, &[ip])
+                    .into_iter()
+                    .filter(is_external_ip_port)
+                {
+                    if without_proxy.contains(&port) {
                         machine.occupied.ports.insert((ip, port));
                     } else {
                         machine.occupied.ingress_ports.insert((ip, port));
@@ -107,11 +116,12 @@ impl BusyPorts {
         machine.occupied.pool_addresses = pooled.cloned().collect();
         let node_ports = usage.node_ports.keys().copied();
         machine.occupied.node_ports = node_ports
-            .filter(|port| is_balanced(port) || is_external(port))
+            .filter(|port| is_load_balancer_port(port) || is_external_ip_port(port))
             .collect();
     }
 }
 
+/// Formats the ports in use for the Node's annotation, from which the control plane learns of them.
 pub(super) fn annotation(ports: &BTreeSet<Port>) -> Option<String> {
     let each = ports.iter().take(node::MAX_PORTS).map(Port::to_string);
     (!ports.is_empty()).then(|| Vec::from_iter(each).join(","))

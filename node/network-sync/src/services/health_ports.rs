@@ -18,7 +18,8 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-/// The limit for all ports together. Each source address gets a share of it.
+/// The most connections to all ports together. When it is reached, the source address with the most
+/// connections loses one.
 const MAX_CONNECTIONS: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -78,7 +79,8 @@ async fn accept(listener: TcpListener, check: watch::Receiver<HealthCheck>, pool
             tokio::time::sleep(TIMEOUT).await;
             continue;
         };
-        // The pods of another node share its address, so an address over its share loses its oldest connection.
+        // An address that has too many connections loses its oldest one, rather than having the new
+        // one refused. All pods of another node may appear as that one address.
         let evicted = CancellationToken::new();
         if let Ok(permit) = pool.take_replacing(source.ip(), 1, evicted.clone()) {
             let responding = respond(stream, source.ip(), check.borrow().clone());
@@ -119,6 +121,7 @@ mod tests {
 
     use super::*;
 
+    /// At the connection limit, an idle connection is closed for a new one.
     #[tokio::test]
     async fn silent_connections_to_a_health_check_port_make_way() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -142,7 +145,7 @@ mod tests {
         assert!(response.contains("endpoint-weight: 1"), "{response}");
         assert!(
             silent.into_std().unwrap().peek(&mut [0]).is_ok(),
-            "it is closed already"
+            "the idle connection is closed"
         );
     }
 }

@@ -19,7 +19,8 @@ use crate::settings::Settings;
 use crate::shared::bridge::KernelNetwork;
 use crate::shared::facts::Facts;
 
-/// The default ports of SSH and Raft. Any other port is protected while its server listens.
+/// The default ports of SSH and Raft. No Service may take them. Any other port is protected only
+/// while a program listens on it.
 const RESERVED_PORTS: [Port; 2] = [Port::tcp(22), Port::tcp(2380)];
 
 #[derive(Clone)]
@@ -33,7 +34,7 @@ pub(crate) struct LocalRules {
 }
 
 impl LocalRules {
-    /// Applies these rules alone, for a standalone node.
+    /// Applies these rules alone, for a node that has started without an API server.
     pub fn sync(&self, proxy: &mut ServiceProxy<Nft>) -> Result<(), FirewallError> {
         let (host_ports, _) = self.host_ports();
         if proxy.sync(&self.machine(None), &host_ports)? {
@@ -46,6 +47,8 @@ impl LocalRules {
         Ok(())
     }
 
+    /// Returns the node's properties that the rules depend on. The fields that need other objects
+    /// than the Node `own` are left empty, for the caller to fill in.
     pub(super) fn machine(&self, own: Option<&Node>) -> Machine {
         let external = own
             .iter()
@@ -134,7 +137,8 @@ fn pod_host_ports(pod: &Pod, pod_ip: IpAddr) -> Vec<HostPort> {
 }
 
 /// Sets `route_localnet` on the bridge, which lets packets from and to the loopback range cross it.
-/// It must be enabled only while a host port needs it and the rules guard it.
+/// It must be enabled only while a host port needs it, and only while the nftables rules are in
+/// place that keep pods from reaching the host's loopback services.
 pub(super) fn route_loopback(bridge: &str, enabled: bool) {
     let name = format!("net.ipv4.conf.{bridge}.route_localnet");
     if let Err(error) = caravel_network::sysctl::set(&name, if enabled { "1" } else { "0" })

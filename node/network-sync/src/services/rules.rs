@@ -38,13 +38,14 @@ use crate::shared::warnings::Declined;
 
 /// Changes within this time are applied together.
 const DEBOUNCE: Duration = Duration::from_millis(5);
-/// Limits the rate at which another process can make the node rebuild its table.
+/// The pause after another process has changed the table. It limits the rate at which that process
+/// can make the node rebuild it.
 const SETTLE: Duration = Duration::from_millis(250);
 const RETRY: Duration = Duration::from_secs(2);
 const PERIOD: Duration = Duration::from_secs(60);
-/// The time limit of one reconcile. It is long because the timeout of `nft` grows with the rules,
-/// and a large cluster must not make its nodes NotReady.
-const ROUND_LIMIT: Duration = Duration::from_secs(900);
+/// The time after which one reconcile counts as stalled. It is long because the timeout of `nft`
+/// grows with the rules, and a large cluster must not make its nodes NotReady.
+const STALL_LIMIT: Duration = Duration::from_secs(900);
 
 #[derive(Clone)]
 pub(crate) struct ServiceRules {
@@ -59,9 +60,11 @@ pub(crate) struct ServiceRules {
     pub node_changes: Arc<Changes>,
     pub service_cidrs: Store<ServiceCIDR>,
     pub rules_changed: Arc<Notify>,
+    /// The observations that the network components publish for each other.
     pub facts: Arc<Facts>,
     /// Receives the load balancer addresses that the rules serve.
     pub announcements: watch::Sender<Announcements>,
+    /// Receives the ports to which the applied rules send DNS queries.
     pub translated_to: watch::Sender<Option<DnsPorts>>,
     pub annotations: Annotations,
     pub events: Events,
@@ -75,10 +78,12 @@ struct State {
     health_ports: HealthPorts,
     busy_ports: BusyPorts,
     machines: Machines,
+    /// The TCP connections with pods on unreachable nodes.
     connections: Connections,
+    /// The warning about Services that the node does not fully serve.
     declined: Declined,
-    is_announced: bool,
-    is_tuned: bool,
+    are_announcements_current: bool,
+    has_raised_sysctls: bool,
     failures: u32,
 }
 
@@ -126,14 +131,14 @@ impl ServiceRules {
             machines: Machines::default(),
             connections: Connections::default(),
             declined: Declined::default(),
-            is_announced: false,
-            is_tuned: false,
+            are_announcements_current: false,
+            has_raised_sysctls: false,
             failures: 0,
         }
     }
 
     fn reconcile(&self, state: &mut State, netlink: &Subscription, mut machine: Machine) {
-        let _round = busy_for(ROUND_LIMIT);
+        let _stall_guard = busy_for(STALL_LIMIT);
         let proxy = &mut state.proxy;
         if netlink.drain() {
             proxy.invalidate();
@@ -144,7 +149,8 @@ impl ServiceRules {
         let (result, has_table) = blocking(|| {
             self.update_catalog(&mut proxy.catalog);
             let nodes_changed = !self.node_changes.take().is_empty();
-            state.is_announced &= !nodes_changed && !proxy.catalog.has_changed_balancers();
+            state.are_announcements_current &=
+                !nodes_changed && !proxy.catalog.has_changed_balancers();
             state.machines.update(self, nodes_changed, &mut machine);
             state.busy_ports.find(
                 &proxy.catalog.usage,
@@ -156,7 +162,7 @@ impl ServiceRules {
             let has_table = result.is_ok() || proxy.check(machine.cluster_cidr).unwrap_or(false);
             (result, has_table)
         });
-        if result.is_ok() && !std::mem::replace(&mut state.is_tuned, true) {
+        if result.is_ok() && !std::mem::replace(&mut state.has_raised_sysctls, true) {
             blocking(caravel_network::tuning::raise_defaults);
         }
         for problem in proxy.take_problems() {
@@ -185,7 +191,7 @@ impl ServiceRules {
         if result.is_ok() {
             publish(&self.translated_to, Some(machine.dns_ports));
         }
-        if result.is_ok() && !std::mem::replace(&mut state.is_announced, true) {
+        if result.is_ok() && !std::mem::replace(&mut state.are_announcements_current, true) {
             let new =
                 blocking(|| announcements::candidates(&proxy.catalog, &self.nodes, &self.settings));
             self.announcements.send_if_modified(|current| {
@@ -211,7 +217,8 @@ impl ServiceRules {
         if let Some(problem) = &problem {
             tracing::warn!("{problem}");
         }
-        // With the previous rules in force the node still works, and one bad Service must not make every node NotReady.
+        // The node becomes NotReady only if it has no table at all. With the previous rules in
+        // force it still works, and one bad Service must not make every node NotReady.
         health::report(
             &self.health,
             Part::Rules,
@@ -251,9 +258,12 @@ impl ServiceRules {
         self.nodes.wait_until_ready().now_or_never()?.ok()?;
         let known = *self.services_synced.borrow() && self.local.pods.are_known();
         let own = self.nodes.get(&ObjectRef::new(&self.settings.name));
+        // With WireGuard, some endpoints are reached at their node's bridge address, so wait for
+        // those.
         let bridge_addresses = self.facts.bridge_addresses.borrow().clone();
-        let has_paths = bridge_addresses.is_some() || !Encryption::was_on(&self.settings);
-        (known && has_slices && has_paths).then(|| Machine {
+        let has_bridge_addresses =
+            bridge_addresses.is_some() || !Encryption::was_on(&self.settings);
+        (known && has_slices && has_bridge_addresses).then(|| Machine {
             bridge_addresses: bridge_addresses.unwrap_or_default(),
             ranges: service_ranges(&self.service_cidrs),
             zone: zone(&self.nodes, &self.settings.name),
@@ -298,8 +308,8 @@ struct Machines {
 impl Machines {
     fn update(&mut self, rules: &ServiceRules, nodes_changed: bool, machine: &mut Machine) {
         let servers = api_endpoints(&rules.slices);
-        // Ignore an empty list: a restarting server leaves it for a moment, and its port must stay
-        // reserved.
+        // Ignore an empty list. A restarting API server removes itself from the endpoints for a
+        // moment, and its port must stay reserved meanwhile.
         let servers_changed = !servers.is_empty() && servers != self.servers;
         if servers_changed {
             self.servers = servers;
@@ -322,7 +332,7 @@ impl Machines {
 }
 
 fn check(proxy: &mut ServiceProxy<Nft>, pods: Cidrs) {
-    let _round = busy_for(ROUND_LIMIT);
+    let _stall_guard = busy_for(STALL_LIMIT);
     if let Err(error) = blocking(|| proxy.check(pods)) {
         tracing::warn!(%error, "service rules not checked");
     }

@@ -1,4 +1,5 @@
-//! Publishes the built-in pod network once it is open. It stays open while components restart.
+//! Publishes the built-in pod network once it is open. It stays open when the loops that configure
+//! it restart.
 
 use std::sync::Arc;
 
@@ -27,6 +28,7 @@ impl Bridge {
         self.publish_to_pods(network);
     }
 
+    /// Publishes a network only to the pods. A fake network is published this way.
     pub fn publish_to_pods(&self, network: Arc<dyn Attacher>) {
         self.for_pods.send_replace(Some(network));
     }

@@ -1,4 +1,5 @@
-//! The observations that the network components publish for each other. They outlive a restart of their publisher.
+//! The observations that the network components publish for each other. A *component* is one of the
+//! daemon's supervised loops, and its observations survive its restart.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,20 +23,22 @@ pub(crate) struct Facts {
     pub pod_ranges: watch::Sender<Option<Cidrs>>,
     /// The `podCIDRs` on a CNI plugin's network, while this machine has the first address of each.
     pub gateway_ranges: watch::Sender<Option<Cidrs>>,
-    /// A CNI plugin has put a pod on a Linux bridge.
+    /// Whether a CNI plugin has put a pod on a Linux bridge.
     pub has_plugin_bridge: AtomicBool,
     /// The ranges of cluster IPs.
     pub service_ranges: watch::Sender<BTreeSet<IpNet>>,
     /// Whether pod traffic between nodes uses WireGuard.
     pub encrypts: watch::Sender<bool>,
-    /// The addresses to use in place of node IPs that WireGuard does not carry. `None` until the
-    /// links have been reconciled once.
+    /// For each node whose IP is not routed through WireGuard, the address of its pod bridge, which
+    /// is used instead. It is `None` until the links have been reconciled once.
     pub bridge_addresses: watch::Sender<Option<Arc<BridgeAddresses>>>,
     /// The addresses at which the other nodes have responded to WireGuard's pings.
-    pub answers: watch::Sender<Arc<Answers>>,
+    pub wireguard_answers: watch::Sender<Arc<Answers>>,
     /// The nodes that no longer answer this node's probes.
     pub unreachable_nodes: watch::Sender<Arc<BTreeSet<String>>>,
-    /// The unreachable nodes whose pods still exchange packets with this node. The peer probes take them out.
+    /// The unreachable nodes whose pods still exchange packets with this node. The Service rules
+    /// add them, and the component that probes the nodes removes them, and stops treating them as
+    /// unreachable.
     pub alive_nodes: Mutex<BTreeSet<String>>,
 }
 

@@ -1,4 +1,5 @@
-//! Subscribes to netlink events. If that fails, the component relies on its timer.
+//! Subscribes to netlink events. If subscribing fails, no event is ever reported, and the caller
+//! relies on its periodic reconcile.
 
 use caravel_network::Monitor;
 

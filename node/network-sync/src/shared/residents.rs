@@ -10,7 +10,8 @@ use tokio::sync::watch;
 pub struct Residents {
     /// The last error of each process that keeps exiting, by its command.
     pub failures: watch::Sender<BTreeMap<&'static str, String>>,
-    /// The ports of the active DNS process. During a replacement, that is the old process.
+    /// The ports of the active DNS process. While a new process starts up to replace it, that is
+    /// still the old one.
     pub dns_ports: watch::Sender<DnsPorts>,
     /// The ports to which the Service rules send DNS queries. `None` until this daemon has applied its rules.
     pub translated_to: watch::Sender<Option<DnsPorts>>,

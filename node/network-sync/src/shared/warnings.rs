@@ -1,4 +1,5 @@
-//! Reports network faults that leave the node Ready. Each is logged once, becomes an Event of the Node, and shows in `doctor` while it lasts.
+//! Reports network faults that leave the node Ready. Each is logged once, becomes an Event of the
+//! Node, and is shown by `caravel doctor` while it lasts.
 
 use std::collections::BTreeMap;
 
@@ -25,6 +26,8 @@ impl NodeEvents {
     }
 }
 
+/// The active warnings of one source, by message. `caravel doctor` shows a `Warning` until it is
+/// dropped.
 #[derive(Default)]
 pub(crate) struct Warnings(BTreeMap<String, Warning>);
 
@@ -32,7 +35,7 @@ impl Warnings {
     /// Replaces the active warnings with `current`, which pairs messages with their remedies.
     pub fn set(&mut self, events: &NodeEvents, reason: &str, current: Vec<(String, String)>) {
         self.0
-            .retain(|held, _| current.iter().any(|(message, _)| message == held));
+            .retain(|active, _| current.iter().any(|(message, _)| message == active));
         for (message, remedy) in current {
             self.0.entry(message).or_insert_with_key(|message| {
                 let text = format!("{message}: {remedy}");
@@ -44,7 +47,9 @@ impl Warnings {
     }
 }
 
-/// Shows in `doctor` that the node does not serve some objects. They have Events of their own, which expire.
+/// A warning for `caravel doctor` that the node does not serve some Services or NetworkPolicies. It
+/// creates no Event, because each of those objects gets its own. Unlike those Events, it does not
+/// expire.
 #[derive(Default)]
 pub(crate) struct Declined(Option<(String, Warning)>);
 
@@ -55,7 +60,7 @@ impl Declined {
             0 | 1 => first,
             _ => format!("{first} (and {} more)", count - 1),
         });
-        if self.0.as_ref().map(|(held, _)| held) != message.as_ref() {
+        if self.0.as_ref().map(|(active, _)| active) != message.as_ref() {
             self.0 = message.map(|message| (message.clone(), Warning::problem(message, remedy)));
         }
     }

@@ -1,4 +1,5 @@
-//! Saves the pod CIDRs, and the names of the namespaces with NetworkPolicies, for a start without a server (ADR 53).
+//! Saves the pod CIDRs, and the names of the namespaces with NetworkPolicies, so that static pods
+//! get a network when the node starts without an API server (ADR 53).
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -14,7 +15,8 @@ use crate::policies::Policies;
 use crate::shared::bridge::OpenedNetwork;
 
 const FILE: &str = "pod-network.json";
-/// Limits the rate at which tenants can make the node write the file.
+/// The minimum time between two saves. It limits the rate at which tenants can make the node write
+/// the file.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
@@ -67,7 +69,7 @@ impl Saver {
         // This is notified after each change of the pod CIDR or the policies, and every minute.
         let mut changes = self.policies.in_force.subscribe();
         loop {
-            let round = busy();
+            let stall_guard = busy();
             blocking(|| {
                 let current = self.observe();
                 if let Some(current) = current.filter(|current| saved.as_ref() != Some(current)) {
@@ -78,7 +80,7 @@ impl Saver {
                     saved = result.is_ok().then_some(current);
                 }
             });
-            drop(round);
+            drop(stall_guard);
             tokio::time::sleep(SAVE_EVERY).await;
             let _ = changes.changed().await;
         }
@@ -103,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_released_file_is_read() {
+    fn the_file_of_an_earlier_release_is_read() {
         let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/upgrade/standalone");
         let saved = SavedNetwork::load(&fixture).unwrap();
         assert_eq!(saved.pod_cidrs().unwrap().to_string(), saved.pod_cidrs);

@@ -1,4 +1,5 @@
-//! Stores the node's private WireGuard key, and which node holds which address (ADR 66).
+//! Stores the node's private WireGuard key, and the *holder* of each node IP: the node that has
+//! proved to own it, by answering a WireGuard ping there (ADR 66).
 
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -10,8 +11,9 @@ use caravel_wireguard::{PrivateKey, PublicKey};
 
 use crate::settings::WIREGUARD_KEY_FILE as KEY;
 
-/// Records which node IPs must be encrypted. Without it, if WireGuard's port were blocked after a
-/// reboot, pods' packets to those IPs would be sent in clear text.
+/// The file of the holders, which records the node IPs to which traffic must be encrypted. Without
+/// it, if WireGuard's port were blocked after a reboot, pods' packets to those IPs would be sent in
+/// clear text.
 const HOLDERS: &str = "addresses.json";
 
 /// Returns the node's public key. A new key is generated if the stored one is missing, damaged, or
@@ -56,22 +58,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn released_files_are_read_and_an_unusable_key_is_replaced() {
+    fn the_files_of_an_earlier_release_are_read_and_an_unusable_key_is_replaced() {
         let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/upgrade/wireguard");
         assert_eq!(load_holders(&fixture)[&[192, 0, 2, 2].into()], "node-2");
         let directory = tempfile::tempdir().unwrap();
-        let (directory, free) = (directory.path(), |_| false);
+        let (directory, is_never_taken) = (directory.path(), |_| false);
         std::fs::copy(fixture.join(KEY), directory.join(KEY)).unwrap();
-        let released = load_or_create_key(directory, free).unwrap();
+        let first = load_or_create_key(directory, is_never_taken).unwrap();
         // The expected value comes from `wg pubkey`.
         assert_eq!(
-            String::from(released),
+            String::from(first),
             "9ut+DbvbRu7mPCFlEtZtswJx0Snw+QkKnUYhA7sLhQ0="
         );
-        let second = load_or_create_key(directory, |key| key == released).unwrap();
+        let second = load_or_create_key(directory, |key| key == first).unwrap();
         std::fs::write(directory.join(KEY), b"\xff").unwrap();
-        let third = load_or_create_key(directory, free).unwrap();
-        assert!(second != released && third != second);
-        assert_eq!(load_or_create_key(directory, free).unwrap(), third);
+        let third = load_or_create_key(directory, is_never_taken).unwrap();
+        assert!(second != first && third != second);
+        assert_eq!(
+            load_or_create_key(directory, is_never_taken).unwrap(),
+            third
+        );
     }
 }

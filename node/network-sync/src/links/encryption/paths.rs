@@ -1,4 +1,6 @@
-//! Reads the status of `caravel wireguard`, publishes the addresses at which peers have responded, and warns of peers without a path.
+//! Reads the status file of the `caravel wireguard` process. It publishes the addresses at which
+//! peers have answered pings, and warns of peers to which there is no path, neither direct nor
+//! through a relay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -18,10 +20,10 @@ use crate::shared::warnings::{NodeEvents, Warnings};
 
 const PERIOD: Duration = Duration::from_secs(1);
 /// The delay before a missing path is reported. It exceeds the time for which a dead node stays
-/// Ready.
+/// Ready, and only Ready nodes are reported, so a dead node causes no warning.
 const TOLERATED: Duration = Duration::from_secs(90);
 /// A warning names at most this many nodes.
-const NAMED: usize = 5;
+const MAX_NAMES: usize = 5;
 
 #[derive(Clone)]
 pub(crate) struct PathCheck {
@@ -37,14 +39,17 @@ impl PathCheck {
         let mut warnings = Warnings::default();
         let mut unreachable = BTreeMap::new();
         loop {
-            let round = busy();
+            let stall_guard = busy();
             let names = blocking(|| {
                 let status = self.status()?;
-                let answers = status
+                let wireguard_answers = status
                     .peers
                     .iter()
                     .map(|peer| (peer.name.clone(), peer.verified.clone()));
-                publish(&self.facts.answers, Arc::new(answers.collect()));
+                publish(
+                    &self.facts.wireguard_answers,
+                    Arc::new(wireguard_answers.collect()),
+                );
                 Some(without_path(&status, &self.nodes))
             });
             let names = names.unwrap_or_default();
@@ -57,7 +62,7 @@ impl PathCheck {
                 "NoWireGuardPath",
                 Vec::from_iter(warning(&unreachable)),
             );
-            drop(round);
+            drop(stall_guard);
             if *encrypts.borrow_and_update() {
                 tokio::time::sleep(PERIOD).await;
             } else {
@@ -94,8 +99,12 @@ fn warning(unreachable: &BTreeMap<String, Instant>) -> Option<(String, String)> 
         .iter()
         .filter(|(_, since)| since.elapsed() >= TOLERATED);
     let names = Vec::from_iter(lasting.map(|(name, _)| name.as_str()));
-    let more = if names.len() > NAMED { " and more" } else { "" };
-    let named = names.get(..NAMED).unwrap_or(&names).join(", ");
+    let more = if names.len() > MAX_NAMES {
+        " and more"
+    } else {
+        ""
+    };
+    let named = names.get(..MAX_NAMES).unwrap_or(&names).join(", ");
     let remedy = "open the UDP port of `wireguard-port` on one of the two, or on a third node that both reach; see `caravel doctor --network`";
     (!names.is_empty()).then(|| {
         (
