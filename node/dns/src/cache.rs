@@ -32,6 +32,7 @@ pub(crate) struct Entry {
 
 #[derive(Default)]
 pub(crate) struct Cache {
+    /// Each entry with its insertion number.
     entries: HashMap<Question, (u64, Arc<Entry>)>,
     /// The entries by their insertion number, each with its client.
     by_age: BTreeMap<u64, (IpAddr, Question)>,
@@ -46,7 +47,7 @@ pub(crate) struct Cache {
 impl Entry {
     /// Computes the reply's TTL and memory use. `size` is the message's length on the wire.
     pub fn new(mut reply: Reply, size: usize, now: Instant) -> Self {
-        let negative = reply
+        let negative_ttl = reply
             .authorities
             .iter()
             .find_map(|record| match &record.data {
@@ -55,15 +56,16 @@ impl Entry {
             });
         let limit = match reply.code {
             _ if reply.truncated => 0,
-            ResponseCode::NoError if !reply.answers.is_empty() => negative.unwrap_or(MAX_TTL),
+            ResponseCode::NoError if !reply.answers.is_empty() => negative_ttl.unwrap_or(MAX_TTL),
             // A negative answer without an SOA record must not be cached (RFC 2308).
-            ResponseCode::NoError | ResponseCode::NXDomain => negative.unwrap_or(0),
+            ResponseCode::NoError | ResponseCode::NXDomain => negative_ttl.unwrap_or(0),
             ResponseCode::ServFail => FAILURE_TTL,
             _ => 0,
         };
         let ttls = reply.records().map(|record| record.ttl);
         let ttl = ttls.fold(limit.min(MAX_TTL), u32::min);
-        // A compressed name grows when it is decoded, so each record counts twice.
+        // Estimate the decoded size. Each record counts twice, because its compressed names grow
+        // when they are decoded.
         let records = 2 * reply.records().count() * size_of::<Record>();
         Self {
             reply,
@@ -172,7 +174,7 @@ mod tests {
 
     use super::*;
 
-    fn reply(code: ResponseCode, answer: Option<u32>, negative: Option<u32>) -> Reply {
+    fn reply(code: ResponseCode, answer: Option<u32>, negative_ttl: Option<u32>) -> Reply {
         let soa = |minimum| RData::SOA(SOA::new(Name::root(), Name::root(), 1, 1, 1, 1, minimum));
         let record = |ttl, data| Record::from_rdata(Name::root(), ttl, data);
         let mut reply = Reply::empty(code);
@@ -181,7 +183,7 @@ mod tests {
             .extend(answer.map(|ttl| record(ttl, RData::A(A::new(192, 0, 2, 1)))));
         reply
             .authorities
-            .extend(negative.map(|minimum| record(3600, soa(minimum))));
+            .extend(negative_ttl.map(|minimum| record(3600, soa(minimum))));
         reply
     }
 
@@ -197,7 +199,9 @@ mod tests {
         use ResponseCode::{NXDomain, NoError, Refused, ServFail};
         let start = Instant::now();
         let after = |seconds: u32| start + Duration::from_secs(seconds.into());
-        for (code, answer, negative, ttl) in [
+        // Columns: the response code, the TTL of the answer record, the minimum TTL in the SOA
+        // record, and the expected lifetime of the entry.
+        for (code, answer, negative_ttl, ttl) in [
             (NoError, Some(300), None, 30),
             (NoError, Some(7), None, 7),
             (NoError, Some(0), None, 0),
@@ -208,7 +212,7 @@ mod tests {
             (Refused, None, None, 0),
         ] {
             let mut cache = Cache::default();
-            let entry = Entry::new(reply(code, answer, negative), 50, start);
+            let entry = Entry::new(reply(code, answer, negative_ttl), 50, start);
             cache.insert([10, 42, 0, 2].into(), question(0), Arc::new(entry));
             assert!(cache.get(&question(0), after(ttl)).is_none(), "{code}");
             if let Some(last) = ttl.checked_sub(1).map(after) {

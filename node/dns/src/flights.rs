@@ -1,7 +1,8 @@
 //! Deduplicates concurrent upstream queries, like Go's `singleflight`.
 //!
 //! A *flight* is one upstream query, whose result all clients with an equal question share. This
-//! also breaks a forwarding loop through a nameserver that forwards back to this one.
+//! also breaks a forwarding loop: if a nameserver forwards a query back to this server, it joins
+//! the running flight instead of being sent again.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -67,7 +68,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_cancelled_query_passes_its_flight_on_and_leaves_nothing() {
+    async fn the_next_waiter_takes_over_from_a_cancelled_query_and_no_flight_remains() {
         let flights = Flights::default();
         let question = Question::new(Name::root(), RecordType::A);
         let mut first = Box::pin(flights.join(&question, std::future::pending()));

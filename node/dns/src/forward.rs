@@ -2,7 +2,8 @@
 //! last.
 //!
 //! As in CoreDNS's `forward`, a failed query only makes a nameserver a *suspect*, which gets health
-//! checks. It is down only if those fail, because one name that times out says nothing about it.
+//! checks. It is down only if those fail, because a timeout for one name does not show that the
+//! nameserver itself is broken.
 
 mod exchange;
 mod nameservers;
@@ -32,17 +33,18 @@ const CHECK_PAUSE: Duration = Duration::from_millis(500);
 /// A nameserver is down after this many failed health checks.
 const MAX_FAILS: u32 = 2;
 /// Health checks stop for a nameserver that no query has needed for this long.
-const FORGET: Duration = Duration::from_secs(600);
+const FORGET_AFTER: Duration = Duration::from_secs(600);
 
 pub(crate) struct Forwarder {
     suspects: Mutex<HashMap<SocketAddr, Suspect>>,
+    /// Wakes the health checks when there is a new suspect.
     suspected: Notify,
     metrics: Arc<Metrics>,
 }
 
 struct Suspect {
     fails: u32,
-    wanted: Instant,
+    last_needed: Instant,
 }
 
 impl Forwarder {
@@ -70,9 +72,10 @@ impl Forwarder {
             if start >= deadline || is_down && last.is_some() {
                 break;
             }
-            let asking = exchange(question, address, transport);
-            let result = timeout_at(deadline.min(start + TIMEOUT), asking).await;
-            // One datagram may have been lost. It is sent again unless another nameserver replies.
+            let response = exchange(question, address, transport);
+            let result = timeout_at(deadline.min(start + TIMEOUT), response).await;
+            // After a timeout, the query may merely have been lost, so queue the nameserver again.
+            // It is queued as down, which skips it if another nameserver has replied by then.
             if result.is_err() {
                 queue.push_back((true, address));
             }
@@ -82,7 +85,7 @@ impl Forwarder {
                 continue;
             };
             self.metrics.forwarded(address, reply.code, start.elapsed());
-            self.clear(address);
+            self.mark_healthy(address);
             if matches!(reply.code, ResponseCode::NoError | ResponseCode::NXDomain) {
                 return Some((reply, size));
             }
@@ -97,7 +100,7 @@ impl Forwarder {
         let mut ordered = Vec::with_capacity(nameservers.len());
         for address in nameservers {
             let is_down = suspects.get_mut(address).is_some_and(|suspect| {
-                suspect.wanted = Instant::now();
+                suspect.last_needed = Instant::now();
                 suspect.fails >= MAX_FAILS
             });
             ordered.push((is_down, *address));
@@ -110,15 +113,16 @@ impl Forwarder {
     }
 
     fn suspect(&self, address: SocketAddr) {
-        let wanted = Instant::now();
+        let last_needed = Instant::now();
         let mut suspects = self.suspects.lock();
-        suspects
-            .entry(address)
-            .or_insert(Suspect { fails: 0, wanted });
+        suspects.entry(address).or_insert(Suspect {
+            fails: 0,
+            last_needed,
+        });
         self.suspected.notify_one();
     }
 
-    fn clear(&self, address: SocketAddr) {
+    fn mark_healthy(&self, address: SocketAddr) {
         let suspect = self.suspects.lock().remove(&address);
         if suspect.is_some_and(|suspect| suspect.fails >= MAX_FAILS) {
             tracing::info!(%address, "an upstream nameserver responds again");
@@ -130,7 +134,7 @@ impl Forwarder {
         loop {
             let addresses: Vec<SocketAddr> = {
                 let mut suspects = self.suspects.lock();
-                suspects.retain(|_, suspect| suspect.wanted.elapsed() < FORGET);
+                suspects.retain(|_, suspect| suspect.last_needed.elapsed() < FORGET_AFTER);
                 suspects.keys().copied().collect()
             };
             if addresses.is_empty() {
@@ -147,7 +151,7 @@ impl Forwarder {
     async fn check(&self, address: SocketAddr) {
         let root = Question::new(Name::root(), RecordType::NS);
         if let Ok(Ok(_)) = timeout(CHECK_TIMEOUT, exchange(&root, address, Transport::Udp)).await {
-            return self.clear(address);
+            return self.mark_healthy(address);
         }
         self.metrics.check_failed(address);
         if let Some(suspect) = self.suspects.lock().get_mut(&address) {

@@ -1,4 +1,5 @@
-//! Names with fixed addresses, and their reverse records: the nodes, and the administrator's hosts. Pure.
+//! A table of DNS names with fixed addresses, and their reverse records. It is used for the nodes'
+//! names, and for the hosts that the administrator configures. Pure.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -23,10 +24,10 @@ impl Hosts {
 
     /// Returns `None` for an unknown name, so that the next source is tried, as with CoreDNS's
     /// `hosts` and `fallthrough`.
-    pub fn answer(&self, name: &str, asked: QueryType) -> Option<Answer> {
-        match asked {
+    pub fn answer(&self, name: &str, query_type: QueryType) -> Option<Answer> {
+        match query_type {
             QueryType::A | QueryType::Aaaa => {
-                Some(zone::addresses(self.addresses.get(name)?, asked))
+                Some(zone::addresses(self.addresses.get(name)?, query_type))
             }
             QueryType::Ptr => {
                 let names = self.names.get(&zone::reverse(name)?)?;

@@ -24,7 +24,7 @@ const MAX_GLUE: usize = 32;
 pub struct View {
     domain: String,
     soa: Option<Record>,
-    /// `None` until the cluster has been listed once.
+    /// The Services' names. It is `None` until Services and EndpointSlices have been listed once.
     pub zone: Option<Arc<Zone>>,
     pub(crate) nodes: Arc<Hosts>,
     pub settings: Arc<Settings>,
@@ -92,8 +92,8 @@ impl View {
     /// name gets SERVFAIL, because NXDOMAIN could be wrong.
     fn answer(&self, question: &Question) -> Option<Answer> {
         let name = question.text();
-        let asked = asked(question);
-        if let Some(fixed) = self.settings.hosts.answer(&name, asked) {
+        let query_type = query_type(question);
+        if let Some(fixed) = self.settings.hosts.answer(&name, query_type) {
             return Some(fixed);
         }
         let Some(zone) = &self.zone else {
@@ -101,15 +101,16 @@ impl View {
             let is_ours = rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
             return (!is_ours).then_some(Answer::NotOurs);
         };
-        // A node's address keeps the node's name, although it is an endpoint of Services too.
-        if asked == QueryType::Ptr
-            && let Some(node) = self.nodes.answer(&name, asked)
+        // The reverse lookup of a node's address returns the node's name, even if the address is
+        // also an endpoint of a Service.
+        if query_type == QueryType::Ptr
+            && let Some(node) = self.nodes.answer(&name, query_type)
         {
             return Some(node);
         }
-        Some(match zone.answer(&name, asked) {
+        Some(match zone.answer(&name, query_type) {
             unknown @ (Answer::NotOurs | Answer::NoName) => {
-                self.nodes.answer(&name, asked).unwrap_or(unknown)
+                self.nodes.answer(&name, query_type).unwrap_or(unknown)
             }
             known => known,
         })
@@ -126,9 +127,9 @@ impl View {
         targets.dedup();
         let mut records = Vec::new();
         for target in targets {
-            for asked in [QueryType::A, QueryType::Aaaa] {
+            for query_type in [QueryType::A, QueryType::Aaaa] {
                 if let (Some(zone), Some(name)) = (&self.zone, absolute(target))
-                    && let Answer::Found(addresses) = zone.answer(target, asked)
+                    && let Answer::Found(addresses) = zone.answer(target, query_type)
                 {
                     records.extend(addresses.iter().filter_map(|value| record(&name, value)));
                 }
@@ -138,7 +139,7 @@ impl View {
     }
 }
 
-fn asked(question: &Question) -> QueryType {
+fn query_type(question: &Question) -> QueryType {
     match question.kind {
         _ if !matches!(question.class, DNSClass::IN | DNSClass::ANY) => QueryType::Other,
         RecordType::A => QueryType::A,

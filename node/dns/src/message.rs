@@ -7,8 +7,8 @@ use rand::seq::SliceRandom as _;
 const HEADER: usize = 12;
 /// The largest UDP response, for clients that advertise this much with EDNS.
 pub(crate) const MAX_DATAGRAM: u16 = 4096;
-/// The largest TCP response. It stays below the 65,535 bytes at which the DNS library cuts a
-/// message in the middle of a record.
+/// The largest TCP response. It stays below 65,535 bytes, where the DNS library would cut a message
+/// in the middle of a record.
 const MAX_STREAMED: usize = 64_000;
 /// The size of an A record with a compressed name.
 const SMALLEST_RECORD: usize = 16;
@@ -19,8 +19,8 @@ pub enum Transport {
     Tcp,
 }
 
-/// Everything that an answer depends on, and so the cache key. A client's EDNS options are never
-/// forwarded, so they cannot influence what other clients get from the cache.
+/// The parts of a query that its answer depends on, which makes it the cache key. A client's EDNS
+/// options are never forwarded, so they cannot influence what other clients get from the cache.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Question {
     pub(crate) name: Name,
@@ -96,8 +96,8 @@ impl Request {
             return None;
         }
         let word = |at: usize| u16::from_be_bytes([header[at], header[at + 1]]);
-        // Check the counts first, because the DNS library reserves memory for as many records as
-        // the header claims.
+        // Allow only one question, and at most two records in each other section. Check that first,
+        // because the DNS library reserves memory for as many records as the header claims.
         let is_plausible = word(4) == 1 && [6, 8, 10].into_iter().all(|at| word(at) <= 2);
         let parsed = is_plausible.then(|| Message::from_vec(bytes).ok());
         let message = parsed.flatten().unwrap_or_else(|| {
@@ -181,29 +181,31 @@ impl Request {
     }
 }
 
-/// Encodes the message, and drops whole records until it fits into `room` bytes. The additional
+/// Encodes the message, and drops whole records until it fits into `max_size` bytes. The additional
 /// records are dropped first, because a client can do without them.
-fn encode(mut response: Message, room: usize) -> Vec<u8> {
+fn encode(mut response: Message, max_size: usize) -> Vec<u8> {
     let mut size = response.answers.len() * SMALLEST_RECORD;
     loop {
-        if size <= room {
+        if size <= max_size {
             let Ok(bytes) = response.to_vec() else {
                 response.metadata.response_code = ResponseCode::ServFail;
                 drop(response.take_all_sections());
                 return response.to_vec().unwrap_or_default();
             };
-            if bytes.len() <= room || response.all_sections().next().is_none() {
+            if bytes.len() <= max_size || response.all_sections().next().is_none() {
                 return bytes;
             }
             size = bytes.len();
         }
         if response.additionals.is_empty() {
+            // Keep as many answers as should fit, and drop at least an eighth, so that the loop
+            // ends soon.
             let count = response.answers.len();
             response.metadata.truncation = true;
             response.authorities.clear();
             response
                 .answers
-                .truncate((count * room / size).min(count * 7 / 8));
+                .truncate((count * max_size / size).min(count * 7 / 8));
         }
         response.additionals.clear();
         size = 0;

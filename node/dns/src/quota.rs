@@ -1,4 +1,5 @@
-//! A limit on concurrent work, with a share for each client, so that neither one pod nor a few can take it all.
+//! Limits the DNS server's concurrent queries or connections, in total and per client IP, so that
+//! neither one pod nor a few can take all of them.
 
 use std::net::IpAddr;
 
@@ -38,6 +39,8 @@ mod tests {
     fn clients_that_fill_the_total_make_way_for_another() {
         let quota = Quota::new(4, 2);
         let acquire = |host: u8| quota.acquire([10, 42, 0, host].into());
+        // Client 1's third request exceeds its limit. Client 3 takes one of client 2's permits, and
+        // its second request is refused, because it would then hold as many as any other client.
         let held = [1, 1, 1, 2, 2, 3, 3].map(acquire);
         let is_served =
             |permit: &Option<Permit>| permit.as_ref().is_some_and(|permit| !permit.is_revoked());

@@ -27,6 +27,7 @@ pub(crate) struct Host {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Records {
+    /// The target of an ExternalName Service.
     pub external: Option<String>,
     /// The hosts, sorted by label, so that the cluster IPs come first.
     pub hosts: Vec<Host>,
@@ -144,7 +145,7 @@ mod tests {
     use super::*;
     use crate::Zone;
 
-    /// Even and odd numbers are in different namespaces.
+    /// Returns the Service `s{number}`. Even and odd numbers are in different namespaces.
     fn service(number: u32, cluster_ip: &str) -> Service {
         let metadata =
             json!({"namespace": format!("n{}", number % 2), "name": format!("s{number}")});
@@ -185,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_lead_to_the_zone_that_a_rebuild_gives() {
+    fn incremental_changes_give_the_same_zone_as_a_rebuild() {
         let mut random = StdRng::seed_from_u64(1);
         let mut services = BTreeMap::new();
         let mut slices = BTreeMap::new();

@@ -16,18 +16,20 @@ use crate::message::{Question, Reply, Request, Transport};
 use crate::metrics::Metrics;
 use crate::quota::{Permit, Quota};
 
-/// The limits on queries that wait for a nameserver: CoreDNS's `max_concurrent` in Kubernetes, and
-/// one client's share of it.
+/// The most queries that may wait for a nameserver, in total and per client. The total is
+/// Kubernetes' default for CoreDNS's `max_concurrent`.
 const MAX_WAITING: usize = 1000;
 const MAX_WAITING_PER_CLIENT: usize = 400;
 
 pub(crate) struct Resolver {
+    /// The names that this server answers itself.
     pub view: RwLock<View>,
     pub forwarder: Forwarder,
     pub metrics: Arc<Metrics>,
     /// The node's nameservers, used unless the ConfigMap configures others.
     nameservers: RwLock<Vec<SocketAddr>>,
     cache: Mutex<Cache>,
+    /// The upstream queries in progress, which clients with an equal question share.
     flights: Flights,
     waiting: Quota,
 }
@@ -41,11 +43,13 @@ pub(crate) enum Progress {
 
 pub(crate) struct Waiting {
     exchange: Exchange,
+    /// The local CNAME records that led to `question`.
     aliases: Vec<Record>,
     question: Question,
     permit: Permit,
 }
 
+/// A client's request, with what the metrics need to know about it.
 struct Exchange {
     request: Request,
     client: IpAddr,
@@ -129,7 +133,8 @@ impl Resolver {
         let fetched = self
             .flights
             .join(question, self.fetch(question, *client, request.transport));
-        // If the permit is revoked, another query that waits for the same flight takes it over.
+        // The permit is revoked if another client needs the room. This query is then refused, and
+        // another that waits for the same upstream query continues it.
         let entry = tokio::select! {
             entry = fetched => Some(entry),
             () = waiting.permit.revoked() => None,

@@ -48,8 +48,8 @@ pub struct DnsConfig {
     /// The upstream nameservers for all other names.
     pub nameservers: Nameservers,
     pub source: caravel_endpoints::Source,
-    /// Another DNS process is still serving, so this one listens only once it has listed the
-    /// cluster.
+    /// Whether another DNS process is still serving. If so, this one listens only once it has
+    /// listed the cluster's objects, so that no query fails meanwhile.
     pub has_predecessor: bool,
 }
 
@@ -80,7 +80,7 @@ pub async fn run(
     let resolver = Arc::new(Resolver::new(View::new(&config.domain), Metrics::new()?));
     let own: Vec<IpAddr> = config.listen.iter().map(SocketAddr::ip).collect();
     let listed = watch::Sender::default();
-    let end = CancellationToken::new();
+    let stop = CancellationToken::new();
     let background = async {
         tokio::join!(
             source::follow_nameservers(&config.nameservers, &own, &resolver, status),
@@ -89,18 +89,18 @@ pub async fn run(
         )
     };
     let serve = async {
-        let listing = end.run_until_cancelled(source::until_listed(&listed));
+        let listing = stop.run_until_cancelled(source::until_listed(&listed));
         if config.has_predecessor && listing.await.is_none() {
             return Ok(());
         }
-        let mut servers = listen(&config, &resolver, &end)?;
+        let mut servers = listen(&config, &resolver, &stop)?;
         status.send_modify(|status| status.is_listening = true);
         while servers.join_next().await.is_some() {}
         Ok(())
     };
     let deadline = async {
         shutdown.await;
-        end.cancel();
+        stop.cancel();
         sleep(DRAIN).await;
     };
     tokio::select! {
@@ -114,7 +114,7 @@ pub async fn run(
 fn listen(
     config: &DnsConfig,
     resolver: &Arc<Resolver>,
-    end: &CancellationToken,
+    stop: &CancellationToken,
 ) -> Result<JoinSet<()>, DnsError> {
     let failed = |address, flag| {
         move |source| DnsError::Listen {
@@ -127,12 +127,13 @@ fn listen(
     for &address in &config.listen {
         let udp = socket::udp(address).map_err(failed(address, "--dns-port"))?;
         let tcp = socket::listener(address).map_err(failed(address, "--dns-port"))?;
-        spawn::start(&mut servers, serve_udp(udp, resolver.clone(), end.clone()));
+        spawn::start(&mut servers, serve_udp(udp, resolver.clone(), stop.clone()));
         let resolver = resolver.clone();
+        // A quota limits the connections in total and per client.
         let serve = move |stream, client| serve_tcp(stream, client, resolver.clone());
         spawn::start(
             &mut servers,
-            accept(tcp, Quota::new(1000, 200), serve, end.clone()),
+            accept(tcp, Quota::new(1000, 200), serve, stop.clone()),
         );
     }
     if let Some(address) = config.metrics {
@@ -141,24 +142,24 @@ fn listen(
         let serve = move |stream, _| serve_metrics(stream, resolver.clone());
         spawn::start(
             &mut servers,
-            accept(tcp, Quota::new(32, 4), serve, end.clone()),
+            accept(tcp, Quota::new(32, 4), serve, stop.clone()),
         );
     }
     Ok(servers)
 }
 
-/// Serves UDP. Local and cached answers are sent from this task, and forwarded queries get their
-/// own.
+/// Serves UDP. Local and cached answers are sent from this task, and each forwarded query gets a
+/// task of its own.
 ///
-/// After `end` is cancelled, it keeps receiving while any query is pending, because the kernel
-/// gives an open socket its share of the datagrams.
-async fn serve_udp(socket: UdpSocket, resolver: Arc<Resolver>, end: CancellationToken) {
+/// After `stop` is cancelled, it keeps receiving while any query is pending, because with
+/// SO_REUSEPORT the kernel sends some of the datagrams to this socket for as long as it is open.
+async fn serve_udp(socket: UdpSocket, resolver: Arc<Resolver>, stop: CancellationToken) {
     let socket = Arc::new(socket);
     let mut buffer = vec![0; MAX_DATAGRAM.into()];
     let mut waiting = JoinSet::new();
-    let mut is_ending = false;
-    let mut ended = Box::pin(end.cancelled());
-    while !is_ending || !waiting.is_empty() {
+    let mut is_stopping = false;
+    let mut stopped = Box::pin(stop.cancelled());
+    while !is_stopping || !waiting.is_empty() {
         let (length, client) = tokio::select! {
             biased;
             received = socket.recv_from(&mut buffer) => match received {
@@ -166,8 +167,8 @@ async fn serve_udp(socket: UdpSocket, resolver: Arc<Resolver>, end: Cancellation
                 Err(_) => continue,
             },
             Some(_) = waiting.join_next() => continue,
-            () = &mut ended, if !is_ending => {
-                is_ending = true;
+            () = &mut stopped, if !is_stopping => {
+                is_stopping = true;
                 continue;
             }
         };
@@ -193,10 +194,10 @@ async fn accept<F: Future<Output = Option<()>> + Send + 'static>(
     listener: TcpListener,
     quota: Quota,
     serve: impl Fn(TcpStream, IpAddr) -> F,
-    end: CancellationToken,
+    stop: CancellationToken,
 ) {
     let mut connections = JoinSet::new();
-    while let Some(accepted) = end.run_until_cancelled(listener.accept()).await {
+    while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         let Ok((stream, client)) = accepted else {
             sleep(ACCEPT_PAUSE).await;
             continue;
@@ -235,7 +236,7 @@ async fn serve_tcp(mut stream: TcpStream, client: IpAddr, resolver: Arc<Resolver
 }
 
 async fn serve_metrics(stream: TcpStream, resolver: Arc<Resolver>) -> Option<()> {
-    let page = service_fn(move |request: hyper::Request<Incoming>| {
+    let handler = service_fn(move |request: hyper::Request<Incoming>| {
         let (status, body) = match request.uri().path() {
             "/metrics" => match resolver.metrics.text(|kind| resolver.cached(kind)) {
                 Ok(text) => (StatusCode::OK, text),
@@ -251,6 +252,6 @@ async fn serve_metrics(stream: TcpStream, resolver: Arc<Resolver>) -> Option<()>
     });
     let connection = hyper::server::conn::http1::Builder::new()
         .keep_alive(false)
-        .serve_connection(TokioIo::new(stream), page);
+        .serve_connection(TokioIo::new(stream), handler);
     timeout(TCP_TIMEOUT, connection).await.ok()?.ok()
 }

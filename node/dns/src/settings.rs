@@ -1,7 +1,7 @@
 //! Parses the ConfigMap `kube-system/kube-dns`: stub zones and upstream nameservers in the format
 //! of kube-dns, and fixed hosts. Pure.
 //!
-//! An invalid entry is left out and named in `problems`; the others still apply.
+//! An invalid entry is left out and named in `problems`; the valid entries still apply.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -61,21 +61,23 @@ impl Settings {
     }
 
     fn read_stub_zone(&mut self, zone: &str, list: &Value) {
-        let place = format!("stubDomains: {zone:?}");
+        let context = format!("stubDomains: {zone:?}");
         let Some(zone) = domain_name(zone) else {
-            return self.problems.push(format!("{place} is not a domain name"));
+            return self
+                .problems
+                .push(format!("{context} is not a domain name"));
         };
         // Keep the zone even without a valid nameserver, so that its private names do not leak to
         // public nameservers.
-        let nameservers = self.read_nameservers(&place, list);
+        let nameservers = self.read_nameservers(&context, list);
         self.stub_zones.insert(zone, nameservers);
     }
 
-    fn read_nameservers(&mut self, place: &str, list: &Value) -> Vec<SocketAddr> {
+    fn read_nameservers(&mut self, context: &str, list: &Value) -> Vec<SocketAddr> {
         let entries = list.as_array().map_or(&[][..], Vec::as_slice);
         if !list.is_array() || entries.len() > MAX_NAMESERVERS {
             self.problems.push(format!(
-                "{place}: expected a JSON list of at most {MAX_NAMESERVERS} addresses"
+                "{context}: expected a JSON list of at most {MAX_NAMESERVERS} addresses"
             ));
         }
         let mut nameservers = Vec::new();
@@ -86,7 +88,7 @@ impl Settings {
                 Ok(address) => nameservers.push(address),
                 Err(_) => self
                     .problems
-                    .push(format!("{place}: {entry} is not IP or IP:PORT")),
+                    .push(format!("{context}: {entry} is not IP or IP:PORT")),
             }
         }
         nameservers
@@ -148,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_is_named() {
+    fn invalid_entries_are_reported() {
         for (key, text, expected) in [
             ("hosts", "# a\n192.0.2.1 a b. # c\n", ""),
             ("hosts", "192.0.2.1 a\nnas 192.0.2.2", "hosts: line 2"),

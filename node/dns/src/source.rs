@@ -1,6 +1,8 @@
-//! Keeps the resolver's view current: Services and EndpointSlices, Nodes, the ConfigMap, and the node's `resolv.conf`.
+//! Keeps the DNS server's data current, by watching Services and EndpointSlices, Nodes, the
+//! ConfigMap, and the node's `resolv.conf`.
 //!
-//! Lost connections are retried with growing delays; meanwhile the view stays as it was.
+//! Lost connections are retried with growing delays; meanwhile the server answers from the last
+//! known data.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -51,13 +53,16 @@ pub(crate) struct Listed {
     settings: bool,
 }
 
+/// Waits until the Services and the Nodes have been listed, and for a limited time for the
+/// ConfigMap.
 pub(crate) async fn until_listed(listed: &watch::Sender<Listed>) {
     let mut listed = listed.subscribe();
     drop(listed.wait_for(|listed| listed.zone && listed.nodes).await);
     drop(timeout(SETTINGS_WITHIN, listed.wait_for(|listed| listed.settings)).await);
 }
 
-/// Watches the cluster's objects, and updates the resolver's view. Never returns.
+/// Watches the cluster's objects, and updates the resolver's local names and settings. Never
+/// returns.
 pub(crate) async fn follow_cluster(
     source: &Source,
     domain: &str,
@@ -87,6 +92,7 @@ pub(crate) async fn follow_cluster(
 struct Reduced<K, T> {
     reduce: fn(&K) -> T,
     current: BTreeMap<String, T>,
+    /// The objects of a list that is still in progress.
     listing: BTreeMap<String, T>,
 }
 

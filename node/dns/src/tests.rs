@@ -76,6 +76,8 @@ async fn ask(resolver: &Resolver, name: &str, kind: RecordType, transport: Trans
     response
 }
 
+/// Queries by UDP, and returns the response code and the records' data, without the Services'
+/// domain suffix.
 async fn show(resolver: &Resolver, name: &str, kind: RecordType) -> String {
     let response = ask(resolver, name, kind, Transport::Udp).await;
     let records = response.answers.iter().chain(&response.additionals);
@@ -173,6 +175,7 @@ async fn each_name_is_answered_by_its_source() {
         ] {
             assert_eq!(show(&resolver, name, kind).await, expected, "{name} {kind}");
         }
+        // Concurrent equal queries share one upstream query.
         let equal = (0..20).map(|_| show(&resolver, "new.test", A));
         futures::future::join_all(equal).await;
     };
@@ -193,7 +196,7 @@ async fn each_name_is_answered_by_its_source() {
 }
 
 #[tokio::test]
-async fn a_silent_nameserver_goes_last_until_it_responds() {
+async fn an_unresponsive_nameserver_is_tried_last_until_it_responds() {
     let silent = Nameserver::new().await;
     let second = Nameserver::new().await;
     let both = [silent.address(), second.address()];
@@ -204,7 +207,7 @@ async fn a_silent_nameserver_goes_last_until_it_responds() {
             ticks.tick().await;
         }
     };
-    let story = async {
+    let scenario = async {
         assert_eq!(
             show(&resolver, "a.test", RecordType::A).await,
             "NoError 192.0.2.2"
@@ -216,7 +219,7 @@ async fn a_silent_nameserver_goes_last_until_it_responds() {
         }
     };
     tokio::select! {
-        done = tokio::time::timeout(std::time::Duration::from_secs(60), story) => done.unwrap(),
+        done = tokio::time::timeout(std::time::Duration::from_secs(60), scenario) => done.unwrap(),
         () = second.serve(Some(2)) => {}
         () = resolver.forwarder.check_health() => {}
     }
@@ -233,15 +236,15 @@ async fn addresses_rotate_and_fit_their_transport() {
         firsts.insert(response.answers[0].data.to_string());
     }
     assert!(firsts.len() > 1);
-    let whole = ask(&resolver, name, RecordType::A, Transport::Tcp).await;
+    let over_tcp = ask(&resolver, name, RecordType::A, Transport::Tcp).await;
     assert_eq!(
-        (whole.answers.len(), whole.metadata.truncation),
+        (over_tcp.answers.len(), over_tcp.metadata.truncation),
         (100, false)
     );
 }
 
 #[tokio::test]
-async fn cluster_names_are_not_denied_before_the_first_listing() {
+async fn cluster_names_get_servfail_before_the_first_list() {
     let resolver = Resolver::new(View::new("cluster.local"), Metrics::new().unwrap());
     assert_eq!(
         show(&resolver, "a.ns.svc.cluster.local", RecordType::A).await,

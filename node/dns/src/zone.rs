@@ -74,7 +74,8 @@ pub struct Zone {
     services: HashMap<ObjectName, Records>,
     /// The number of Services in each namespace.
     namespaces: HashMap<String, usize>,
-    /// Each host's address and label, and its Service's fully qualified name.
+    /// The data for PTR records: each cluster IP or endpoint address, its label below the Service's
+    /// name (empty for a cluster IP), and the Service's fully qualified name.
     pointers: BTreeSet<(IpAddr, Arc<str>, Arc<str>)>,
 }
 
@@ -131,16 +132,16 @@ impl Zone {
     }
 
     /// Answers a question. `name` must be in lower case, without a trailing dot.
-    pub fn answer(&self, name: &str, asked: QueryType) -> Answer {
+    pub fn answer(&self, name: &str, query_type: QueryType) -> Answer {
         if let Some(ip) = reverse(name) {
             let names = self.names_of(ip);
             if names.is_empty() {
                 return Answer::NotOurs;
             }
-            return found_if(asked == QueryType::Ptr, || names);
+            return found_if(query_type == QueryType::Ptr, || names);
         }
         let inside = match name.strip_suffix(self.domain.as_str()) {
-            Some("") => return self.apex(asked),
+            Some("") => return self.apex(query_type),
             Some(rest) => match rest.strip_suffix('.') {
                 Some(rest) => rest,
                 None => return Answer::NotOurs,
@@ -149,20 +150,20 @@ impl Zone {
         };
         let labels: Vec<&str> = inside.split('.').collect();
         match labels[..] {
-            ["dns-version"] => {
-                found_if(asked == QueryType::Txt, || vec![Data::Txt("1.1.0".into())])
-            }
-            ["ns", "dns"] if matches!(asked, QueryType::A | QueryType::Aaaa) => {
-                self.service_answer(NAMESERVER.0, NAMESERVER.1, &[], asked)
+            ["dns-version"] => found_if(query_type == QueryType::Txt, || {
+                vec![Data::Txt("1.1.0".into())]
+            }),
+            ["ns", "dns"] if matches!(query_type, QueryType::A | QueryType::Aaaa) => {
+                self.service_answer(NAMESERVER.0, NAMESERVER.1, &[], query_type)
             }
             ["svc" | "pod"] | [_, "pod"] | ["ns", "dns"] => Answer::NoData,
             [namespace, "svc"] if self.namespaces.contains_key(namespace) => Answer::NoData,
             [dashes, _namespace, "pod"] => match parse_dashed_ip(dashes) {
-                Some(ip) => addresses(&[ip], asked),
+                Some(ip) => addresses(&[ip], query_type),
                 None => Answer::NoName,
             },
             [ref below @ .., name, namespace, "svc"] => {
-                self.service_answer(namespace, name, below, asked)
+                self.service_answer(namespace, name, below, query_type)
             }
             _ => Answer::NoName,
         }
@@ -172,8 +173,8 @@ impl Zone {
         format!("{name}.{namespace}.svc.{}", self.domain)
     }
 
-    fn apex(&self, asked: QueryType) -> Answer {
-        match asked {
+    fn apex(&self, query_type: QueryType) -> Answer {
+        match query_type {
             QueryType::Soa => Answer::Found(vec![Data::Soa]),
             QueryType::Ns => {
                 Answer::Found(vec![Data::Ns(self.full_name(NAMESERVER.0, NAMESERVER.1))])
@@ -182,8 +183,10 @@ impl Zone {
         }
     }
 
-    /// Returns the PTR records of an address. A cluster IP has only its Service's name, although any
-    /// other Service may list it as an endpoint. An endpoint with a hostname has no dashed names.
+    /// Returns the PTR records of an address. A cluster IP gets only its Service's name, even if
+    /// another Service lists it as an endpoint. An endpoint without a hostname is named by its
+    /// dashed IP, as in `10-42-1-4`, but such names are left out if any Service gives the address a
+    /// hostname.
     fn names_of(&self, ip: IpAddr) -> Vec<Data> {
         let (mut named, mut unnamed, dashed) = (Vec::new(), Vec::new(), dashed(ip));
         let from = self.pointers.range((ip, Arc::from(""), Arc::from(""))..);
@@ -201,19 +204,23 @@ impl Zone {
         if named.is_empty() { unnamed } else { named }
     }
 
-    /// Answers for a Service's name, or for the labels `below` it: an endpoint's, or a port's and its protocol's.
+    /// Answers for a name in a Service's domain. `below` has the labels before the Service's name:
+    /// none, an endpoint's hostname, or a port and a protocol such as `_http._tcp`.
     fn service_answer(
         &self,
         namespace: &str,
         name: &str,
         below: &[&str],
-        asked: QueryType,
+        query_type: QueryType,
     ) -> Answer {
         let Some(records) = self.services.get(&ObjectName::new(namespace, name)) else {
             return Answer::NoName;
         };
         if let (Some(external), []) = (&records.external, below) {
-            let is_followed = matches!(asked, QueryType::A | QueryType::Aaaa | QueryType::Cname);
+            let is_followed = matches!(
+                query_type,
+                QueryType::A | QueryType::Aaaa | QueryType::Cname
+            );
             let target = external.trim_end_matches('.').to_owned();
             return found_if(is_followed, || vec![Data::Cname(target)]);
         }
@@ -228,9 +235,10 @@ impl Zone {
         };
         let is_wanted =
             |port: &Port| wanted.is_none_or(|wanted| wanted == [&*port.name, &*port.protocol]);
-        // The hosts of a slice share its ports, so each list is searched once.
+        // The hosts of one EndpointSlice share one list of ports, so each list is searched only
+        // once. The result is stored by the list's address.
         let mut numbers = HashMap::<*const Port, BTreeSet<u16>>::new();
-        let needs_ports = wanted.is_some() || asked == QueryType::Srv;
+        let needs_ports = wanted.is_some() || query_type == QueryType::Srv;
         for host in hosts.iter().filter(|_| needs_ports) {
             numbers.entry(host.ports.as_ptr()).or_insert_with(|| {
                 let ports = host.ports.iter().filter(|port| is_wanted(port));
@@ -244,9 +252,9 @@ impl Zone {
         if hosts.is_empty() {
             return Answer::NoName;
         }
-        if asked != QueryType::Srv {
+        if query_type != QueryType::Srv {
             let ips = BTreeSet::from_iter(hosts.iter().map(|host| host.ip));
-            return addresses(&Vec::from_iter(ips), asked);
+            return addresses(&Vec::from_iter(ips), query_type);
         }
         let targets = hosts.iter().flat_map(|host| {
             numbers_of(host)
@@ -271,17 +279,17 @@ fn host_name(label: &str, service: &str) -> String {
     }
 }
 
-fn found_if(is: bool, records: impl FnOnce() -> Vec<Data>) -> Answer {
-    match is {
+fn found_if(condition: bool, records: impl FnOnce() -> Vec<Data>) -> Answer {
+    match condition {
         true => Answer::Found(records()),
         false => Answer::NoData,
     }
 }
 
-pub(crate) fn addresses(ips: &[IpAddr], asked: QueryType) -> Answer {
+pub(crate) fn addresses(ips: &[IpAddr], query_type: QueryType) -> Answer {
     let records: Vec<Data> = ips
         .iter()
-        .filter_map(|ip| match (ip, asked) {
+        .filter_map(|ip| match (ip, query_type) {
             (IpAddr::V4(ip), QueryType::A) => Some(Data::A(*ip)),
             (IpAddr::V6(ip), QueryType::Aaaa) => Some(Data::Aaaa(*ip)),
             _ => None,

@@ -1,7 +1,7 @@
 //! Sends one query to one upstream nameserver.
 //!
-//! The response goes into a cache that all pods share. Against cache poisoning, the query's ID and
-//! source port are random and never the client's, and the response must repeat the question.
+//! The response goes into a cache that all pods share. To prevent cache poisoning, the query's ID
+//! and source port are random and never the client's, and the response must repeat the question.
 
 use std::io;
 use std::net::SocketAddr;
@@ -36,9 +36,9 @@ pub(super) async fn exchange(
     }
     if received.0.metadata.truncation
         && transport == Transport::Udp
-        && let Ok(Ok(whole)) = timeout(TCP_RETRY, over_tcp(&query, nameserver)).await
+        && let Ok(Ok(complete)) = timeout(TCP_RETRY, over_tcp(&query, nameserver)).await
     {
-        received = whole;
+        received = complete;
     }
     let (response, size) = received;
     let reply = Reply {
@@ -54,8 +54,8 @@ pub(super) async fn exchange(
 }
 
 fn query(question: &Question) -> Message {
-    let mut asked = Query::query(question.name.to_lowercase(), question.kind);
-    asked.query_class = question.class;
+    let mut entry = Query::query(question.name.to_lowercase(), question.kind);
+    entry.query_class = question.class;
     let mut edns = Edns::new();
     edns.set_max_payload(ADVERTISED_DATAGRAM)
         .set_dnssec_ok(question.dnssec_ok);
@@ -63,7 +63,7 @@ fn query(question: &Question) -> Message {
     query.metadata.recursion_desired = true;
     query.metadata.authentic_data = true;
     query.metadata.checking_disabled = question.checking_disabled;
-    query.add_query(asked).set_edns(edns);
+    query.add_query(entry).set_edns(edns);
     query
 }
 

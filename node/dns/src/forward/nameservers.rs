@@ -65,7 +65,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_usable_nameserver_but_this_one() {
+    fn selects_every_usable_nameserver_except_this_server() {
+        // Columns: `resolv.conf`, the selected addresses, and the number of ignored lines. This
+        // server is 10.43.0.10.
         for (text, expected, ignored) in [
             (
                 "nameserver 10.43.0.10\nnameserver ::1 # a\nnameserver ::1",

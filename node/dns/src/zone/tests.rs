@@ -52,8 +52,10 @@ fn show(answer: Answer) -> String {
 }
 
 #[test]
-fn names() {
+fn each_form_of_name_gets_its_answer() {
     use QueryType::*;
+    // The cluster domain is `c`. `NoName` is NXDOMAIN, `NoData` an existing name without records of
+    // that type, and `NotOurs` a name to forward.
     #[rustfmt::skip] // a table
     let cases = [
         ("web.ns.svc.c", A, "10.43.0.5"),
@@ -99,8 +101,12 @@ fn names() {
         ("notc", A, "NotOurs"),
     ];
     let zone = zone();
-    for (name, asked, expected) in cases {
-        assert_eq!(show(zone.answer(name, asked)), expected, "{name} {asked:?}");
+    for (name, query_type, expected) in cases {
+        assert_eq!(
+            show(zone.answer(name, query_type)),
+            expected,
+            "{name} {query_type:?}"
+        );
     }
 }
 
