@@ -1,5 +1,5 @@
-//! The configuration that the node's daemon writes for this process, and the status that the
-//! process reports back. Both are JSON files in the run directory.
+//! The configuration that the node's daemon writes for the WireGuard process, and the status that
+//! the process reports back. Both are JSON files in the run directory.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -48,7 +48,8 @@ pub struct Peer {
     /// WireGuard's allowed IPs: the destinations routed to the peer, and the sources accepted from
     /// it.
     pub allowed_ips: Vec<IpNet>,
-    /// Servers are preferred as relays.
+    /// Whether the peer is a control-plane node. Those are preferred as relays, which forward for
+    /// nodes that cannot reach each other.
     pub is_server: bool,
 }
 
@@ -62,7 +63,8 @@ pub struct Status {
 pub struct PeerStatus {
     pub name: String,
     pub path: Option<Path>,
-    /// The peer's endpoints whose latest answer came from this peer.
+    /// The peer's published endpoints at which it has answered a ping, unless another peer has
+    /// answered there since.
     pub verified: BTreeSet<SocketAddr>,
 }
 
@@ -70,6 +72,6 @@ pub struct PeerStatus {
 #[serde(rename_all = "camelCase")]
 pub enum Path {
     Direct(SocketAddr),
-    /// Through the node of this name.
+    /// Through a relay: the node with this name.
     Relayed(String),
 }

@@ -1,4 +1,7 @@
 //! The interface that the kernel and user-space implementations of WireGuard share.
+//!
+//! A [`Hop`] says where to send a peer's datagrams: to the peer's own UDP endpoint, or to that of a
+//! node that relays them.
 
 use std::io;
 
@@ -25,6 +28,7 @@ pub(crate) trait Device: Send + Sync {
     fn reroute(&self, _peer: NodeId, _hop: Hop) -> io::Result<()> {
         Ok(())
     }
+    /// Runs the periodic work. `number` counts the calls, which are 250 ms apart.
     fn tick(&self, underlay: &Underlay, number: u64) -> io::Result<()>;
     /// Sends the link's outgoing packets to the peers. Returns only on a fatal error.
     fn transmit(&self, underlay: &Underlay) -> io::Error;

@@ -1,7 +1,10 @@
-//! Drives the kernel's WireGuard, which sends to peers with a direct path without this process.
+//! Configures the kernel's WireGuard. Traffic to a peer with a direct path never passes through
+//! this process.
 //!
-//! The kernel cannot relay. So each relayed peer gets its own loopback address as its endpoint,
-//! where this process receives the messages and passes them to the relay.
+//! A peer without a direct path is reached through a *relay*, a third node that forwards for both.
+//! The kernel cannot do that itself. So such a peer gets its own loopback address as its endpoint,
+//! where this process receives the messages, wraps them in an *envelope* that names the peer, and
+//! sends them to the relay.
 //!
 //! ```text
 //! kernel WireGuard -> 127.67.0.1 -> this process -> relay node -> peer
@@ -30,7 +33,9 @@ const TICKS_BETWEEN_CHECKS: u64 = 20;
 
 struct Entry {
     config: Peer,
+    /// The peer's loopback address.
     address: IpAddr,
+    /// The endpoint that the kernel should use for the peer.
     endpoint: Option<SocketAddr>,
 }
 
@@ -49,8 +54,8 @@ pub(crate) struct Kernel {
 }
 
 impl Kernel {
-    /// Configures the link, and removes the peers of an earlier process. The other nodes reset
-    /// their sessions too.
+    /// Configures the link, and removes the peers of an earlier process. Their sessions are
+    /// useless, because the other nodes discard theirs when they notice the restart.
     pub fn open(config: &Config, key: &PrivateKey) -> io::Result<Self> {
         let mut netlink = Netlink::open(config.link)?;
         netlink.set(vec![
@@ -74,12 +79,12 @@ impl Device for Kernel {
         let (mut peers, mut netlink) = (self.peers.write(), self.netlink.lock());
         let Peers { by_id, by_address } = &mut *peers;
         let wanted: HashMap<_, _> = wanted.iter().map(|peer| (peer.key.id(), peer)).collect();
-        let is_gone = |id: &NodeId, entry: &mut Entry| {
+        let is_removed = |id: &NodeId, entry: &mut Entry| {
             wanted
                 .get(id)
                 .is_none_or(|peer| peer.key != entry.config.key)
         };
-        for (_, entry) in by_id.extract_if(is_gone) {
+        for (_, entry) in by_id.extract_if(is_removed) {
             by_address.remove(&entry.address);
             netlink.remove_peer(entry.config.key)?;
         }
@@ -130,8 +135,9 @@ impl Device for Kernel {
         self.netlink.lock().set_endpoint(entry.config.key, endpoint)
     }
 
-    /// Undoes WireGuard's roaming. The kernel sends to the address from which it last received, but
-    /// no ping tests that path, so the endpoint is set back to the chosen one.
+    /// Undoes WireGuard's roaming. The kernel switches a peer's endpoint to the address from which
+    /// it last received. Only the chosen path is monitored by pings, so the endpoint is set back to
+    /// that.
     fn tick(&self, _: &Underlay, number: u64) -> io::Result<()> {
         if !number.is_multiple_of(TICKS_BETWEEN_CHECKS) {
             return Ok(());
@@ -148,8 +154,9 @@ impl Device for Kernel {
         Ok(())
     }
 
-    /// Forwards what the kernel sends to the peers' loopback addresses. That also happens after a
-    /// message has arrived through a relay, so the peer's path may be a direct one.
+    /// Forwards what the kernel sends to the peers' loopback addresses. Because of roaming, the
+    /// kernel also sends there after a message has arrived through a relay, even if the peer's path
+    /// is direct.
     fn transmit(&self, underlay: &Underlay) -> io::Error {
         let mut buffer = vec![0; BUFFER];
         loop {
@@ -168,12 +175,15 @@ impl Device for Kernel {
         }
     }
 
+    /// Passes relayed messages to the kernel, as if they came from their sender's loopback address.
     fn receiver<'a>(&'a self, _: &'a Underlay) -> Receiver<'a> {
         let remote = (Ipv4Addr::LOCALHOST, self.wireguard_port).into();
         Box::new(move |messages| {
-            for (message, back) in messages {
+            for (message, reply_hop) in messages {
                 let address = |peer| Some(self.peers.read().by_id.get(&peer)?.address);
-                if let local @ Some(_) = back.envelope.and_then(|envelope| address(envelope.to)) {
+                if let local @ Some(_) =
+                    reply_hop.envelope.and_then(|envelope| address(envelope.to))
+                {
                     self.loopback
                         .send(Endpoint { remote, local }, message, message.len());
                 }

@@ -39,7 +39,8 @@ impl PrivateKey {
         BASE64_STANDARD.encode(self.0.as_bytes())
     }
 
-    /// Derives the keys that authenticate probes to and from `peer`. Returns `None` for a low-order
+    /// Derives the keys that authenticate the pings and pongs with which nodes test their paths:
+    /// one for sending to `peer`, and one for receiving from it. Returns `None` for a low-order
     /// public key, with which anybody could compute them.
     pub(crate) fn probe_keys(&self, own: PublicKey, peer: PublicKey) -> Option<[hmac::Key; 2]> {
         let shared = self.0.diffie_hellman(&peer.0.into());

@@ -2,7 +2,9 @@
 //!
 //! - A *route* is a way to reach a peer: directly at an endpoint, or through one *relay* node.
 //! - A peer's *path* is the route in use.
-//! - An *epoch* is a random number that changes when a node loses its sessions with a peer.
+//! - An *epoch* is a random number that a node has for each peer. It changes when the node loses
+//!   its WireGuard sessions with that peer, which then knows to discard its own.
+//! - A *probe* is a ping or its answer, a pong.
 //!
 //! The pings also keep a NAT's mapping open, and reveal that mapping to the peer. So a direct path
 //! needs only one reachable end.
@@ -42,15 +44,19 @@ const RELAYS_TRIED: usize = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Hop {
     pub endpoint: Endpoint,
-    /// Set if `endpoint` is a relay's.
+    /// The header that names the sender and the final recipient. It is set only if `endpoint` is a
+    /// relay's.
     pub envelope: Option<Envelope>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
     Send(Hop, Vec<u8>),
-    /// The peer has restarted, or had forgotten this node. Its sessions are gone, and its clock may have gone back.
+    /// The peer has restarted, or had forgotten this node. Discard its sessions, and also the time
+    /// of its last handshake: its clock may have gone back, and WireGuard would reject its new
+    /// handshakes as replays.
     Reset(NodeId),
+    /// The path to the peer has changed.
     Rerouted(NodeId),
 }
 
@@ -66,9 +72,11 @@ struct Peer {
     epoch: u64,
     /// The timestamp in the peer's latest ping.
     latest_ping: u64,
-    /// A pong may change the epoch only if its ping was sent at this time or later.
+    /// A pong may change `epoch` only if its ping was sent at this time or later, in milliseconds
+    /// since this process started. That excludes late pongs of the peer's former process.
     new_epoch_from: u64,
-    /// The rate limit's state: the current second, and how many pings the peer has triggered in it.
+    /// The rate limit on the pings that this node sends in reaction to the peer's: the current
+    /// second, and their number in it.
     pings_back: (u64, u8),
     /// The source addresses of the peer's latest probes. Only datagrams from these are relayed on
     /// its behalf.
@@ -79,6 +87,7 @@ pub(crate) struct Mesh {
     private_key: PrivateKey,
     public_key: PublicKey,
     pub id: NodeId,
+    /// The secret key of the tokens that bind each ping to its route.
     token_key: hmac::Key,
     peers: HashMap<NodeId, Peer>,
 }
@@ -152,13 +161,17 @@ impl Mesh {
             let Some(path) = self.peers.get_mut(&id).map(|peer| &mut peer.path) else {
                 continue;
             };
-            let (needs_relay, turn) = (path.needs_relay(), path.rounds as usize);
+            // A path is *doubtful* if it has missed several pings, or does not exist. Then any
+            // relay is tried. Otherwise, only servers are, to replace a relay that is not one.
+            let (needs_relay, rotation) = (path.needs_relay(), path.rounds as usize);
             let is_doubtful = path.is_doubtful();
             let mut routes = path.round(now, interval);
             if needs_relay {
                 let relays = relays.get_or_insert_with(|| self.relays());
                 let (best, others) = relays.split_at(relays.len().min(RELAYS_TRIED));
-                let tried = best.iter().chain(others.get(turn % others.len().max(1)));
+                let tried = best
+                    .iter()
+                    .chain(others.get(rotation % others.len().max(1)));
                 let tried =
                     tried.filter(|relay| relay.id != id && (is_doubtful || relay.is_server));
                 routes.extend(tried.copied().map(Route::Relayed));

@@ -1,5 +1,6 @@
-//! The probe and relay datagrams that share WireGuard's port. Their first byte is at least
-//! [`FIRST_TYPE`], so WireGuard ignores them. Pure.
+//! Caravel's own datagrams on WireGuard's port. *Probes* are the pings and pongs with which nodes
+//! test their paths to each other. A *relay* datagram wraps a payload, so that a third node can
+//! forward it. Their first byte is at least [`FIRST_TYPE`], so WireGuard ignores them. Pure.
 //!
 //! | Type | After the type byte |
 //! |---|---|
@@ -18,14 +19,15 @@ const PONG: u8 = FIRST_TYPE + 1;
 const RELAY: u8 = FIRST_TYPE + 2;
 
 pub(crate) const RELAY_HEADER: usize = 20;
-const SIGNED: usize = 52;
-const PROBE: usize = SIGNED + 16;
+const SIGNED_LENGTH: usize = 52;
+const PROBE_LENGTH: usize = SIGNED_LENGTH + 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Probe {
     pub is_pong: bool,
     pub from: NodeId,
-    /// Changes when the sender has forgotten its sessions with the receiver.
+    /// The sender's *epoch*: a random number that changes when it has lost its WireGuard sessions
+    /// with the receiver.
     pub epoch: u64,
     /// The receiver's epoch, as far as the sender knows.
     pub known_epoch: u64,
@@ -33,7 +35,8 @@ pub(crate) struct Probe {
     pub time: u64,
     /// The ID of the relay, or 0 on a direct route.
     pub via: NodeId,
-    /// Proves that the ping arrived where it was sent.
+    /// A value that only the pinging node can compute. By repeating it, the pong proves that the
+    /// ping arrived at the address to which it was sent.
     pub token: u64,
 }
 
@@ -52,7 +55,7 @@ impl Probe {
         let numbers = [from, epoch, known_epoch, time, via, token];
         bytes.extend(numbers.into_iter().flat_map(u64::to_be_bytes));
         let tag = hmac::sign(key, &bytes);
-        bytes.extend(&tag.as_ref()[..PROBE - SIGNED]);
+        bytes.extend(&tag.as_ref()[..PROBE_LENGTH - SIGNED_LENGTH]);
         bytes
     }
 
@@ -62,13 +65,14 @@ impl Probe {
         datagram: &[u8],
         key_of: impl FnOnce(NodeId) -> Option<&'a hmac::Key>,
     ) -> Option<Self> {
-        if datagram.len() != PROBE || ![PING, PONG].contains(&datagram[0]) {
+        if datagram.len() != PROBE_LENGTH || ![PING, PONG].contains(&datagram[0]) {
             return None;
         }
         let [from, epoch, known_epoch, time, via, token] =
             std::array::from_fn(|index| number(datagram, 4 + 8 * index));
-        let (signed, tag) = datagram.split_at(SIGNED);
+        let (signed, tag) = datagram.split_at(SIGNED_LENGTH);
         let expected = hmac::sign(key_of(from)?, signed);
+        // Compare in constant time.
         let differences = tag.iter().zip(expected.as_ref()).map(|(a, b)| a ^ b);
         (differences.fold(0, |all, bits| all | bits) == 0).then_some(Self {
             is_pong: datagram[0] == PONG,

@@ -1,5 +1,9 @@
-//! The main loop, which connects the UDP port, the mesh and a WireGuard device. It has one thread
-//! for each socket, one for outgoing packets, and one for the timers.
+//! The main loop of the WireGuard process. It connects the UDP port, a WireGuard device, and the
+//! *mesh*, which finds a path to each peer with *probes*: pings and pongs. It has one thread for
+//! each socket, one for outgoing packets, and one for the timers.
+//!
+//! Two nodes that cannot reach each other send through a third, a *relay*. Such a datagram has an
+//! *envelope*, a header with its sender and its recipient.
 
 use std::io;
 use std::path::Path;
@@ -45,20 +49,22 @@ impl Service {
     }
 
     /// Applies changes of the configuration file, and writes the status file. Returns when the
-    /// configuration is removed, or describes another device.
+    /// configuration is removed, or changes more than the peers, which needs a restart.
     pub fn run(self, config_file: &Path, status_file: &Path) -> io::Result<()> {
-        let (service, (failed, failures)) = (Arc::new(self), mpsc::sync_channel(1));
+        let (service, (failure_sender, failures)) = (Arc::new(self), mpsc::sync_channel(1));
         service.configure(&service.config)?;
         for index in 0..service.underlay.port.sockets().count() {
-            let own = service.clone();
-            spawn::thread("receive", &failed, move || {
-                let socket = own.underlay.port.sockets().nth(index);
-                socket.map_or(io::ErrorKind::NotFound.into(), |socket| own.receive(socket))
+            let shared = service.clone();
+            spawn::thread("receive", &failure_sender, move || {
+                let socket = shared.underlay.port.sockets().nth(index);
+                socket.map_or(io::ErrorKind::NotFound.into(), |socket| {
+                    shared.receive(socket)
+                })
             })?;
         }
-        let own = service.clone();
-        spawn::thread("transmit", &failed, move || {
-            own.device.transmit(&own.underlay)
+        let shared = service.clone();
+        spawn::thread("transmit", &failure_sender, move || {
+            shared.device.transmit(&shared.underlay)
         })?;
         let (mut version, mut reported) = (None, None);
         for tick in 0_u64.. {
@@ -144,9 +150,10 @@ impl Service {
     }
 
     /// Answers probes, and relays datagrams for other nodes. Returns the WireGuard messages for
-    /// this node.
+    /// this node, each with the hop for a reply.
     fn demultiplex<'a>(&self, received: &Received<'a>) -> Vec<(&'a [u8], Hop)> {
         let (endpoint, mut rest, mut messages) = (received.from, received.bytes, Vec::new());
+        // Ignore datagrams from pod addresses, so that the tunnel never runs inside itself.
         let is_pod = |range: &IpNet| range.contains(&endpoint.remote.ip());
         if self.config.pod_ranges.iter().any(is_pod) {
             return messages;
@@ -154,21 +161,23 @@ impl Service {
         let own = self.underlay.mesh.read().id;
         while !rest.is_empty() {
             let (length, payload, envelope) = match Envelope::first(rest) {
-                Some((envelope, whole)) if envelope.to != own => {
-                    let alike = rest.chunks(whole.len()).take_while(|next| {
+                Some((envelope, wrapped)) if envelope.to != own => {
+                    // The datagram is for another node. Relay it in one send with the following
+                    // ones that have the same envelope and length.
+                    let same_envelope_and_size = rest.chunks(wrapped.len()).take_while(|next| {
                         Envelope::first(next).is_some_and(|parsed| parsed == (envelope, *next))
                     });
-                    let (run, after) = rest.split_at(alike.map(<[u8]>::len).sum());
+                    let (run, after) = rest.split_at(same_envelope_and_size.map(<[u8]>::len).sum());
                     let next = self.underlay.mesh.read().forward(envelope, endpoint.remote);
                     if let Some(next) = next {
-                        self.underlay.port.send(next, run, whole.len());
+                        self.underlay.port.send(next, run, wrapped.len());
                     }
                     rest = after;
                     continue;
                 }
-                Some((envelope, whole)) => (
-                    whole.len(),
-                    &whole[RELAY_HEADER..],
+                Some((envelope, wrapped)) => (
+                    wrapped.len(),
+                    &wrapped[RELAY_HEADER..],
                     Some(envelope.reversed()),
                 ),
                 None => {
@@ -177,13 +186,13 @@ impl Service {
                 }
             };
             rest = &rest[length..];
-            let back = Hop { endpoint, envelope };
+            let reply_hop = Hop { endpoint, envelope };
             if payload.first().is_some_and(|kind| *kind >= FIRST_TYPE) {
                 let now = self.started.elapsed();
-                let effects = self.underlay.mesh.write().receive(now, payload, back);
+                let effects = self.underlay.mesh.write().receive(now, payload, reply_hop);
                 self.apply(effects);
             } else {
-                messages.push((payload, back));
+                messages.push((payload, reply_hop));
             }
         }
         messages

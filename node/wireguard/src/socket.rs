@@ -37,7 +37,7 @@ impl From<SocketAddr> for Endpoint {
     }
 }
 
-/// Datagrams from one source, each `size` bytes long except the last.
+/// Datagrams from one source that the kernel has coalesced, each `size` bytes long except the last.
 pub(crate) struct Received<'a> {
     pub from: Endpoint,
     pub bytes: &'a [u8],
@@ -71,10 +71,10 @@ impl Socket {
             }
         }
         let source = message.address.and_then(|address| {
-            let four = address
+            let ipv4 = address
                 .as_sockaddr_in()
                 .map(|v4| (v4.ip(), v4.port()).into());
-            four.or(address
+            ipv4.or(address
                 .as_sockaddr_in6()
                 .map(|v6| (v6.ip(), v6.port()).into()))
         });
@@ -122,25 +122,25 @@ impl Socket {
             header.extend(fields.into_iter().flat_map(u16::to_be_bytes));
             address.set_port(0);
         }
-        let (four, six);
+        let (ipv4, ipv6);
         let mut control = Vec::from_iter(size.as_ref().map(ControlMessage::UdpGsoSegments));
         match to.local {
             Some(IpAddr::V4(local)) => {
                 let s_addr = u32::from(local).to_be();
-                four = libc::in_pktinfo {
+                ipv4 = libc::in_pktinfo {
                     ipi_ifindex: 0,
                     ipi_spec_dst: libc::in_addr { s_addr },
                     ipi_addr: libc::in_addr { s_addr: 0 },
                 };
-                control.push(ControlMessage::Ipv4PacketInfo(&four));
+                control.push(ControlMessage::Ipv4PacketInfo(&ipv4));
             }
             Some(IpAddr::V6(local)) => {
                 let s6_addr = local.octets();
-                six = libc::in6_pktinfo {
+                ipv6 = libc::in6_pktinfo {
                     ipi6_addr: libc::in6_addr { s6_addr },
                     ipi6_ifindex: 0,
                 };
-                control.push(ControlMessage::Ipv6PacketInfo(&six));
+                control.push(ControlMessage::Ipv6PacketInfo(&ipv6));
             }
             None => {}
         }

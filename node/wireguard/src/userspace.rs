@@ -24,16 +24,19 @@ use crate::socket::BUFFER;
 use peers::Peers;
 
 /// Above this many handshake checks per second, senders must first prove their address with a
-/// cookie. A peer's handshake is checked twice.
+/// cookie. A peer's handshake counts twice, because it is checked before its sender is known, and
+/// again by that peer's tunnel.
 const HANDSHAKES_PER_SECOND: u64 = 200;
-/// The most handshakes from one address between two ticks. Each costs the receiving thread a key
-/// exchange.
+/// The most handshakes from one address between two ticks, which are 250 ms apart. Each costs the
+/// receiving thread a key exchange.
 const HANDSHAKES_PER_SOURCE: u32 = 64;
+/// The most addresses whose handshakes are counted between two ticks. At this limit, all handshakes
+/// are refused.
 const MAX_SOURCES: usize = 1024;
 /// The most segments in a burst: 64 KiB at TCP's smallest usual segment size.
 const MAX_BURST: usize = 128;
 /// The size of the longest WireGuard control message. The overhead of a data message is smaller.
-const HANDSHAKE: usize = 148;
+const HANDSHAKE_SIZE: usize = 148;
 
 /// Creates a persistent TUN device. While no process serves it, it drops what is routed to it.
 pub fn create_tun() -> io::Result<()> {
@@ -118,7 +121,7 @@ impl Device for UserSpace {
     fn tick(&self, underlay: &Underlay, _: u64) -> io::Result<()> {
         self.limiter.reset_count();
         self.handshakes.lock().clear();
-        let (all, mut out) = (self.peers.read().all(), [0; HANDSHAKE]);
+        let (all, mut out) = (self.peers.read().all(), [0; HANDSHAKE_SIZE]);
         for peer in all {
             let result = peer.tunnel.lock().update_timers(&mut out);
             if let TunnResult::WriteToNetwork(message) = result
@@ -145,7 +148,7 @@ impl Device for UserSpace {
                     let packets = Vec::from_iter(filled.map(|(segment, size)| &segment[..size]));
                     let needed = packets
                         .iter()
-                        .map(|packet| packet.len() + RELAY_HEADER + HANDSHAKE);
+                        .map(|packet| packet.len() + RELAY_HEADER + HANDSHAKE_SIZE);
                     out.resize(out.len().max(needed.sum()), 0);
                     self.encrypt(underlay, &packets, &mut out);
                 }

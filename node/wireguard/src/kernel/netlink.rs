@@ -21,7 +21,8 @@ use netlink_sys::Socket;
 use crate::config::Peer;
 use crate::keys::PublicKey;
 
-/// Keeps a message below the 64 KiB of an attribute.
+/// The most allowed IPs in one message. It keeps them below netlink's limit of 64 KiB for an
+/// attribute.
 const RANGES_PER_MESSAGE: usize = 256;
 
 pub(super) struct Netlink {

@@ -1,5 +1,8 @@
-//! Tracks the path to one peer: which route is active, when it counts as lost, and which routes to
-//! ping in the next *round* of pings. Pure.
+//! Tracks the path to one WireGuard peer: which route is active, when it counts as lost, and which
+//! routes to ping in the next *round* of pings. Pure.
+//!
+//! A *route* is a way to reach the peer: directly at a UDP endpoint, or through a *relay* node. The
+//! *path* is the route in use.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -8,10 +11,11 @@ use std::time::Duration;
 use crate::keys::NodeId;
 use crate::socket::Endpoint;
 
-/// The interval between unanswered pings, for the first `LOST` of them.
+/// The interval between unanswered pings, until the route counts as lost.
 const RETRY: Duration = Duration::from_millis(500);
 /// After this many unanswered pings, any route that answers replaces the active one.
 const DOUBTFUL: u32 = 5;
+/// After this many unanswered pings, the active route is reported as not working.
 const LOST: u32 = 10;
 /// One round in this many also pings the endpoints that would be better, or have never answered.
 const UPGRADE_EVERY: u32 = 5;
@@ -25,8 +29,8 @@ pub(super) enum Route {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Relay {
     pub id: NodeId,
-    /// Servers are preferred, because an untrusted relay could pass the pings and drop everything
-    /// else.
+    /// Whether the relay is a control-plane node. Those are preferred, because an untrusted relay
+    /// could pass the pings and drop everything else.
     pub is_server: bool,
 }
 
@@ -47,6 +51,7 @@ pub(super) struct PathState {
     pub verified: BTreeSet<SocketAddr>,
     /// The route in use. It stays in use when it stops answering, until another route answers.
     pub active: Option<Route>,
+    /// The time of the next round.
     pub due: Duration,
     pub rounds: u32,
     /// Rounds since the active route last answered.
@@ -59,12 +64,14 @@ impl PathState {
         self.active.filter(|_| self.misses < LOST)
     }
 
+    /// Whether there is no active route, or it has missed so many pings that any other may replace
+    /// it.
     pub fn is_doubtful(&self) -> bool {
         self.active.is_none() || self.misses >= DOUBTFUL
     }
 
-    /// Ranks a route. Lower is better: published endpoints in their order, then a NAT mapping, then
-    /// a server as relay, then any other relay.
+    /// Ranks a route. Lower is better: published endpoints in their order, then an address from
+    /// which the peer's pings came through a NAT, then a server as relay, then any other relay.
     pub fn rank(&self, route: Route) -> usize {
         match route {
             Route::Direct(to) => (self
@@ -76,8 +83,8 @@ impl PathState {
         }
     }
 
-    /// Whether `route` would replace the active one if it answered. Of two NAT mappings, the newer
-    /// wins.
+    /// Whether `route` would replace the active one if it answered. Of two addresses behind a NAT,
+    /// the newer wins, because the NAT has probably dropped the older mapping.
     pub fn prefers(&self, route: Route) -> bool {
         let is_better = |active| match route {
             Route::Direct(_) => self.rank(route) <= self.rank(active),
@@ -88,22 +95,23 @@ impl PathState {
         })
     }
 
-    /// Whether the next round also tries relays.
+    /// Whether the next round also tries relays: always if the path is doubtful, and now and then
+    /// if its relay is not a server.
     pub fn needs_relay(&self) -> bool {
-        let has_worst = self
+        let has_untrusted_relay = self
             .active
             .is_some_and(|active| self.rank(active) == usize::MAX);
-        self.is_doubtful() || has_worst && self.rounds.is_multiple_of(UPGRADE_EVERY)
+        self.is_doubtful() || has_untrusted_relay && self.rounds.is_multiple_of(UPGRADE_EVERY)
     }
 
     /// Starts a round, and returns the routes to ping. The caller adds further relays.
     pub fn round(&mut self, now: Duration, interval: Duration) -> Vec<Route> {
-        let upgrades = self.rounds.is_multiple_of(UPGRADE_EVERY);
+        let is_upgrade_round = self.rounds.is_multiple_of(UPGRADE_EVERY);
         let published = self.endpoints.iter().filter_map(|remote| {
             let route = Route::Direct((*remote).into());
             let is_active = self.active.is_some_and(|active| active.is_same(route));
             let is_useful = self.prefers(route) || !self.verified.contains(remote);
-            (!is_active && is_useful && (upgrades || self.is_doubtful())).then_some(route)
+            (!is_active && is_useful && (is_upgrade_round || self.is_doubtful())).then_some(route)
         });
         let routes = self.active.into_iter().chain(published).collect();
         self.rounds = self.rounds.wrapping_add(1);

@@ -1,4 +1,9 @@
-//! Builds pings, and handles incoming pings and pongs. Pure.
+//! Builds the pings with which a node tests its routes to WireGuard peers, and handles incoming
+//! pings and pongs. Both are *probes*. Pure.
+//!
+//! A *route* leads to a peer directly or through a relay, and a peer's *path* is the route in use.
+//! A node's *epoch* is a random number that changes when it loses its sessions with a peer, as in a
+//! restart. The peer then *resets*: it discards its own sessions with that node.
 
 use std::time::Duration;
 
@@ -10,10 +15,11 @@ use crate::keys::NodeId;
 use crate::message::Probe;
 use crate::socket::Endpoint;
 
-/// Older pongs are ignored, because they may be replays.
-const PONG_WITHIN: Duration = Duration::from_secs(10);
+/// The maximum age of the ping that a pong answers. Older pongs are ignored, because they may be
+/// replays.
+const MAX_PONG_AGE: Duration = Duration::from_secs(10);
 /// The minimum time between two resets of a peer, each of which takes the kernel milliseconds.
-const BETWEEN_RESETS: Duration = Duration::from_secs(1);
+const MIN_RESET_INTERVAL: Duration = Duration::from_secs(1);
 /// The most pings per second that a peer's pings may trigger. Without a limit, two nodes that lose
 /// all pongs would keep pinging each other.
 const PINGS_BACK_PER_SECOND: u8 = 8;
@@ -41,8 +47,8 @@ impl Mesh {
         ))
     }
 
-    /// Computes the token that binds a ping to its route. The peer cannot compute it, so it cannot
-    /// answer for an address at which it does not receive.
+    /// Computes the token that binds a ping to its route. The pong must repeat it. The peer cannot
+    /// compute it, so it cannot answer for an address at which it does not receive.
     fn token(&self, peer: NodeId, time: u64, route: Route) -> u64 {
         let text = match route {
             Route::Direct(endpoint) => format!("{peer} {time} {}", endpoint.remote),
@@ -52,31 +58,31 @@ impl Mesh {
         u64::from_be_bytes(tag.as_ref().first_chunk().copied().unwrap_or_default())
     }
 
-    /// Handles a probe. `back` is the hop for a reply to its sender.
-    pub fn receive(&mut self, now: Duration, datagram: &[u8], back: Hop) -> Vec<Effect> {
+    /// Handles a probe. `reply_hop` is the hop for a reply to its sender.
+    pub fn receive(&mut self, now: Duration, datagram: &[u8], reply_hop: Hop) -> Vec<Effect> {
         let key_of = |id| Some(&self.peers.get(&id)?.receive_key);
         let effects = Probe::verify(datagram, key_of).and_then(|probe| {
-            let route = match back.envelope {
-                None => Route::Direct(back.endpoint),
+            let route = match reply_hop.envelope {
+                None => Route::Direct(reply_hop.endpoint),
                 Some(_) => Route::Relayed(self.relay(probe.via)),
             };
             if probe.is_pong {
                 self.on_pong(now, probe, route)
             } else {
-                self.on_ping(now, probe, route, back)
+                self.on_ping(now, probe, route, reply_hop)
             }
         });
         effects.unwrap_or_default()
     }
 
-    /// Answers a ping. A ping may be a replay, so it never changes the path. At most it triggers a
-    /// ping from this node, whose pong can.
+    /// Answers a ping. A ping may be a replay, so it never changes the path. It can only trigger a
+    /// ping from this node on the same route, and the pong to that may change the path.
     fn on_ping(
         &mut self,
         now: Duration,
         ping: Probe,
         route: Route,
-        back: Hop,
+        reply_hop: Hop,
     ) -> Option<Vec<Effect>> {
         let peer = self.peers.get_mut(&ping.from)?;
         let is_known = ping.epoch == peer.epoch;
@@ -91,19 +97,19 @@ impl Mesh {
             known_epoch: peer.epoch,
             ..ping
         };
-        let pong = Effect::Send(back, pong.sign(&peer.send_key));
-        let pings_back = (!is_known || peer.path.prefers(route)) && peer.may_ping_back(now);
-        let own = pings_back.then(|| self.ping(now, ping.from, route));
-        Some(std::iter::once(pong).chain(own.flatten()).collect())
+        let pong = Effect::Send(reply_hop, pong.sign(&peer.send_key));
+        let should_ping_back = (!is_known || peer.path.prefers(route)) && peer.may_ping_back(now);
+        let own_ping = should_ping_back.then(|| self.ping(now, ping.from, route));
+        Some(std::iter::once(pong).chain(own_ping.flatten()).collect())
     }
 
     fn on_pong(&mut self, now: Duration, pong: Probe, route: Route) -> Option<Vec<Effect>> {
         let age = now.checked_sub(Duration::from_millis(pong.time))?;
-        if age > PONG_WITHIN || pong.token != self.token(pong.from, pong.time, route) {
+        if age > MAX_PONG_AGE || pong.token != self.token(pong.from, pong.time, route) {
             return None;
         }
         self.verify(pong.from, route);
-        // Vary the interval by peer, so that the rounds do not all coincide.
+        // Vary the interval by peer, so that the peers are not all pinged at the same moment.
         let next_round = now + self.interval() - self.interval() * (pong.from % 64) as u32 / 512;
         let mut effects = Vec::new();
         let peer = self.peers.get_mut(&pong.from)?;
@@ -114,12 +120,12 @@ impl Mesh {
             }
             effects.extend((peer.epoch != 0).then_some(Effect::Reset(pong.from)));
             (peer.epoch, peer.latest_ping) = (pong.epoch, 0);
-            peer.new_epoch_from = (now + BETWEEN_RESETS).as_millis() as u64;
+            peer.new_epoch_from = (now + MIN_RESET_INTERVAL).as_millis() as u64;
         }
         peer.new_epoch_from = peer.new_epoch_from.max(pong.time);
         peer.record_source(route);
-        // Use the route only once the peer knows this node's epoch. An earlier session would be
-        // lost when the peer resets.
+        // Use the route only once the peer knows this node's epoch. The peer resets when it learns
+        // the epoch, which would destroy a session that began earlier.
         if pong.known_epoch == peer.own_epoch && peer.path.answered(route, next_round) {
             effects.push(Effect::Rerouted(pong.from));
         }

@@ -1,4 +1,6 @@
-//! Tests several meshes on a simulated network with NATs, delay and loss.
+//! Tests how nodes find paths to their WireGuard peers, on a simulated network with NATs, delay and
+//! loss. Each host has a [`Mesh`], which pings its peers directly or through another host, a
+//! *relay*. It *resets* a peer, by discarding its sessions, when that peer has lost its own.
 
 use std::collections::BTreeMap;
 
@@ -37,7 +39,8 @@ fn public(host: usize, port: u16) -> SocketAddr {
 }
 
 impl Network {
-    /// A letter for each host: `p` is public, `s` is a public server, `n` is behind NAT. Every host behind NAT has the same private address.
+    /// Creates a network from a letter for each host: `p` is public, `s` is a public control-plane
+    /// server, and `n` is behind NAT. Every host behind NAT has the same private address.
     fn new(kinds: &str) -> Self {
         let host = |kind| {
             let key = PrivateKey::generate();
@@ -64,6 +67,7 @@ impl Network {
         network
     }
 
+    /// Tells the hosts that `is_member` selects that they are the whole cluster.
     fn configure(&mut self, is_member: impl Fn(usize) -> bool) {
         let peer = |(index, host): (usize, &Host)| config::Peer {
             name: index.to_string(),
@@ -133,7 +137,7 @@ impl Network {
                 }
                 return;
             }
-            Some((envelope, whole)) => (Some(envelope.reversed()), &whole[RELAY_HEADER..]),
+            Some((envelope, wrapped)) => (Some(envelope.reversed()), &wrapped[RELAY_HEADER..]),
             None => (None, &datagram[..]),
         };
         let endpoint = from.into();
@@ -165,7 +169,8 @@ impl Network {
         }
     }
 
-    /// For each peer of a host: `d` for direct, the relay's number, or `-`.
+    /// Describes a host's paths with one character for each peer: `d` for a direct path, the
+    /// relay's number, or `-` for none.
     fn paths(&self, host: usize) -> String {
         let path = |peer: PeerStatus| match peer.path {
             Some(Path::Direct(_)) => "d".to_owned(),
@@ -210,7 +215,7 @@ fn only_an_address_that_answers_is_verified() {
 }
 
 #[test]
-fn a_dead_relay_is_replaced_and_a_forgotten_mapping_is_learned_again() {
+fn a_dead_relay_is_replaced_and_a_new_nat_mapping_is_learned() {
     let mut network = Network::new("ppnn");
     network.run(3);
     let relay: usize = network.paths(2)[2..].parse().unwrap();
@@ -264,11 +269,14 @@ fn a_deleted_node_is_neither_answered_nor_relayed() {
     network.configure(|_| true);
     network.run(5);
     assert_eq!(network.all_paths(), "dd d0 d0");
-    assert_eq!(network.hosts[2].resets, 2, "its sessions are stale");
+    assert_eq!(
+        network.hosts[2].resets, 2,
+        "the recreated node resets both peers"
+    );
 }
 
 #[test]
-fn a_servers_relay_replaces_another_nodes() {
+fn a_server_replaces_an_ordinary_node_as_relay() {
     let mut network = Network::new("psnn");
     network.hosts[1].is_up = false;
     network.run(3);
@@ -306,7 +314,7 @@ fn a_replayed_pong_keeps_no_path_alive() {
 }
 
 #[test]
-fn a_key_that_anybody_could_use_is_left_out() {
+fn a_peer_with_a_low_order_key_is_rejected() {
     let weak = config::Peer {
         name: "weak".into(),
         key: PublicKey([0; 32]),

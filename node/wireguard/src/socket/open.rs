@@ -1,4 +1,5 @@
-//! Opens the sockets. Raw ones and large buffers need privileges, so this happens before the process drops them.
+//! Opens the sockets on WireGuard's port. Raw ones and large buffers need privileges, so this
+//! happens before the process drops them.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -49,6 +50,7 @@ impl Port {
         }
     }
 
+    /// Sends one datagram to a peer, with a relay header if the hop goes through another node.
     pub fn send_one(&self, hop: Hop, datagram: &[u8]) {
         let wrapped = hop.envelope.map(|envelope| envelope.wrap(datagram));
         let bytes = wrapped.as_deref().unwrap_or(datagram);
@@ -77,7 +79,8 @@ fn udp(address: SocketAddr, device: Option<&str>) -> io::Result<Socket> {
     Ok(Socket { inner, raw_port })
 }
 
-/// Opens a raw socket that receives a copy of the port's probe and relay datagrams.
+/// Opens a raw socket for a port that the kernel's WireGuard has bound. It receives a copy of the
+/// datagrams that are Caravel's own: pings, pongs and relayed messages.
 fn raw(address: SocketAddr) -> io::Result<Socket> {
     use libc::{
         BPF_B, BPF_H, BPF_IMM, BPF_IND, BPF_JEQ, BPF_JGE, BPF_JMP, BPF_LD, BPF_LDX, BPF_MSH,
@@ -90,6 +93,9 @@ fn raw(address: SocketAddr) -> io::Result<Socket> {
     } else {
         BPF_IMM
     };
+    // The filter accepts a datagram if it has this destination port, and its first byte is at least
+    // `FIRST_TYPE`. Each row is an opcode, the instructions to skip if its test fails, and an
+    // operand.
     let program = [
         (BPF_LDX | header, 0, 0),
         (BPF_LD | BPF_H | BPF_IND, 0, 2),
@@ -102,6 +108,7 @@ fn raw(address: SocketAddr) -> io::Result<Socket> {
     let instruction = |(code, skip, value)| SockFilter::new(code as u16, 0, skip, value);
     inner.attach_filter(&program.map(instruction))?;
     if address.is_ipv6() {
+        // Let the kernel compute the UDP checksum, which is at offset 6.
         set_option(&inner, libc::IPPROTO_IPV6, libc::IPV6_CHECKSUM, 6)?;
     }
     let raw_port = Some(address.port());

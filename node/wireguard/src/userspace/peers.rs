@@ -17,7 +17,8 @@ pub(super) struct Peer {
     pub id: NodeId,
     pub tunnel: Mutex<Tunn>,
     key: PublicKey,
-    /// The upper 24 bits of its sessions' indexes.
+    /// The upper 24 bits of the indexes that identify this peer's sessions in WireGuard messages.
+    /// `boringtun` chooses the lower 8.
     index: u32,
 }
 

@@ -1,5 +1,5 @@
-//! Decrypts the messages of one socket, and writes their packets to the TUN device, coalesced into
-//! bursts.
+//! Decrypts the WireGuard messages of one socket, and writes their packets to the TUN device.
+//! Consecutive packets of one TCP stream are coalesced into a *burst*, which takes a single write.
 
 use std::net::IpAddr;
 
@@ -7,7 +7,7 @@ use boringtun::noise::{Packet, TunnResult};
 use tun_rs::{GROTable, VIRTIO_NET_HDR_LEN};
 
 use super::peers::Peer;
-use super::{HANDSHAKE, UserSpace};
+use super::{HANDSHAKE_SIZE, UserSpace};
 use crate::device::Underlay;
 use crate::mesh::Hop;
 use crate::socket::BUFFER;
@@ -17,6 +17,7 @@ const BATCH: usize = 64;
 
 pub(super) struct Decrypter<'a> {
     device: &'a UserSpace,
+    /// The UDP port, and the paths to the peers.
     underlay: &'a Underlay,
     /// Reusable buffers. The first `count` hold a packet each, after room for the virtio header.
     packets: Vec<Vec<u8>>,
@@ -32,15 +33,15 @@ impl<'a> Decrypter<'a> {
             underlay,
             packets: Vec::new(),
             count: 0,
-            scratch: vec![0; BUFFER + HANDSHAKE],
+            scratch: vec![0; BUFFER + HANDSHAKE_SIZE],
             bursts: GROTable::default(),
         }
     }
 
     pub fn deliver(&mut self, messages: &[(&[u8], Hop)]) {
         for batch in messages.chunks(BATCH) {
-            for (message, back) in batch {
-                self.decrypt(message, *back);
+            for (message, reply_hop) in batch {
+                self.decrypt(message, *reply_hop);
             }
             let packets = &mut self.packets[..std::mem::take(&mut self.count)];
             // The write fails while the link is down, or if the kernel rejects a packet.
@@ -48,8 +49,8 @@ impl<'a> Decrypter<'a> {
         }
     }
 
-    fn decrypt(&mut self, message: &[u8], back: Hop) -> Option<()> {
-        let (port, source) = (&self.underlay.port, Some(back.endpoint.remote.ip()));
+    fn decrypt(&mut self, message: &[u8], reply_hop: Hop) -> Option<()> {
+        let (port, source) = (&self.underlay.port, Some(reply_hop.endpoint.remote.ip()));
         let parsed = match self
             .device
             .limiter
@@ -57,13 +58,13 @@ impl<'a> Decrypter<'a> {
         {
             Ok(parsed) => parsed,
             Err(TunnResult::WriteToNetwork(cookie)) => {
-                port.send_one(back, cookie);
+                port.send_one(reply_hop, cookie);
                 return None;
             }
             Err(_) => return None,
         };
         if matches!(parsed, Packet::HandshakeInit(_))
-            && !self.device.admit_handshake(back.endpoint.remote.ip())
+            && !self.device.admit_handshake(reply_hop.endpoint.remote.ip())
         {
             return None;
         }
@@ -76,7 +77,7 @@ impl<'a> Decrypter<'a> {
             TunnResult::WriteToTunnelV4(packet, sender) => (packet, sender.into()),
             TunnResult::WriteToTunnelV6(packet, sender) => (packet, sender.into()),
             TunnResult::WriteToNetwork(reply) => {
-                port.send_one(back, reply);
+                port.send_one(reply_hop, reply);
                 return self.send_queued(&peer);
             }
             TunnResult::Done if matches!(parsed, Packet::PacketData(_)) => {
@@ -84,18 +85,20 @@ impl<'a> Decrypter<'a> {
             }
             TunnResult::Done | TunnResult::Err(_) => return None,
         };
+        // The packet's source must be among the peer's allowed IPs.
         if self.device.peers.read().owner(sender)? != peer.id {
             return None;
         }
         if self.count == self.packets.len() {
-            // Any buffer may become the first of a burst, so each needs room for a whole one.
+            // A burst is assembled in the buffer of its first packet, so every buffer needs room
+            // for a whole burst.
             self.packets
                 .push(Vec::with_capacity(2 * VIRTIO_NET_HDR_LEN + BUFFER - 1));
         }
-        let slot = &mut self.packets[self.count];
-        slot.clear();
-        slot.resize(VIRTIO_NET_HDR_LEN, 0);
-        slot.extend_from_slice(packet);
+        let buffer = &mut self.packets[self.count];
+        buffer.clear();
+        buffer.resize(VIRTIO_NET_HDR_LEN, 0);
+        buffer.extend_from_slice(packet);
         self.count += 1;
         Some(())
     }
