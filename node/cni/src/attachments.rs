@@ -46,7 +46,7 @@ struct Entry {
     /// Held while a DEL runs for this attachment.
     busy: Arc<tokio::sync::Mutex<()>>,
     retries: u32,
-    /// The record was written by an earlier daemon.
+    /// Whether the record was written by an earlier daemon.
     is_inherited: bool,
 }
 
@@ -74,6 +74,7 @@ impl Attachments {
             });
         }
         for mut record in records {
+            // A released attachment is no longer in use, and only needs its DEL.
             record.released = !record.is_live() || !netns::exists(&record.netns);
             entries.insert(
                 record.container_id.clone(),
@@ -152,8 +153,9 @@ impl Attachments {
         mut request: Request<'_>,
     ) -> Result<Vec<IpAddr>, CniError> {
         if let Err(error) = self.delete(request.uid).await {
-            // Do not repeat an ADD whose DEL fails, because each attempt would leak again. A
-            // changed configuration may be tried.
+            // The earlier attachment could not be deleted. Do not run the same plugins again,
+            // because each attempt could leak another address. A changed configuration may be
+            // tried.
             let is_repeated = |record: &Record| {
                 record
                     .network
@@ -161,8 +163,8 @@ impl Attachments {
                     .iter()
                     .all(|plugin| network.plugins.contains(plugin))
             };
-            // Inherited records do not block: a DEL that fails after a reboot must not keep pods
-            // down.
+            // A record from an earlier daemon does not block the ADD, because a DEL that fails
+            // after a reboot must not keep the pod from starting.
             let blocks = |entry: &Entry| {
                 entry.record.uid == request.uid && !entry.is_inherited && is_repeated(&entry.record)
             };
@@ -215,7 +217,7 @@ impl Attachments {
         blocking(|| netns::bind(request.netns, &record.netns))
             .map_err(failed("mount", &record.netns))?;
         let result = chain::add(&record, self.settings.timeout).await?;
-        (record.result, record.addresses) = (Some(result.whole), result.addresses);
+        (record.result, record.addresses) = (Some(result.json), result.addresses);
         {
             let mut entries = self.entries.lock();
             let verdict = check_addresses(&record, request.node_addresses, &entries);
@@ -246,6 +248,7 @@ impl Attachments {
         outcomes.into_iter().filter_map(Result::err).collect()
     }
 
+    /// Runs DEL for one attachment, and removes its record if that succeeds.
     async fn release(&self, id: &str) -> Result<(), CniError> {
         let Some(busy) = self.entries.lock().get(id).map(|entry| entry.busy.clone()) else {
             return Ok(());
@@ -269,6 +272,7 @@ impl Attachments {
             self.forget(id);
             return Ok(());
         };
+        // Keep only the plugins whose DEL failed, so that a retry runs only those.
         if record.network.plugins != plugins {
             record.network.plugins = plugins;
             // If saving fails, the next daemon merely repeats more of the DEL.
@@ -331,6 +335,8 @@ impl Attachments {
     }
 }
 
+/// Checks the addresses that an ADD returned. Chained plugins must keep the built-in network's
+/// addresses. Otherwise there must be an address, and neither the node nor another pod may have it.
 fn check_addresses(
     record: &Record,
     node_addresses: &[IpAddr],

@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use serde_json::{Value, json};
 
 pub use crate::config::{BUILTIN as NAME, BUILTIN_FILE as FILE};
-use crate::config::{VERSIONS, rank};
+use crate::config::{VERSIONS, version_index};
 pub use crate::record::Link;
 use crate::record::Record;
 use crate::{CniError, INTERFACE, Settings, failed};
@@ -21,8 +21,9 @@ use crate::{CniError, INTERFACE, Settings, failed};
 pub const COMMAND: &str = "cni-plugin";
 /// The index in `VERSIONS` of the oldest supported version. Earlier ones cannot be chained.
 const OLDEST: usize = 2;
-/// The default configuration. Version 1.0.0 would exclude plugins that are still common.
-const LIST: &str = r#"{
+/// The default configuration. It has version 0.4.0, because some plugins that are still common do
+/// not support 1.0.0.
+const DEFAULT_CONFIG: &str = r#"{
   "cniVersion": "0.4.0",
   "name": "caravel",
   "plugins": [
@@ -31,13 +32,14 @@ const LIST: &str = r#"{
 }
 "#;
 
-/// Writes the configuration unless it exists, because other installers append their plugins to it.
+/// Writes the configuration. An existing file is kept, because other installers append their
+/// plugins to it.
 pub fn install_config(settings: &Settings) -> Result<(), CniError> {
     let path = settings.conf_dir.join(FILE);
     if path.exists() {
         return Ok(());
     }
-    replace(&path, LIST, 0o644).map_err(failed("write", &path))
+    replace(&path, DEFAULT_CONFIG, 0o644).map_err(failed("write", &path))
 }
 
 /// Installs the plugin's executable, which only delegating plugins such as Multus need. It is a
@@ -95,6 +97,7 @@ fn replace(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     new.commit_content()
 }
 
+/// Builds the CNI result that describes the pod's link on the built-in network.
 pub(crate) fn result(record: &Record, version: &str) -> Option<Value> {
     let link = record.builtin.as_ref()?;
     let (mut ips, mut routes) = (Vec::new(), Vec::new());
@@ -105,7 +108,7 @@ pub(crate) fn result(record: &Record, version: &str) -> Option<Value> {
             ("6", "::/0")
         };
         let mut entry = json!({"address": IpNet::from(*ip), "gateway": gateway, "interface": 1});
-        if rank(version) < rank("1.0.0") {
+        if version_index(version) < version_index("1.0.0") {
             entry["version"] = family.into();
         }
         ips.push(entry);
@@ -117,7 +120,7 @@ pub(crate) fn result(record: &Record, version: &str) -> Option<Value> {
 }
 
 /// Implements the plugin. Returns what to print for these environment variables and this input: a
-/// result, if there is one, or an error.
+/// result, if there is one, or an error with one of the specification's codes.
 pub fn respond(
     records: &Path,
     variable: impl Fn(&str) -> String,
@@ -133,7 +136,7 @@ pub fn respond(
             json!({"cniVersion": version, "supportedVersions": VERSIONS[OLDEST..]}),
         )),
         "DEL" | "GC" | "STATUS" => Ok(None),
-        "ADD" | "CHECK" if rank(version) < Some(OLDEST) => {
+        "ADD" | "CHECK" if version_index(version) < Some(OLDEST) => {
             Err(error(1, "incompatible CNI version"))
         }
         "ADD" | "CHECK" if variable("CNI_IFNAME") != INTERFACE => {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value, json};
 
-use crate::config::{Plugin, takes, type_of};
+use crate::config::{Plugin, has_capability, type_of};
 use crate::record::Record;
 use crate::result::{self, AddResult};
 use crate::{CniError, INTERFACE, Network, PluginError, builtin, invoke, netns};
@@ -83,7 +83,7 @@ impl<'a> Operation<'a> {
                 .map(|(key, value)| ((*key).to_owned(), (*value).clone())),
         );
         let offered = self.record.iter().flat_map(|record| &record.capabilities);
-        let taken = offered.filter(|(name, _)| takes(plugin, name));
+        let taken = offered.filter(|(name, _)| has_capability(plugin, name));
         let taken = Map::from_iter(taken.map(|(name, value)| (name.clone(), value.clone())));
         if !taken.is_empty() {
             input.insert("runtimeConfig".into(), taken.into());
@@ -119,7 +119,7 @@ pub(crate) async fn add(record: &Record, timeout: Duration) -> Result<AddResult,
     let operation = Operation::on(record, "add", timeout);
     let mut last: Option<AddResult> = None;
     for plugin in &record.network.plugins {
-        let previous = Vec::from_iter(last.iter().map(|last| ("prevResult", &last.whole)));
+        let previous = Vec::from_iter(last.iter().map(|last| ("prevResult", &last.json)));
         let output = operation.call(plugin, &previous).await;
         let result = output.and_then(|output| result::parse(&output, &record.network.cni_version));
         last = Some(result.map_err(failure(plugin, "add"))?);
@@ -141,16 +141,16 @@ pub(crate) async fn delete(record: &Record, timeout: Duration) -> Vec<(Plugin, C
     for plugin in record.network.plugins.iter().rev() {
         match operation.call(plugin, &previous).await {
             Ok(_) => {}
-            Err(PluginError::Reported(message)) if is_gone(&message, record) => {}
+            Err(PluginError::Reported(message)) if is_already_deleted(&message, record) => {}
             Err(error) => failures.insert(0, (plugin.clone(), failure(plugin, "delete")(error))),
         }
     }
     failures
 }
 
-/// Whether a DEL error only means that nothing was left to delete. containerd accepts these
-/// messages, so plugins keep returning them.
-fn is_gone(message: &str, record: &Record) -> bool {
+/// Whether a DEL error only means that nothing was left to delete. containerd treats these messages
+/// as success, so plugins have no reason to stop returning them.
+fn is_already_deleted(message: &str, record: &Record) -> bool {
     message.contains("not found")
         || message.contains("no such file or directory") && !netns::exists(&record.netns)
 }

@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// containerd's text, which `caravel doctor` recognizes in the Ready condition.
+/// containerd's message for a missing configuration, which `caravel doctor` recognizes in the Ready
+/// condition.
 pub const NOT_INITIALIZED: &str = "cni plugin not initialized";
 
 /// The name of the built-in network and of its plugin.
 pub const BUILTIN: &str = "caravel";
-/// The built-in network's file. It sorts first, so that installers choose it even if files of other
-/// networks are left over.
+/// The built-in network's file. It sorts first, so that the installers of chained plugins, which
+/// extend the first file, choose it even if files of other networks are left over.
 pub const BUILTIN_FILE: &str = "00-caravel.conflist";
 /// The supported versions of the specification, in ascending order.
 pub(crate) const VERSIONS: [&str; 7] = [
@@ -45,7 +46,9 @@ pub enum ConfigError {
 impl Network {
     /// Whether a plugin takes this argument in its `runtimeConfig`.
     pub fn has_capability(&self, name: &str) -> bool {
-        self.plugins.iter().any(|plugin| takes(plugin, name))
+        self.plugins
+            .iter()
+            .any(|plugin| has_capability(plugin, name))
     }
 
     /// Whether the network uses this plugin, directly or as an inlined delegate of another.
@@ -83,11 +86,12 @@ impl Network {
     }
 
     pub(crate) fn is_at_least(&self, version: &str) -> bool {
-        rank(&self.cni_version) >= rank(version)
+        version_index(&self.cni_version) >= version_index(version)
     }
 }
 
-pub(crate) fn rank(version: &str) -> Option<usize> {
+/// Returns the position of a version in `VERSIONS`, for comparisons.
+pub(crate) fn version_index(version: &str) -> Option<usize> {
     VERSIONS.iter().position(|known| *known == version)
 }
 
@@ -98,15 +102,15 @@ pub(crate) fn type_of(plugin: &Plugin) -> &str {
         .unwrap_or_default()
 }
 
-pub(crate) fn takes(plugin: &Plugin, capability: &str) -> bool {
+pub(crate) fn has_capability(plugin: &Plugin, capability: &str) -> bool {
     plugin
         .get("capabilities")
         .is_some_and(|all| all[capability] == true)
 }
 
 /// Loads the first file by name, as containerd does. A broken file is not skipped, because the next
-/// may describe another network. Files that use the built-in network, left over from chaining, are
-/// ignored.
+/// may describe another network. Files that use the built-in network are ignored: they are left
+/// over from when the node chained plugins onto it.
 pub fn first(directory: &Path) -> Result<Network, ConfigError> {
     let mut networks = files(directory, &["conf", "conflist", "json"])?
         .into_iter()
@@ -115,8 +119,9 @@ pub fn first(directory: &Path) -> Result<Network, ConfigError> {
     found.unwrap_or_else(|| Err(ConfigError::Absent(directory.to_owned())))
 }
 
-/// Loads the configuration for chaining: the first other file that builds on the built-in network,
-/// or else the node's own file. Files of other networks are ignored.
+/// Loads the configuration for running plugins after the built-in network: the first other file
+/// that builds on the built-in network, or else the node's own file. Files of other networks are
+/// ignored.
 pub fn chained(directory: &Path) -> Result<Network, ConfigError> {
     let own = directory.join(BUILTIN_FILE);
     for path in files(directory, &["conf", "conflist", "json"])? {
@@ -246,7 +251,7 @@ fn load(path: &Path) -> Result<Network, ConfigError> {
     let unversioned = header.cni_version.is_empty() && header.cni_versions.is_empty();
     let offered = header.cni_versions.iter().chain([&header.cni_version]);
     let newest = offered
-        .filter_map(|version| rank(version))
+        .filter_map(|version| version_index(version))
         .max()
         .or(unversioned.then_some(0));
     let unsupported = || {

@@ -1,4 +1,5 @@
-//! Runs one plugin once, with limits on its time and output. A call that is cancelled or exceeds a limit leaves no process behind.
+//! Runs one CNI plugin once, with limits on its time and output. A call that is cancelled or
+//! exceeds a limit leaves no process behind.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
@@ -97,8 +98,8 @@ pub(crate) async fn run(
         .unwrap_or(Err(PluginError::TimedOut(timeout)))
 }
 
-/// The process group of a plugin and its delegates. Dropping it kills them if the plugin has not
-/// been reaped.
+/// The process group of a plugin and of the plugins that it calls. Dropping it kills them if the
+/// plugin has not been reaped.
 struct Group(Child);
 
 impl Group {

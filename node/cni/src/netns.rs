@@ -13,7 +13,8 @@ use nix::sys::statfs::{NSFS_MAGIC, statfs};
 pub const DIRECTORY: &str = "/run/netns";
 const NONE: Option<&str> = None;
 
-/// Makes the directory a shared mount point. `ip netns add` would otherwise do that later, and hide the mounts that are in it.
+/// Makes the directory a shared mount point. Otherwise, a later `ip netns add` would mount over it
+/// for the same purpose, and hide the pods' mounts in it.
 pub fn prepare(directory: &Path) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     let share = || {
@@ -25,6 +26,7 @@ pub fn prepare(directory: &Path) -> io::Result<()> {
             NONE,
         )
     };
+    // EINVAL means that the directory is not a mount point yet.
     if share() == Err(Errno::EINVAL) {
         mount(
             Some(directory),

@@ -1,5 +1,5 @@
-//! The on-disk record of one attachment. It has everything that the DEL needs, even if the pod or
-//! the configuration has changed since the ADD.
+//! The on-disk record of one *attachment*: a pod's connection to the network by CNI plugins. It has
+//! everything that the DEL needs, even if the pod or the configuration has changed since the ADD.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -34,11 +34,12 @@ pub(crate) struct Record {
     pub network: Network,
     pub bin_dirs: Vec<PathBuf>,
     pub capabilities: Map<String, Value>,
+    /// The pod's link on the built-in network, if the plugins are chained onto that.
     pub builtin: Option<Link>,
-    /// `None` until the ADD has succeeded.
+    /// The last plugin's result. It is `None` until the ADD has succeeded.
     pub result: Option<Value>,
     pub addresses: Vec<IpAddr>,
-    /// The attachment is no longer in use, and only its DEL remains.
+    /// Whether the attachment is no longer in use, so that only its DEL remains to be done.
     pub released: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Parses the result of an ADD, in any version of the specification. Pure.
+//! Parses the result of a CNI ADD, in any version of the specification. Pure.
 
 use std::net::IpAddr;
 
@@ -34,7 +34,7 @@ struct Address {
 
 pub(crate) struct AddResult {
     /// The complete result, including unknown fields, for the next plugin's `prevResult`.
-    pub whole: Value,
+    pub json: Value,
     /// The first usable address of each IP family on the primary interface.
     pub addresses: Vec<IpAddr>,
 }
@@ -46,17 +46,17 @@ pub(crate) fn parse(output: &[u8], version: &str) -> Result<AddResult, PluginErr
         output: excerpt(output),
         reason,
     };
-    let mut whole: Map<String, Value> =
+    let mut json: Map<String, Value> =
         serde_json::from_slice(output).map_err(|error| invalid(error.to_string()))?;
-    if whole
+    if json
         .get("cniVersion")
         .and_then(Value::as_str)
         .is_none_or(str::is_empty)
     {
-        whole.insert("cniVersion".into(), version.into());
+        json.insert("cniVersion".into(), version.into());
     }
-    let whole = Value::Object(whole);
-    let fields = Fields::deserialize(&whole).map_err(|error| invalid(error.to_string()))?;
+    let json = Value::Object(json);
+    let fields = Fields::deserialize(&json).map_err(|error| invalid(error.to_string()))?;
     let interfaces = fields.interfaces.unwrap_or_default();
     let mut addresses: Vec<IpAddr> = Vec::new();
     for entry in fields
@@ -86,5 +86,5 @@ pub(crate) fn parse(output: &[u8], version: &str) -> Result<AddResult, PluginErr
             addresses.push(ip);
         }
     }
-    Ok(AddResult { whole, addresses })
+    Ok(AddResult { json, addresses })
 }

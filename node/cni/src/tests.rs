@@ -1,4 +1,5 @@
-//! Tests configurations and results with tables, and attachments with shell scripts as plugins.
+//! Tests the parsing of CNI configurations and results, and the calls to plugins, for which shell
+//! scripts stand in.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -10,13 +11,14 @@ use super::*;
 use crate::attachments::MAX_RETRIES;
 use crate::record::Record;
 
+/// The script of a successful ADD.
 const GOOD: &str = r#"echo '{"ips": [{"address": "10.42.0.2/24"}]}'"#;
 
 /// The directories of a node. Each plugin logs its call, and saves its input and its environment.
 struct Node(tempfile::TempDir);
 
 impl Node {
-    /// `None` without root, which mounting a namespace needs.
+    /// Returns `None` without root, which is needed to mount a network namespace.
     fn new() -> Option<Self> {
         let node = Self(tempfile::tempdir().unwrap());
         fs::create_dir(node.path("netns")).unwrap();
@@ -37,6 +39,8 @@ impl Node {
         Attachments::open(settings, self.path("records"))
     }
 
+    /// Installs a plugin that runs the script `on_add` for ADD, and `otherwise` for every other
+    /// command.
     fn plugin(&self, name: &str, on_add: &str, otherwise: &str) {
         let script = format!(
             "#!/bin/sh\ncd \"${{0%/*}}\"\ncat > {name}.$CNI_COMMAND.input\nenv > {name}.$CNI_COMMAND.env\necho {name} $CNI_COMMAND >> calls\n\
@@ -46,6 +50,7 @@ impl Node {
         fs::set_permissions(self.path(name), fs::Permissions::from_mode(0o755)).unwrap();
     }
 
+    /// Writes and loads a configuration with these plugins. Each has a capability of its own name.
     fn network(&self, version: &str, names: &[&str]) -> Network {
         let plugins = names
             .iter()
@@ -267,7 +272,7 @@ async fn the_next_daemon_deletes_after_a_crash_or_a_reboot() {
     let Some(node) = Node::new() else { return };
     node.plugin("bad", HANGS, ":");
     let crashed = node.open();
-    // Neither polled nor dropped from here on, like the future of a dead process.
+    // From here on the future is neither polled nor dropped, as if its process had died.
     let mut interrupted = Box::pin(crashed.add(node.network("1.0.0", &["bad"]), request("u1")));
     let pid = tokio::select! {
         pid = node.hanging() => pid,
@@ -309,7 +314,7 @@ async fn the_next_daemon_kills_a_del_that_hangs() {
     };
     let restarted = node.open();
     until_killed(&pid).await;
-    // The file of a running script is replaced, not overwritten.
+    // Remove the file first, because the killed shell may still have it open.
     fs::remove_file(node.path("bad")).unwrap();
     node.plugin("bad", GOOD, ":");
     restarted.delete("u1").await.unwrap();
@@ -319,6 +324,8 @@ async fn the_next_daemon_kills_a_del_that_hangs() {
 #[tokio::test]
 async fn a_del_that_finds_nothing_has_succeeded() {
     let Some(node) = Node::new() else { return };
+    // Columns: the plugin's error message, whether the network namespace still exists, and whether
+    // the DEL counts as successful.
     for (message, has_namespace, succeeds) in [
         ("Link not found", true, true),
         ("open /run/netns/x: no such file or directory", false, true),
@@ -346,7 +353,7 @@ async fn a_del_that_finds_nothing_has_succeeded() {
 }
 
 #[tokio::test]
-async fn a_del_that_fails_after_a_reboot_does_not_keep_its_pod_down() {
+async fn a_del_that_fails_after_a_reboot_does_not_block_a_new_add() {
     let Some(node) = Node::new() else { return };
     node.plugin("bad", GOOD, "exit 1");
     let network = node.network("1.0.0", &["bad"]);
@@ -439,7 +446,7 @@ fn selected(
     select(directory.path()).map_or_else(|error| error.to_string(), describe)
 }
 
-const OWN: (&str, &str) = (
+const BUILTIN_CONFIG: (&str, &str) = (
     builtin::FILE,
     r#"{"cniVersion": "0.4.0", "name": "caravel", "plugins": [{"type": "caravel"}]}"#,
 );
@@ -450,11 +457,11 @@ const FLANNEL: (&str, &str) = (
 
 #[test]
 #[rustfmt::skip] // a table
-fn the_first_configuration_counts_even_if_it_is_broken() {
+fn the_first_configuration_is_selected_even_if_it_is_broken() {
     let large = " ".repeat(3 << 20);
     let cases: &[(&[(&str, &str)], &str)] = &[
         (&[], "cni plugin not initialized"),
-        (&[("0.kubeconfig", "x"), ("0.conf/x", ""), OWN, FLANNEL], "cbr0 0.3.1: flannel."),
+        (&[("0.kubeconfig", "x"), ("0.conf/x", ""), BUILTIN_CONFIG, FLANNEL], "cbr0 0.3.1: flannel."),
         (&[("0.conf", r#"{"name": "a", "type": "ptp"}"#), FLANNEL], "a 0.1.0: ptp."),
         (&[("0.json", r#"{"name": "a", "type": "ptp", "cniVersion": "0.4.0", "cniVersions": ["1.1.0", "9.0.0"]}"#)], "a 1.1.0: ptp."),
         (&[FLANNEL, ("cbr0/1.conf", r#"{"type": "tuning"}"#)], "cbr0 0.3.1: flannel tuning."),
@@ -478,16 +485,16 @@ fn the_first_configuration_counts_even_if_it_is_broken() {
 fn chaining_ignores_the_files_of_other_networks() {
     let multus = |rest: &str| format!(r#"{{"cniVersion": "0.3.1", "name": "m", "type": "multus", {rest}}}"#);
     for (text, expected) in [
-        (multus(&format!(r#""delegates": [{}]"#, OWN.1)), "m 0.3.1: multus."),
+        (multus(&format!(r#""delegates": [{}]"#, BUILTIN_CONFIG.1)), "m 0.3.1: multus."),
         (multus(r#""clusterNetwork": "/host/etc/cni/net.d/00-caravel.conflist""#), "m 0.3.1: multus."),
         (multus(&format!(r#""delegates": [{}]"#, FLANNEL.1)), "caravel 0.4.0: caravel."),
         ("{".to_owned(), "caravel 0.4.0: caravel."),
         (r#"{"clusterNetwork": "caravel""#.to_owned(), "00-multus.conf: EOF"),
     ] {
-        let found = selected(config::chained, &[OWN, FLANNEL, ("00-multus.conf", &text)]);
+        let found = selected(config::chained, &[BUILTIN_CONFIG, FLANNEL, ("00-multus.conf", &text)]);
         assert!(found.contains(expected), "{text}: {found}");
     }
-    assert!(selected(config::chained, &[(OWN.0, FLANNEL.1)]).contains("lacks the plugin"));
+    assert!(selected(config::chained, &[(BUILTIN_CONFIG.0, FLANNEL.1)]).contains("lacks the plugin"));
 }
 
 #[test]
@@ -509,7 +516,7 @@ fn a_result_gives_one_address_of_each_family_on_eth0() {
 }
 
 #[test]
-fn the_builtin_plugin_describes_a_record_of_the_first_format() {
+fn the_builtin_plugin_reads_a_record_of_an_earlier_release() {
     let records = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/upgrade/cni");
     let respond = |command: &str, id: &str, interface: &str, version: &str| {
         let variable = |name: &str| match name {
