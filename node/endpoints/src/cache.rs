@@ -10,7 +10,8 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
 use kube::runtime::watcher::{self, Event};
 
-/// The maximum is far below kube's 30 s, because routes and allow lists are stale until a watch resumes.
+/// The back-off of a failed watch. Its maximum is far below kube's 30 s, because the data that the
+/// node routes and filters by is stale until the watch resumes.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(800), Duration::from_secs(3)).jittered();
 
 pub struct Change<K> {
@@ -20,10 +21,10 @@ pub struct Change<K> {
 }
 
 pub struct Cache<K> {
-    /// The objects, each with the value that `list` had when it was last seen. A new list removes
-    /// those with an older value.
+    /// The objects, each with the number of the latest list at the time it was last seen. When a
+    /// list completes, it removes the objects with an older number, which it did not contain.
     objects: HashMap<ObjectName, (Arc<K>, u64)>,
-    list: u64,
+    list_number: u64,
     is_listed: bool,
 }
 
@@ -31,7 +32,7 @@ impl<K> Default for Cache<K> {
     fn default() -> Self {
         Self {
             objects: HashMap::new(),
-            list: 0,
+            list_number: 0,
             is_listed: false,
         }
     }
@@ -61,13 +62,15 @@ impl<K: kube::Resource + PartialEq> Cache<K> {
         };
         match event {
             Event::Init => {
-                self.list += 1;
+                self.list_number += 1;
                 Vec::new()
             }
             Event::Apply(object) | Event::InitApply(object) => {
                 let name = name_of(&object);
                 let new = Arc::new(object);
-                let old = self.objects.insert(name.clone(), (new.clone(), self.list));
+                let old = self
+                    .objects
+                    .insert(name.clone(), (new.clone(), self.list_number));
                 let change = Change {
                     name,
                     old: old.map(|(old, _)| old),
@@ -80,7 +83,9 @@ impl<K: kube::Resource + PartialEq> Cache<K> {
             }
             Event::InitDone => {
                 self.is_listed = true;
-                let absent = self.objects.extract_if(|_, (_, list)| *list != self.list);
+                let absent = self
+                    .objects
+                    .extract_if(|_, (_, list_number)| *list_number != self.list_number);
                 absent.map(deleted).collect()
             }
         }
@@ -100,7 +105,8 @@ pub fn events<K: k8s_openapi::Resource + Send + 'static>(
         futures::stream::unfold((watcher, 0_u32), |(mut watcher, mut failures)| async move {
             loop {
                 match watcher.next().await? {
-                    // This event precedes every attempt to list, so it does not show a success.
+                    // `Init` precedes every attempt to list, so it does not show a success, and
+                    // does not reset `failures`.
                     Ok(Event::Init) => return Some((Event::Init, (watcher, failures))),
                     Ok(event) => return Some((event, (watcher, 0))),
                     Err(error) if failures == 0 => {

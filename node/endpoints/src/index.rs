@@ -13,13 +13,15 @@ use crate::cache::{Cache, Change, name_of};
 use crate::trim::{PortBudget, Trim};
 use crate::update::Update;
 
-/// By node name: each internal IP that WireGuard does not carry to that node, with the bridge address to dial in its place.
+/// Maps a node's name to its internal IPs that are not routed through WireGuard, and each of those
+/// to the address of that node's pod bridge, which is used instead.
 pub type BridgeAddresses = BTreeMap<String, BTreeMap<IpAddr, IpAddr>>;
 
 #[derive(Default)]
 pub struct ServiceIndex {
     services: Cache<Service>,
     slices: Cache<EndpointSlice>,
+    /// The number of cached ports per namespace, which is limited to bound the memory use.
     service_ports: PortBudget,
     slice_ports: PortBudget,
     /// The names of each Service's slices. The Service itself need not exist.
@@ -140,11 +142,11 @@ fn apply_trimmed<K: Trim + PartialEq>(
 ) -> Vec<Change<K>> {
     if let Event::Apply(object) | Event::InitApply(object) = &mut event {
         let name = name_of(object);
-        let room = budget.room(&name.namespace, cache.get(&name).map_or(0, K::ports));
-        if object.ports() > room {
-            tracing::warn!(object = %name, kept = room, "the namespace has too many Service ports");
+        let max_ports = budget.allowance(&name.namespace, cache.get(&name).map_or(0, K::ports));
+        if object.ports() > max_ports {
+            tracing::warn!(object = %name, kept = max_ports, "the namespace has too many Service ports");
         }
-        object.trim(room);
+        object.trim(max_ports);
     }
     let changes = cache.apply(event);
     changes.iter().for_each(|change| budget.count(change));
@@ -173,6 +175,8 @@ mod tests {
     #[test]
     fn a_bridge_address_replaces_only_its_own_nodes_address() {
         let mut index = ServiceIndex::default();
+        // Columns: the Service, the endpoint's node, its listed IP, and the IP at which it is
+        // reached. The node `two` is behind another NAT, and has the same private IP as `one`.
         let cases = [
             ("host", Some("one"), "192.168.1.2", "10.42.1.1"),
             ("pod", Some("one"), "10.42.1.5", "10.42.1.5"),
@@ -200,6 +204,8 @@ mod tests {
         }
     }
 
+    /// A namespace over the limit on cached ports has its Services trimmed, and no other namespace
+    /// is affected.
     #[test]
     fn a_namespace_over_its_ports_loses_only_its_own() {
         let service = |namespace: &str, name: &str| {
@@ -211,6 +217,8 @@ mod tests {
             service
         };
         let mut index = ServiceIndex::default();
+        // Each Service has 20,000 ports, and the last column is the number that are kept. A
+        // namespace may have 50,000, but each Service keeps at least 8.
         for (is_deleted, namespace, name, expected) in [
             (false, "a", "1", 20_000),
             (false, "a", "2", 20_000),
@@ -233,9 +241,10 @@ mod tests {
     }
 
     #[test]
-    fn only_differences_mark_a_service() {
+    fn a_service_is_marked_changed_only_by_real_differences() {
         use Event::{Apply, Delete, Init, InitApply, InitDone};
         let mut index = ServiceIndex::default();
+        // Columns: the case, the watch events, and the Services that are marked as changed.
         #[rustfmt::skip] // a table
         let steps = [
             ("the first list", vec![Init, InitApply(slice("1", "x")), InitApply(slice("2", "y")), InitDone], "x y"),
@@ -245,12 +254,12 @@ mod tests {
             ("a list lacks one", vec![Init, InitApply(slice("1", "z")), InitDone], "y"),
             ("a deletion with other labels", vec![Delete(slice("1", "w"))], "z"),
         ];
-        for (story, events, expected) in steps {
+        for (case, events, expected) in steps {
             for event in events {
                 index.apply(Update::Slice(Box::new(event)));
             }
             let changed = index.take_changed().into_iter().map(|service| service.name);
-            assert_eq!(Vec::from_iter(changed).join(" "), expected, "{story}");
+            assert_eq!(Vec::from_iter(changed).join(" "), expected, "{case}");
         }
         assert!(index.slice_names.is_empty());
     }

@@ -1,6 +1,10 @@
-//! The messages on the agent's feed socket: a type byte, a kind byte, a 32-bit length and an object's JSON.
+//! The messages on the Unix socket through which the node's agent passes on its *feed*: the
+//! Services, EndpointSlices and Nodes that it streams from an API server. The clients are the DNS
+//! server and the Ingress proxy. A message has a type byte, a kind byte, a 32-bit length and an
+//! object's JSON.
 //!
-//! During an upgrade, a process of the previous release reads them. Another format therefore needs another socket name.
+//! During an upgrade, a process of the previous release reads these messages. A change of their
+//! format therefore needs a new socket name.
 
 use std::io::{self, ErrorKind};
 
@@ -17,7 +21,7 @@ pub(crate) enum Message<'a> {
     /// The agent has no feed, so the client must watch the API server itself.
     Unavailable,
     /// The agent has a feed. The client stops its watches, and replies with the highest revision
-    /// that they showed, as a 64-bit number. The agent then sends a list of each kind.
+    /// that it saw in them, as a 64-bit number. The agent then sends a list of each kind.
     Ready,
     Event(Kind, Event<&'a [u8]>),
 }

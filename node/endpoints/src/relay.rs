@@ -1,4 +1,6 @@
-//! Relays the agent's feed to one of the node's unprivileged processes, through a Unix socket.
+//! Relays the agent's feed to the DNS server or the Ingress proxy, through a Unix socket. The
+//! *feed* is the stream of Services, EndpointSlices and Nodes that the agent receives from an API
+//! server. A *table* is a snapshot of those objects at one revision.
 //!
 //! A client first gets the whole table, and then the differences from the last table that it got.
 //! Nothing is queued for a slow client: it skips to the latest table.
@@ -27,8 +29,9 @@ const HEARTBEAT: Duration = Duration::from_secs(2);
 const MAX_CLIENTS: usize = 8;
 /// A client that takes longer than this to read one update is disconnected.
 const SEND_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long to wait for the feed to reach the revision that a client's watches have seen. The wait
-/// times out if that write changed nothing in the feed.
+/// How long to wait for the feed to reach the revision that a client has seen in its own watches,
+/// so that the client does not go back to older data. The wait can time out, because the feed omits
+/// writes that change none of its fields.
 const CATCH_UP: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Default)]
@@ -51,7 +54,8 @@ pub struct RelayError {
 
 #[derive(Clone)]
 pub struct Relay {
-    /// The process's working directory, whose permissions keep other users from the socket.
+    /// The process's working directory, whose permissions keep other users from connecting to the
+    /// socket.
     pub directory: PathBuf,
     /// The kinds to relay: those that the process may also watch on the API server.
     pub kinds: &'static [Kind],
@@ -120,7 +124,7 @@ impl Relay {
             drop(timeout(CATCH_UP, self.state.wait_for(is_caught_up)).await);
             state = self.state.borrow_and_update().clone();
         }
-        let (last, table) = match state {
+        let (final_message, table) = match state {
             FeedState::Stopped => return Err(io::ErrorKind::NotConnected.into()),
             FeedState::Connecting => (Message::Heartbeat, None),
             FeedState::Unavailable => (Message::Unavailable, None),
@@ -133,7 +137,7 @@ impl Relay {
                 (Message::Heartbeat, Some(table))
             }
         };
-        last.write(socket).await?;
+        final_message.write(socket).await?;
         socket.flush().await?;
         Ok(table)
     }

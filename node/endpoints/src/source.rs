@@ -1,5 +1,7 @@
-//! Reads updates from the agent's feed socket, and falls back to watching the API server while the
-//! agent is down or has no feed.
+//! Reads Services, EndpointSlices and Nodes for the DNS server or the Ingress proxy. They normally
+//! come through a Unix socket from the node's agent, which receives them from an API server as one
+//! stream, its *feed*. While the agent is down or has no feed, this process watches the API server
+//! itself.
 //!
 //! Only one of the two sources is read at a time, and each begins with full lists.
 
@@ -25,8 +27,8 @@ use crate::update::Update;
 
 /// Lists are paged, because a page is held in memory and each object may be a megabyte.
 const PAGE_SIZE: u32 = 100;
-/// The watches start after the agent has been silent for a random time between this and twice this.
-/// A restart of the agent takes less.
+/// The watches start once the agent has been silent for a random time between `GRACE` and twice
+/// that. A restart of the agent takes less.
 const GRACE: Duration = Duration::from_secs(5);
 const RECONNECT: Duration = Duration::from_millis(200);
 
@@ -55,13 +57,18 @@ impl Source {
     }
 }
 
+/// What a message from the agent means for the choice of source.
 enum Signal {
+    /// The agent is running, and has no update.
     Alive,
+    /// The agent has no feed, so the watches must start.
     Unavailable,
+    /// The agent has a feed, so the watches must stop.
     Ready,
     Update(Update),
 }
 
+/// Switches between the agent's stream and the watches.
 struct Switch {
     reader: Reader,
     agent: BoxStream<'static, Signal>,
@@ -112,8 +119,8 @@ struct Reader {
 
 struct Connection {
     socket: BufReader<UnixStream>,
-    /// The reply to `Ready` is still due. It is sent before the next read, when the watches have
-    /// stopped.
+    /// Whether the agent still waits for the reply to `Ready`: the highest revision that the
+    /// watches have seen. It is sent before the next read, by which time the watches have stopped.
     owes_revision: bool,
 }
 

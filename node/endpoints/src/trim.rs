@@ -11,7 +11,7 @@ use crate::cache::Change;
 
 /// The most ports kept per namespace and kind. That is about 20 MiB in the DNS server.
 const MAX_PORTS: usize = 50_000;
-/// The ports that an object keeps even if its namespace is over the limit.
+/// The number of ports that an object keeps even if its namespace is over the limit.
 const MIN_PORTS: usize = 8;
 
 pub(crate) trait Trim: kube::Resource {
@@ -59,11 +59,14 @@ impl Trim for EndpointSlice {
             .iter_mut()
             .for_each(|all| all.retain(|key, _| key == caravel_net::SERVICE_NAME_LABEL));
         let annotations = self.metadata.annotations.as_mut();
-        let sleep = annotations.and_then(|all| all.remove_entry(caravel_net::SCALE_TO_ZERO));
-        let sleep = sleep.filter(|(_, state)| state.len() <= caravel_net::ASLEEP.len());
+        let scale_to_zero =
+            annotations.and_then(|all| all.remove_entry(caravel_net::SCALE_TO_ZERO));
+        // Drop a value that is longer than any valid one.
+        let scale_to_zero =
+            scale_to_zero.filter(|(_, state)| state.len() <= caravel_net::ASLEEP.len());
         self.metadata = ObjectMeta {
             labels,
-            annotations: sleep.map(|entry| [entry].into()),
+            annotations: scale_to_zero.map(|entry| [entry].into()),
             ..only_name(&mut self.metadata)
         };
         self.ports = first(self.ports.take(), ports);
@@ -103,9 +106,9 @@ fn first<T>(mut all: Option<Vec<T>>, count: usize) -> Option<Vec<T>> {
 pub(crate) struct PortBudget(HashMap<String, usize>);
 
 impl PortBudget {
-    /// Returns how many ports an object may keep, if it replaces one with `held` ports.
-    pub fn room(&self, namespace: &str, held: usize) -> usize {
-        let others = self.0.get(namespace).map_or(0, |used| used - held);
+    /// Returns how many ports an object may keep, if it replaces one with `old_ports` ports.
+    pub fn allowance(&self, namespace: &str, old_ports: usize) -> usize {
+        let others = self.0.get(namespace).map_or(0, |used| used - old_ports);
         MAX_PORTS.saturating_sub(others).max(MIN_PORTS)
     }
 

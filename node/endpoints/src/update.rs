@@ -1,5 +1,6 @@
-//! Watch events for Services, EndpointSlices and Nodes, and their derivation from two tables of the
-//! feed.
+//! Watch events for Services, EndpointSlices and Nodes, and their derivation from the node *feed*:
+//! the stream in which an API server sends these objects to a node. A *table* is a snapshot of the
+//! feed at one revision.
 
 use caravel_codec::Codec;
 use caravel_feed::{Kind, Table};

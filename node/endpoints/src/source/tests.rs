@@ -1,4 +1,5 @@
-//! Tests a client against a relay and a mock API server.
+//! Tests how a client switches between its two sources: the *feed* of Services that the node's
+//! agent relays over a socket, and its own watch of a mock API server.
 
 use std::convert::Infallible;
 
@@ -26,6 +27,7 @@ fn api_server() -> kube::Client {
     kube::Client::new(service, "default")
 }
 
+/// Returns the state of a feed that has one object of this name in each kind.
 fn synced(revision: u64, name: &str) -> FeedState {
     let mut table = Table::default();
     table.revision = revision;
@@ -36,8 +38,9 @@ fn synced(revision: u64, name: &str) -> FeedState {
     FeedState::Synced(table)
 }
 
-/// Reads updates for `seconds`, in short steps that keep the paused clock from outrunning the
-/// socket.
+/// Reads updates for `seconds`, and returns them as text: a full list as `[name]`, an added object
+/// as `+name`, and a deleted one as `-name`. It waits in short steps, because the paused clock
+/// would otherwise jump ahead while data is still in the socket.
 async fn read_for(seconds: u64, updates: &mut BoxStream<'static, Update>) -> String {
     let mut text = String::new();
     for _ in 0..seconds * 50 {
@@ -72,22 +75,28 @@ async fn a_client_watches_only_while_the_agent_has_no_feed() {
         client: api_server(),
     };
     let mut updates = source.updates(&[Kind::Service]);
-    for (story, next, seconds, expected) in [
+    // Columns: the case, the agent's new state, the seconds to read for, and the expected updates.
+    for (case, next, seconds, expected) in [
         (
             "the agent waits for a server",
             FeedState::Connecting,
             30,
             "",
         ),
-        ("the snapshot, and a quiet time", synced(1, "b"), 30, "[b]"),
+        (
+            "the first snapshot, and then no changes",
+            synced(1, "b"),
+            30,
+            "[b]",
+        ),
         ("a change", synced(2, "a"), 1, "-b+a"),
         ("the agent restarts", FeedState::Stopped, 3, ""),
-        ("it is back", synced(3, "c"), 1, "[c]"),
-        ("it stays down", FeedState::Stopped, 11, "[listed]"),
-        ("it is back, but behind the watch", synced(49, "old"), 2, ""),
-        ("it catches up", synced(50, "d"), 1, "[d]"),
+        ("the agent is back", synced(3, "c"), 1, "[c]"),
+        ("the agent stays down", FeedState::Stopped, 11, "[listed]"),
+        ("the feed is behind the watch", synced(49, "old"), 2, ""),
+        ("the feed catches up", synced(50, "d"), 1, "[d]"),
         (
-            "an earlier release's server",
+            "the API server offers no feed",
             FeedState::Unavailable,
             1,
             "[listed]",
@@ -100,8 +109,9 @@ async fn a_client_watches_only_while_the_agent_has_no_feed() {
         ),
     ] {
         state.send_replace(next);
-        assert_eq!(read_for(seconds, &mut updates).await, expected, "{story}");
+        assert_eq!(read_for(seconds, &mut updates).await, expected, "{case}");
     }
-    let mut greedy = source.updates(&Kind::ALL);
-    assert_eq!(read_for(1, &mut greedy).await, "[e]");
+    // A client that requests all kinds still gets only those that the relay allows.
+    let mut of_all_kinds = source.updates(&Kind::ALL);
+    assert_eq!(read_for(1, &mut of_all_kinds).await, "[e]");
 }
