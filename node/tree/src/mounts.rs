@@ -14,7 +14,7 @@ pub fn table() -> io::Result<Vec<u8>> {
     std::fs::read("/proc/thread-self/mountinfo")
 }
 
-/// Each mount point of a table, with its line.
+/// Returns each mount point of `table`, with the `mountinfo` line that describes it.
 pub fn mount_points(table: &[u8]) -> impl Iterator<Item = (PathBuf, &[u8])> {
     let lines = table.split(|byte| *byte == b'\n');
     lines.filter_map(|line| Some((unescape(line.split(|byte| *byte == b' ').nth(4)?), line)))
@@ -38,9 +38,9 @@ mod tests {
     use std::os::unix::ffi::OsStrExt;
 
     #[test]
-    fn any_name_is_read() {
+    fn escaped_and_non_utf8_paths_are_parsed() {
         let table = b"1 0 0:1 /\xff /a\\040b\\134 rw\n2 1 0:2 / /\xfe\\9 rw\n";
-        let found = super::mount_points(table).map(|it| it.0.as_os_str().as_bytes().to_vec());
+        let found = super::mount_points(table).map(|mount| mount.0.as_os_str().as_bytes().to_vec());
         assert_eq!(Vec::from_iter(found), [&b"/a b\\"[..], b"/\xfe\\9"]);
     }
 }

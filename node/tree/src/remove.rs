@@ -19,8 +19,8 @@ const PASSES: usize = 64;
 /// Removes a file, a symlink, or a directory with its contents. It succeeds if the path does not exist.
 ///
 /// # Errors
-/// The error of the first entry that could not be removed, after all others were. It is `ResourceBusy` if `path` or something in it is a
-/// mount point.
+/// If an entry cannot be removed, the other entries are still removed, and the first error is
+/// returned. It is `ResourceBusy` if `path` or something in it is a mount point.
 pub fn remove(path: &Path) -> io::Result<()> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::ErrorKind::InvalidInput.into());

@@ -55,8 +55,8 @@ fn random_trees_are_counted_and_removed() {
         let mut directories = vec![root.clone()];
         for number in 0..600 {
             // Even seeds make a wide tree, odd ones a deep one.
-            let near = random.random_range(0..directories.len().min(3));
-            let index = [near, directories.len() - 1 - near][seed as usize % 2];
+            let offset = random.random_range(0..directories.len().min(3));
+            let index = [offset, directories.len() - 1 - offset][seed as usize % 2];
             let path = directories[index].join(number.to_string());
             match random.random_range(0..4) {
                 0 => symlink(&outside, path).unwrap(),
@@ -72,6 +72,7 @@ fn random_trees_are_counted_and_removed() {
         }
         assert_eq!(usage(&root).inodes, 600, "seed {seed}");
         symlink(&outside, top.path().join("link")).unwrap();
+        // `root` is removed twice, because removing a missing path must succeed too.
         for path in [&root, &root, &top.path().join("link")] {
             remove(path).unwrap();
             assert!(path.symlink_metadata().is_err(), "seed {seed}");
@@ -81,7 +82,7 @@ fn random_trees_are_counted_and_removed() {
 }
 
 #[test]
-fn a_directory_that_is_moved_away_does_not_lead_out() {
+fn the_walk_stays_in_the_tree_when_a_directory_is_moved_out_of_it() {
     let top = tempfile::tempdir().unwrap();
     let (root, outside) = (top.path().join("root"), top.path().join("outside"));
     let deep = root.join("d/".repeat(30));

@@ -20,11 +20,11 @@ pub fn usage(directory: &Path) -> Usage {
     let Ok(top) = rustix::fs::open(directory, flags, Mode::empty()) else {
         return usage;
     };
-    let mut linked = HashSet::new();
+    let mut counted_inodes = HashSet::new();
     let _ = walk(top, |entry| {
         let stat = entry.stat;
-        let shared = entry.file_type() != FileType::Directory && stat.stx_nlink > 1;
-        if !entry.is_mount() && (!shared || linked.insert(stat.stx_ino)) {
+        let has_hard_links = entry.file_type() != FileType::Directory && stat.stx_nlink > 1;
+        if !entry.is_mount() && (!has_hard_links || counted_inodes.insert(stat.stx_ino)) {
             usage.bytes += stat.stx_blocks * 512;
             usage.inodes += 1;
         }

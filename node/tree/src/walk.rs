@@ -1,14 +1,16 @@
 //! Walks a tree depth first, relative to directory descriptors, and visits a directory after its children.
 //!
-//! A *level* is one directory on the path from the top to the current one. Only a few levels stay open, spaced further apart towards the
-//! top: about four for each doubling of the depth. At depth 32, these are open:
+//! A *level* is one directory on the path from the top (level 0) to the current directory. So that
+//! a deep tree needs few descriptors, only some levels stay open, spaced further apart towards the
+//! top: about four for each doubling of the depth. At depth 32, these levels are open:
 //!
 //! ```text
 //! 0       4       8       12      16  18  20  22  24 25 26 27 28 29 30 31
 //! ```
 //!
-//! On the way back up, the others are reopened by name from the nearest open one, and checked by device and inode. `..` is never used: it
-//! could lead out of a tree that is being moved, and on a bind mount each lookup of it takes time proportional to the depth. Memory grows
+//! On the way back up, the closed levels are reopened by name from the nearest open one, and
+//! checked by device and inode. `..` is never used: it could lead out of a tree that is being
+//! moved, and on a bind mount each lookup of it takes time proportional to the depth. Memory grows
 //! only with the depth, by one name and one offset for each level.
 
 use std::ffi::{CStr, CString};
@@ -22,7 +24,9 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-/// A level whose number is an odd multiple of `step` stays open while the walk is less than `REACH * step` below it.
+/// Controls how long levels stay open. For each power of two `step`, a level whose number is an odd
+/// multiple of `step` is closed when the walk is `REACH * step` levels below it. For example, level
+/// 3 is closed at depth 11, and level 4 at depth 36.
 const REACH: usize = 8;
 
 /// A file, symlink or directory of the tree.
@@ -48,6 +52,7 @@ impl Entry<'_> {
 /// A directory on the path from the top to the current one.
 struct Level {
     name: CString,
+    /// The directory's device (major and minor number) and inode.
     identity: (u32, u32, u64),
     /// The offset at which its listing continues.
     offset: u64,
@@ -61,22 +66,23 @@ struct Level {
 pub fn walk(top: impl AsFd, mut visit: impl FnMut(&Entry<'_>) -> io::Result<()>) -> io::Result<()> {
     let mut current = open(top.as_fd(), c".")?;
     let mut level = Level::of(c".".to_owned(), &current)?;
-    let mut above: Vec<Level> = Vec::new();
+    let mut ancestors: Vec<Level> = Vec::new();
     loop {
         if let Some((name, child)) = next_directory(&current, &mut level, &mut visit)? {
             let mut parent = std::mem::replace(&mut level, Level::of(name, &child)?);
             parent.fd = Some(std::mem::replace(&mut current, child));
-            above.push(parent);
-            close_distant(&mut above);
+            ancestors.push(parent);
+            close_distant(&mut ancestors);
             continue;
         }
-        let depth = above.len();
-        let Some((parent, fd)) = ascend(&mut above) else {
+        let depth = ancestors.len();
+        let Some((parent, fd)) = ascend(&mut ancestors) else {
             return Ok(());
         };
         let finished = std::mem::replace(&mut level, parent);
         current = fd;
-        if above.len() + 1 == depth
+        // Visit the finished directory, unless it was moved and `ascend` skipped its parent.
+        if ancestors.len() + 1 == depth
             && let Ok(stat) = stat(current.as_fd(), &finished.name)
         {
             visit(&Entry {
@@ -132,31 +138,31 @@ fn next_directory(
     Ok(None)
 }
 
-/// Closes the levels that are out of reach after descending one level. See `REACH`.
-fn close_distant(above: &mut [Level]) {
-    let depth = above.len();
+/// Closes the levels that have become too distant after descending one level. See `REACH`.
+fn close_distant(ancestors: &mut [Level]) {
+    let depth = ancestors.len();
     let steps = (0..usize::BITS).map(|power| 1usize << power);
     for step in steps.take_while(|step| REACH * step < depth) {
         let index = depth - REACH * step;
         if index % (2 * step) == step {
-            above[index].fd = None;
+            ancestors[index].fd = None;
         }
     }
 }
 
-/// Pops the last level from `above`, and reopens it if necessary. If directories were moved, it returns the deepest level that is still in
-/// place.
-fn ascend(above: &mut Vec<Level>) -> Option<(Level, OwnedFd)> {
-    let open = above.iter().rposition(|level| level.fd.is_some())?;
-    for index in open + 1..above.len() {
-        let Some(fd) = above[index].reopen(above[index - 1].fd.as_ref()?) else {
-            above.truncate(index);
+/// Pops the last level from `ancestors`, and reopens it if necessary. If directories were moved, it
+/// returns the deepest level that is still in place.
+fn ascend(ancestors: &mut Vec<Level>) -> Option<(Level, OwnedFd)> {
+    let open = ancestors.iter().rposition(|level| level.fd.is_some())?;
+    for index in open + 1..ancestors.len() {
+        let Some(fd) = ancestors[index].reopen(ancestors[index - 1].fd.as_ref()?) else {
+            ancestors.truncate(index);
             break;
         };
-        above[index].fd = Some(fd);
-        close_distant(&mut above[..index]);
+        ancestors[index].fd = Some(fd);
+        close_distant(&mut ancestors[..index]);
     }
-    let mut level = above.pop()?;
+    let mut level = ancestors.pop()?;
     let fd = level.fd.take()?;
     Some((level, fd))
 }
