@@ -8,8 +8,9 @@ use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 
 use crate::seccomp;
 
-/// Confines one of a node's services. It switches to `user`, and keeps only the capabilities in `keep` and the system calls of a network
-/// server.
+/// Confines one of a node's network services, such as the DNS server. It switches to `user`, keeps
+/// only the capabilities in `keep`, and allows only the system calls that serving connections
+/// needs.
 pub fn confine(user: Option<u32>, keep: &[Capability]) -> io::Result<()> {
     limit_bounding_set(keep)?;
     if let Some(id) = user {
@@ -50,7 +51,8 @@ fn limit_bounding_set(keep: &[Capability]) -> io::Result<()> {
     Ok(())
 }
 
-/// Reduces the capability sets to `keep`. The inheritable and ambient sets retain those too, for a non-root server that re-executes itself.
+/// Reduces the capability sets to `keep`. The inheritable and ambient sets also retain `keep`, so
+/// that a non-root server still has these capabilities after it re-executes itself.
 fn limit_capabilities(keep: &[Capability]) -> io::Result<()> {
     let kept = |set| -> io::Result<CapsHashSet> {
         let mut own = caps::read(None, set).map_err(io::Error::other)?;

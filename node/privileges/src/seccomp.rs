@@ -1,4 +1,6 @@
-//! The daemons' seccomp filters. A refused call returns an error rather than killing the process.
+//! The seccomp filters of the daemons. A node's network *services*, such as the DNS server, get an
+//! allowlist, and a control plane *server* gets a denylist. A denied call returns an error rather
+//! than killing the process.
 
 use libseccomp::error::SeccompError;
 use libseccomp::{ScmpAction, ScmpArgCompare, ScmpCompareOp, ScmpFilterContext, ScmpSyscall};
@@ -34,25 +36,26 @@ const ADMINISTRATION: &[&str] = &[
     "add_key io_uring_enter io_uring_register io_uring_setup keyctl mknod mknodat open_by_handle_at request_key userfaultfd",
 ];
 
-/// Loads the services' allowlist. Other calls fail with `ENOSYS`, so that libc falls back to an older one. In particular, it replaces
-/// `clone3`, whose flags a filter cannot inspect, with `clone`.
+/// Loads the services' allowlist. Other calls fail with `ENOSYS`, so that libc falls back to an
+/// older call. In particular, libc replaces `clone3`, whose flags a filter cannot inspect, with
+/// `clone`.
 pub(crate) fn allow_only_serving() -> Result<(), SeccompError> {
     let mut filter = ScmpFilterContext::new(ScmpAction::Errno(libc::ENOSYS))?;
     for call in calls(SERVING) {
         filter.add_rule(ScmpAction::Allow, call)?;
     }
-    let (int, thread) = (u64::from(u32::MAX), libc::CLONE_THREAD as u64);
+    let (low_32_bits, thread) = (u64::from(u32::MAX), libc::CLONE_THREAD as u64);
     // The calls that are allowed only with certain arguments, as (name, argument index, mask, value).
     for (name, argument, mask, value) in [
         ("clone", 0, thread, thread),
-        ("socket", 0, int, libc::AF_INET as u64),
-        ("socket", 0, int, libc::AF_INET6 as u64),
-        ("socket", 0, int, libc::AF_UNIX as u64),
-        ("prctl", 0, int, libc::PR_SET_NAME as u64),
-        ("prctl", 0, int, libc::PR_GET_NAME as u64),
-        ("ioctl", 1, int, request(libc::FIONBIO)),
-        ("ioctl", 1, int, request(libc::FIONREAD)),
-        ("ioctl", 1, int, request(libc::SIOCGIFINDEX)),
+        ("socket", 0, low_32_bits, libc::AF_INET as u64),
+        ("socket", 0, low_32_bits, libc::AF_INET6 as u64),
+        ("socket", 0, low_32_bits, libc::AF_UNIX as u64),
+        ("prctl", 0, low_32_bits, libc::PR_SET_NAME as u64),
+        ("prctl", 0, low_32_bits, libc::PR_GET_NAME as u64),
+        ("ioctl", 1, low_32_bits, request(libc::FIONBIO)),
+        ("ioctl", 1, low_32_bits, request(libc::FIONREAD)),
+        ("ioctl", 1, low_32_bits, request(libc::SIOCGIFINDEX)),
     ] {
         let matches = ScmpArgCompare::new(argument, ScmpCompareOp::MaskedEqual(mask), value);
         filter.add_rule_conditional(
@@ -117,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_cannot_enter_namespaces() {
+    fn a_control_plane_server_cannot_call_unshare() {
         let unshare = || nix::sched::unshare(nix::sched::CloneFlags::CLONE_FS);
         let restricted = std::thread::spawn(move || {
             super::deny_administration().unwrap();

@@ -10,7 +10,9 @@ use std::path::{Path, PathBuf};
 pub struct SharedFile(File);
 
 impl SharedFile {
-    /// Opens the file. `path` is either root's own symlink into the service's directory, which is followed once, or the file itself.
+    /// Opens the file. If `path` is a symlink, it is trusted to be one that root made, and is
+    /// followed once. If its target is another symlink, the service may have made that one, so this
+    /// fails with `ELOOP`.
     pub fn open(path: &Path) -> io::Result<Self> {
         let target = std::fs::read_link(path).unwrap_or_else(|_| path.to_owned());
         let file = OpenOptions::new()

@@ -1,7 +1,9 @@
-//! Listening sockets that a service creates as root, before it drops its privileges, and binds later.
+//! Listening sockets that a network service, such as the DNS server, creates as root before it
+//! drops its privileges, and binds later.
 //!
-//! Only sockets of the same owner can share a port through `SO_REUSEPORT`. With root's sockets, a service can take over from its
-//! predecessor of an earlier release, which ran as root.
+//! Only sockets of the same owner can share a port through `SO_REUSEPORT`. During an upgrade, the
+//! new process of a service must share its port with the old one, and earlier releases ran their
+//! services as root. The new process's sockets must therefore belong to root too.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,6 +11,7 @@ use std::net::SocketAddr;
 use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 
+/// The sockets that were created but are not bound yet.
 static RESERVED: Mutex<Vec<(Domain, Type, Socket)>> = Mutex::new(Vec::new());
 
 /// Creates a socket for a later [`bind`] to an address of this family.
@@ -48,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reserved_socket_outlasts_a_port_that_is_taken() {
+    fn a_reserved_socket_is_kept_if_its_port_is_in_use() {
         let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let (taken, free) = (other.local_addr().unwrap(), ([127, 0, 0, 1], 0).into());
         reserve(taken, Type::STREAM).unwrap();

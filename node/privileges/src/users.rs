@@ -1,4 +1,5 @@
-//! The user IDs of the node's services. They are not in `/etc/passwd`, so an installation creates no users.
+//! The user IDs of the node's network services, such as the DNS server. They are not in
+//! `/etc/passwd`, so an installation creates no users.
 
 use std::sync::LazyLock;
 
@@ -19,7 +20,8 @@ pub enum Service {
 }
 
 impl Service {
-    /// The service's UID, which is also its GID. Returns `None` if this process is not root, or its user namespace has no ID to spare.
+    /// The service's UID, which is also its GID. Returns `None` if this process is not root, or its
+    /// user namespace does not map the service's ID.
     pub fn user(self) -> Option<u32> {
         static MAP: LazyLock<Option<String>> =
             LazyLock::new(|| std::fs::read_to_string("/proc/self/uid_map").ok());
@@ -27,7 +29,8 @@ impl Service {
             .filter(|_| nix::unistd::geteuid().is_root())
     }
 
-    /// The first candidate ID that `uid_map` contains. The map is `None` on a kernel without user namespaces.
+    /// Returns the service's ID counted from `FIRST` if `uid_map` contains it, or else the one
+    /// counted from `FIRST_IN_NAMESPACE`. The map is `None` on a kernel without user namespaces.
     fn user_in(self, uid_map: Option<&str>) -> Option<u32> {
         let candidates = [FIRST, FIRST_IN_NAMESPACE].map(|first| first + self as u32);
         candidates
@@ -61,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_gets_a_user_that_its_namespace_has() {
+    fn a_service_gets_a_uid_that_is_mapped_in_its_user_namespace() {
         for (map, expected) in [
             (None, Some(4_000_000_001)),
             (
