@@ -1,22 +1,28 @@
-//! Limits the memory of responses that clients have not read yet, for each connection and in total.
+//! Limits the memory of CRI responses that clients have not read yet, for each connection and in
+//! total.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The limits in bytes. The one for a connection is the largest message that Kubernetes' CRI client accepts.
-pub(crate) const OF_CONNECTION: usize = 16 << 20;
-pub(crate) const OF_ALL: usize = 64 << 20;
-/// A response up to this size is not counted, so that it is sent even when others have used up the budget.
+/// The limit for one connection, in bytes. It is the largest message that Kubernetes' CRI client
+/// accepts.
+pub(crate) const CONNECTION_LIMIT: usize = 16 << 20;
+/// The limit for all connections together, in bytes.
+pub(crate) const TOTAL_LIMIT: usize = 64 << 20;
+/// A response up to this size is not counted, so that it is sent even when large responses have
+/// used up the budget.
 pub(crate) const SMALL: usize = 16 << 10;
 
+/// The memory that one connection may still use. Each permit stands for one byte.
 #[derive(Clone)]
 pub struct Budget {
-    all: Arc<Semaphore>,
-    own: Arc<Semaphore>,
+    total: Arc<Semaphore>,
+    connection: Arc<Semaphore>,
 }
 
+/// A response that returns its permits when it is dropped.
 struct Held {
     bytes: Bytes,
     _permits: [OwnedSemaphorePermit; 2],
@@ -31,8 +37,8 @@ impl AsRef<[u8]> for Held {
 impl Default for Budget {
     fn default() -> Self {
         Self {
-            all: Arc::new(Semaphore::new(OF_ALL)),
-            own: Arc::new(Semaphore::new(OF_CONNECTION)),
+            total: Arc::new(Semaphore::new(TOTAL_LIMIT)),
+            connection: Arc::new(Semaphore::new(CONNECTION_LIMIT)),
         }
     }
 }
@@ -42,8 +48,8 @@ impl Budget {
     #[must_use]
     pub fn for_another_connection(&self) -> Self {
         Self {
-            all: self.all.clone(),
-            own: Arc::new(Semaphore::new(OF_CONNECTION)),
+            total: self.total.clone(),
+            connection: Arc::new(Semaphore::new(CONNECTION_LIMIT)),
         }
     }
 
@@ -54,7 +60,7 @@ impl Budget {
         }
         let length = u32::try_from(bytes.len()).ok()?;
         let take = |pool: &Arc<Semaphore>| pool.clone().try_acquire_many_owned(length).ok();
-        let _permits = [take(&self.own)?, take(&self.all)?];
+        let _permits = [take(&self.connection)?, take(&self.total)?];
         Some(Bytes::from_owner(Held { bytes, _permits }))
     }
 }

@@ -20,10 +20,11 @@ pub struct Container {
     /// The container's entry in the pod's spec, if the pod is known.
     pub declared: Option<v1::Container>,
     pub log: PathBuf,
-    /// The image as the pod's spec names it. `image_name` is its normalized form.
+    /// The image as the pod's spec names it, such as `nginx`.
     pub image_asked: String,
+    /// The normalized name, such as `docker.io/library/nginx:latest`.
     pub image_name: String,
-    /// `REPOSITORY@DIGEST` if the image has one, or else its ID.
+    /// The image as `REPOSITORY@DIGEST`, or its ID if it has no such reference.
     pub image_ref: String,
     pub image_id: String,
 }
@@ -79,8 +80,8 @@ impl Container {
     }
 
     pub(crate) fn annotations(&self) -> Labels {
-        let none = v1::Container::default();
-        let declared = self.declared.as_ref().unwrap_or(&none);
+        let empty = v1::Container::default();
+        let declared = self.declared.as_ref().unwrap_or(&empty);
         let pod = self.sandbox.pod.as_ref().and_then(|pod| pod.spec.as_ref());
         let grace = pod.and_then(|spec| spec.termination_grace_period_seconds);
         // Wrap the container in a `PodSpec`, because the codec cannot encode a container by itself.
@@ -148,7 +149,8 @@ impl Container {
         }
     }
 
-    /// The container's entry in a list. It names the image by its ID, whereas a status uses its name.
+    /// The container's entry for `ListContainers`. It names the image by its ID, whereas `status`
+    /// uses the image's name.
     pub fn summary(&self) -> cri::Container {
         cri::Container {
             id: self.id().to_owned(),

@@ -1,11 +1,14 @@
 //! Delivers the events of `GetContainerEvents` from the runtime to subscribers, in order.
 //!
-//! The runtime publishes *transitions*. A [`Tracker`] turns them into one event for each *stage* that a container or sandbox passes:
+//! The runtime publishes *transitions*, which may arrive twice or out of order. A [`Tracker`] turns
+//! them into one event for each *stage* that a container or sandbox passes: Created, Started,
+//! Stopped and Deleted. In this example, a container's exit arrives after its removal:
 //!
 //! ```text
-//! Started   Created, Started
-//! Removed   Stopped, Deleted   (the exit has not been reported yet)
-//! Exited    (no event: the container is already deleted)
+//! transition   events
+//! Started      Created, Started
+//! Removed      Stopped, Deleted   (the exit has not been reported yet)
+//! Exited       (no event: the container is already deleted)
 //! ```
 //!
 //! Publishing never waits. A subscriber that falls behind is dropped.
@@ -43,6 +46,7 @@ pub enum Transition {
     Removed { id: String },
 }
 
+/// Broadcasts transitions to the subscribers.
 #[derive(Clone, Default)]
 pub struct Feed(Arc<Mutex<Vec<mpsc::Sender<Transition>>>>);
 
@@ -51,7 +55,7 @@ impl Feed {
         (self.0.lock()).retain(|subscriber| subscriber.try_send(transition()).is_ok());
     }
 
-    /// `None` if there are too many subscribers. The channel closes if it overflows.
+    /// Returns `None` if there are too many subscribers. The channel closes if it overflows.
     pub fn subscribe(&self) -> Option<mpsc::Receiver<Transition>> {
         let mut subscribers = self.0.lock();
         subscribers.retain(|subscriber| !subscriber.is_closed());
@@ -113,7 +117,8 @@ impl Tracker {
             Transition::SandboxRemoved { pod } => {
                 self.advance(&sandbox_id(&pod), None, Stage::Deleted)
             }
-            // The sandbox counts as started only now, because only now is it known to have its network.
+            // A sandbox counts as started when its first container starts, because only then is it
+            // known to have its network.
             Transition::Started { pod, id } => [sandbox_id(&pod), id]
                 .iter()
                 .flat_map(|id| self.advance(id, Some(&pod), Stage::Started))

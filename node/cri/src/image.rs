@@ -1,4 +1,5 @@
-//! Describes and finds images in the CRI's terms, and reads the credentials of a pull request.
+//! Describes and finds images in the CRI's terms, and reads the credentials of a `PullImage`
+//! request.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +14,7 @@ use crate::snapshot::by_prefix;
 const SHA256: &str = "sha256:";
 
 pub fn describe(image: &Image, pinned: &BTreeSet<String>) -> cri::Image {
-    // An image without a name is stored under its digest.
+    // An image without a name has its bare digest as a reference, which the CRI does not list.
     let names = (image.references.iter()).filter(|name| !name.starts_with(SHA256));
     let (repo_digests, repo_tags) = names.cloned().partition(|name| name.contains('@'));
     let user = image.config.user.split(':').next().unwrap_or_default();
@@ -58,8 +59,8 @@ pub fn matching<'a>(images: &'a [Image], filter: &str) -> Result<Vec<&'a Image>,
 /// Finds an image by its name, or else by a prefix of its ID.
 pub fn find<'a>(images: &'a [Image], name: &str) -> Result<Option<&'a Image>, Status> {
     if let Ok(reference) = Reference::parse(name) {
-        let pinned = reference.digest.as_ref().map(|digest| reference.at(digest));
-        let keys = [Some(reference.to_string()), pinned];
+        let by_digest = reference.digest.as_ref().map(|digest| reference.at(digest));
+        let keys = [Some(reference.to_string()), by_digest];
         let is_named = |image: &&Image| {
             keys.iter()
                 .flatten()
@@ -94,7 +95,8 @@ pub fn info(configuration: &[u8]) -> BTreeMap<String, String> {
     crate::info::wrap(&json!({"chainID": chain, "imageSpec": spec}))
 }
 
-/// The credentials of a pull request. Returns `None` if it has none, or if they are for a different registry.
+/// The credentials of a `PullImage` request. Returns `None` if it has none, or if they are for a
+/// different registry.
 pub fn credential(auth: &cri::Auth, image: &Reference) -> Result<Option<Credential>, Status> {
     let server = auth.server_address.rsplit("://").next().unwrap_or_default();
     let server = match server.split('/').next().unwrap_or_default() {

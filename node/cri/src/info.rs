@@ -11,6 +11,7 @@ use crate::sandbox::Sandbox;
 
 const RUNTIME_TYPE: &str = "caravel";
 
+/// Builds the CRI's `info` map, whose only entry is the JSON text of `info`.
 pub(crate) fn wrap(info: &Value) -> BTreeMap<String, String> {
     BTreeMap::from([("info".to_owned(), info.to_string())])
 }
@@ -105,8 +106,8 @@ fn container_config(container: &Container, user: Option<&User>) -> Value {
     })
 }
 
-/// A sandbox's `info`. Few sandboxes have a pause process. For the others, `pid` is that of a running container, which is in the same
-/// network namespace.
+/// A sandbox's `info`. Only a pod with a shared PID namespace has a pause process. For any other
+/// pod, `pid` is that of a running container, which is in the same network namespace.
 pub fn of_sandbox<'a>(
     sandbox: &Sandbox,
     mut containers: impl Iterator<Item = &'a Container>,

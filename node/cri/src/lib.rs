@@ -1,7 +1,7 @@
 //! A node's pods, containers and images in the terms of the Container Runtime Interface. See docs/reference/cri.md.
 //!
-//! Does no I/O: the node's agent reads a [`Snapshot`] and serves the socket. Fields, labels, filters and status codes follow the kubelet
-//! together with containerd's CRI plugin.
+//! This crate does no I/O: the node's agent reads a [`Snapshot`] and serves the socket. Fields,
+//! labels, filters and status codes follow the kubelet together with containerd's CRI plugin.
 
 pub mod budget;
 mod container;

@@ -31,7 +31,7 @@ pub fn sandbox_id(pod_uid: &str) -> String {
 }
 
 pub(crate) fn nanos(time: Timestamp) -> i64 {
-    // Clients refuse a creation time of 0.
+    // Clients refuse a creation time of 0, so the result is at least 1.
     i64::try_from(time.as_nanosecond()).map_or(i64::MAX, |nanos| nanos.max(1))
 }
 
@@ -85,8 +85,11 @@ impl Sandbox {
 
     /// Which namespaces the pod shares with the node, among its containers, or not at all.
     pub(crate) fn namespaces(&self) -> cri::NamespaceOptions {
-        let none = caravel_runtime::SandboxSpec::default();
-        let spec = self.runtime.as_ref().map_or(&none, |sandbox| &sandbox.spec);
+        let empty = caravel_runtime::SandboxSpec::default();
+        let spec = self
+            .runtime
+            .as_ref()
+            .map_or(&empty, |sandbox| &sandbox.spec);
         let mode = |is_host| {
             if is_host {
                 NamespaceMode::Node

@@ -13,10 +13,11 @@ use crate::sandbox::{Sandbox, nanos};
 pub struct Sample {
     pub at: Timestamp,
     pub stats: Stats,
-    /// The CPU usage rate, which is unknown at the first reading.
+    /// The CPU usage since the previous reading, in nanocores. It is unknown at the first reading.
     pub nanocores: Option<u64>,
 }
 
+/// Wraps a number in the CRI's optional `UInt64Value`.
 pub fn count(value: u64) -> Option<cri::Unsigned> {
     Some(cri::Unsigned { value })
 }

@@ -1,4 +1,4 @@
-//! Table tests of lookups, filters, statuses, events and budgets.
+//! Tests of the CRI's lookups, filters, statuses and events, and of its limits on unread responses.
 
 use std::sync::Arc;
 
@@ -59,6 +59,7 @@ fn container(id: &str, pod: &str, state: ContainerState) -> Container {
     }
 }
 
+/// Pod `p1` has the running container `aa1` and the exited `aa2`. Pod `p2` has the running `b`.
 fn snapshot() -> Snapshot {
     let containers = vec![
         container("aa1", "p1", RUNNING),
@@ -67,7 +68,7 @@ fn snapshot() -> Snapshot {
     ];
     let sandboxes = containers[..2]
         .iter()
-        .map(|one| one.sandbox.clone())
+        .map(|container| container.sandbox.clone())
         .collect();
     Snapshot {
         sandboxes,
@@ -138,7 +139,7 @@ fn a_pod_cannot_label_itself_into_another_namespace() {
 }
 
 #[test]
-fn a_status_has_the_exit_and_a_creation_time() {
+fn a_status_has_an_exit_code_a_reason_and_a_creation_time() {
     for (state, code, reason) in [
         (RUNNING, 0, ""),
         (ContainerState::Creating, 0, ""),
@@ -182,7 +183,7 @@ fn verbose_info_has_the_keys_that_tools_read() {
 }
 
 #[test]
-fn an_image_is_found_by_name_before_its_id() {
+fn an_image_name_takes_precedence_over_an_id_prefix() {
     let digest = format!("sha256:{}", "0".repeat(64));
     let image = |id: &str, name: String| Image {
         id: format!("sha256:{id}"),
@@ -236,6 +237,7 @@ fn an_image_is_found_by_name_before_its_id() {
 
 #[test]
 fn a_login_is_sent_only_to_its_registry() {
+    // `YTpi` is the base64 of `a:b`.
     let login = Some(Credential::of_caller("a", "b"));
     for (server, auth, expected) in [
         ("", "YTpi", Ok(login.clone())),
@@ -329,9 +331,9 @@ fn unread_cri_responses_are_bounded_for_each_connection_and_for_all() {
         |budget: &Budget| Vec::from_iter(std::iter::from_fn(|| budget.hold(response.clone())));
     let first = Budget::default();
     let unread = fill(&first);
-    assert_eq!(unread.len() << 20, budget::OF_CONNECTION);
+    assert_eq!(unread.len() << 20, budget::CONNECTION_LIMIT);
     let others = Vec::from_iter((0..10).flat_map(|_| fill(&first.for_another_connection())));
-    assert_eq!((unread.len() + others.len()) << 20, budget::OF_ALL);
+    assert_eq!((unread.len() + others.len()) << 20, budget::TOTAL_LIMIT);
     assert!(first.hold(response.slice(..budget::SMALL)).is_some());
     drop(unread);
     assert!(first.hold(response).is_some());
