@@ -1,5 +1,5 @@
-//! Selects a few peers that are likely to have an image, from the Node objects that every node
-//! already watches.
+//! Selects a few peers (other nodes) that are likely to have an image, from the Node objects that
+//! every node already watches.
 //!
 //! `status.images` is only a hint: it lags, lists the largest images only, and its node may lie.
 
@@ -12,7 +12,8 @@ use caravel_net::Family;
 use caravel_net::node::EMBEDDED_REGISTRY;
 use k8s_openapi::api::core::v1::Node;
 
-/// If any Node has this label, only such nodes are trusted to resolve tags. A node cannot set it on itself.
+/// The label of *tag sources*. If any Node has it, only such nodes are trusted to resolve a tag to
+/// an image. A node cannot set the label on itself.
 const TAG_SOURCE: &str = "node-restriction.kubernetes.io/image-source";
 
 const MAX_CANDIDATES: usize = 12;
@@ -31,7 +32,9 @@ enum Hint {
     Nothing,
 }
 
-/// A listed name counts as the same repository if one of `separators` follows `repository` in it.
+/// Rates how likely `node` is to have the image that has these `names`. A name in its
+/// `status.images` is of the same repository if it starts with `repository` and one of
+/// `separators`.
 fn hint(node: &Node, names: &[String], repository: &str, separators: &[char]) -> Hint {
     let images = node
         .status
@@ -86,8 +89,9 @@ pub(super) fn select(
     let trusts_all = !nodes.iter().any(|node| is_tag_source(node));
     let mut others: Vec<&Node> = nodes.iter().map(|node| &**node).collect();
     others.retain(|node| name(node) != own_name && participates(node));
-    // A node that got a tag from a peer lists only its digest and cannot resolve the tag. It must
-    // not displace the nodes that can.
+    // A node that pulled a tag from a peer lists the image only as `REPOSITORY@DIGEST`, and cannot
+    // resolve the tag. For a pull by tag, such a name must not count, or that node would displace
+    // those that can resolve it.
     let separators: &[char] = if image.digest.is_some() {
         &[':', '@']
     } else {
@@ -110,7 +114,8 @@ pub(super) fn select(
 }
 
 /// Returns the possible addresses of the node's kubelet API, in order of preference. The last is
-/// its pod bridge, which the pod network can reach even behind NAT.
+/// the address of its pod bridge, which can be reached over the pod network even if the node is
+/// behind NAT.
 pub(super) fn addresses(node: &Node) -> Vec<SocketAddr> {
     let endpoints = node
         .status
@@ -130,8 +135,8 @@ pub(super) fn addresses(node: &Node) -> Vec<SocketAddr> {
     routable.filter_map(with_port).collect()
 }
 
-/// A node reports its own addresses, and must not be able to point other nodes at their local
-/// services.
+/// Whether the address can belong to another machine. A node reports its own addresses. With a
+/// loopback or link-local one, it could make other nodes connect to their own local services.
 fn is_routable(address: IpAddr) -> bool {
     let address = address.to_canonical();
     let is_link_local = match address {
@@ -171,8 +176,10 @@ mod tests {
     }
 
     #[test]
-    fn a_few_likely_nodes_are_asked_however_many_there_are() {
+    fn a_few_likely_nodes_are_selected_however_many_there_are() {
         let image = Reference::parse("r.test/app:1").unwrap();
+        // Each row has the nodes that are added to 500 plain ones, the first four candidates, and
+        // the number of candidates that may resolve tags.
         for (special, first, trusted) in [
             (
                 "me off dead full repository image",
@@ -198,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pod_bridge_follows_the_routable_addresses() {
+    fn only_routable_addresses_are_used_and_the_pod_bridge_comes_last() {
         for (internal, expected) in [
             ("192.168.1.2", "[192.168.1.2:10250, 10.42.3.1:10250]"),
             ("127.0.0.1", "[10.42.3.1:10250]"),

@@ -1,4 +1,5 @@
-//! Sends one request to a peer's kubelet API, with this node's client certificate. The peer's certificate must have its node's name.
+//! Sends one image request to the kubelet API of a peer (another node), with this node's client
+//! certificate. The peer's serving certificate must be valid for its node name.
 //!
 //! The connection belongs to the response's body and closes with it.
 
@@ -21,8 +22,8 @@ use super::metrics::METRICS;
 
 pub const PATH: &str = "/images/v1";
 /// The timeout of the TCP handshake. It covers two lost SYNs.
-const CONNECT: Duration = Duration::from_secs(4);
-/// The head start of each address over the next.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// The delay between the connection attempts to a peer's successive addresses.
 const STAGGER: Duration = Duration::from_millis(300);
 
 #[derive(Debug, thiserror::Error)]
@@ -78,7 +79,9 @@ impl Client {
         // Connection errors can be dropped, since the response and the body report them too.
         let mut connection = connection.map(drop).fuse().boxed();
         let response = sender.send_request(request.map_err(broken)?);
-        let response = driving(&mut connection, response).await.map_err(broken)?;
+        let response = with_connection(&mut connection, response)
+            .await
+            .map_err(broken)?;
         match response.status() {
             StatusCode::OK => {}
             StatusCode::NOT_FOUND => return Err(PeerError::Absent),
@@ -89,7 +92,7 @@ impl Client {
         let chunks = response.into_body().into_data_stream();
         let next = |(mut connection, mut chunks): (_, http_body_util::BodyDataStream<_>)| async {
             let chunk: Result<Bytes, hyper::Error> =
-                driving(&mut connection, chunks.next()).await?;
+                with_connection(&mut connection, chunks.next()).await?;
             let chunk = chunk.map(Vec::from).map_err(broken);
             let length = chunk.as_ref().map_or(0, Vec::len) as u64;
             METRICS
@@ -101,8 +104,9 @@ impl Client {
         Ok(futures::stream::unfold((connection, chunks), next).boxed())
     }
 
-    /// Races the addresses, and returns the first connection whose TLS handshake succeeds. A
-    /// private address may belong to a different machine on this node's network.
+    /// Races the addresses, and returns the first connection whose TLS handshake succeeds. A TCP
+    /// connection is not enough, because the peer's private address may belong to a different
+    /// machine on this node's network.
     async fn connect(
         &self,
         peer: &str,
@@ -129,14 +133,15 @@ impl Client {
         delay: Duration,
     ) -> io::Result<caravel_tls::Stream> {
         tokio::time::sleep(delay).await;
-        let stream = tokio::time::timeout(CONNECT, caravel_host::net::connect(address)).await??;
+        let stream =
+            tokio::time::timeout(CONNECT_TIMEOUT, caravel_host::net::connect(address)).await??;
         stream.set_nodelay(true)?;
         self.0.connect(name, stream).await
     }
 }
 
 /// Awaits `work`, which makes progress only while `connection` is polled. The connection must be fused.
-async fn driving<T>(
+async fn with_connection<T>(
     connection: &mut futures::future::BoxFuture<'static, ()>,
     work: impl Future<Output = T>,
 ) -> T {

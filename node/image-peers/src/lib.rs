@@ -1,5 +1,6 @@
-//! The embedded registry, through which nodes get images from each other. This crate selects the
-//! peers, connects to them, and limits this node's own uploads.
+//! The embedded registry, through which nodes get images from each other. A *peer* is another node
+//! of the cluster. This crate selects the peers, connects to them, and limits this node's own
+//! uploads.
 //!
 //! The protocol and all verification are in `caravel_images`. See docs/operate/images.md and docs/adr/065-*.
 
@@ -39,7 +40,8 @@ pub struct ImagePeers {
     name: String,
     nodes: Store<Node>,
     credentials: caravel_client::Config,
-    /// Whether this node's own configuration enables the registry, whatever the servers' setting.
+    /// Whether this node's own configuration enables the embedded registry, even if the control
+    /// plane's configuration does not.
     is_always_on: bool,
     is_on: AtomicBool,
     /// When each peer last failed.
@@ -75,7 +77,7 @@ impl ImagePeers {
         self.is_on.load(Ordering::Relaxed)
     }
 
-    /// Applies the servers' setting. Blocks.
+    /// Applies the control plane's cluster-wide setting of `embedded-registry`. Blocks.
     fn switch(&self, is_on_for_all: bool) {
         let is_on = is_on_for_all || self.is_always_on;
         store_setting(&self.images, is_on);
@@ -88,7 +90,8 @@ impl ImagePeers {
         self.nodes.get(&ObjectRef::new(node)).is_some()
     }
 
-    /// Returns the peers for one pull. `warn` gets a message for each peer that misbehaves.
+    /// Returns the [`Peers`] that one image pull uses. `warn` gets a message for each peer that
+    /// misbehaves.
     pub fn session(
         self: &Arc<Self>,
         warn: impl Fn(String) + Send + Sync + 'static,
@@ -108,6 +111,7 @@ pub fn store_setting(images: &ImageStore, is_on: bool) {
     }
 }
 
+/// The [`Peers`] of one image pull.
 struct Session<F> {
     peers: Arc<ImagePeers>,
     warn: F,

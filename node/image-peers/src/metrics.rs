@@ -1,4 +1,6 @@
-//! The counters of the embedded registry. They exist only while it is on.
+//! The metrics of the embedded registry, through which nodes get images from each other. A series
+//! appears only when it is first incremented, so a node that never enables the embedded registry
+//! has none.
 
 use std::sync::LazyLock;
 

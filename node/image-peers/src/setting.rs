@@ -1,6 +1,8 @@
-//! Applies `embedded-registry`, which is on if this node's configuration or the servers' enables it.
+//! Applies the setting `embedded-registry`, which lets nodes get images from each other. It is on
+//! if either this node's configuration or the control plane's enables it.
 //!
-//! Until the servers' value is known, the node keeps the one that its image store remembers.
+//! Until the control plane's value is known, the node keeps the value that is saved in its image
+//! store.
 
 use std::sync::Arc;
 
@@ -13,12 +15,14 @@ use tokio::sync::Notify;
 
 use crate::ImagePeers;
 
-/// Reads the servers' setting from the default ServiceCIDR, and publishes the result in an annotation of the Node.
+/// Reads the control plane's setting from an annotation of the default ServiceCIDR, which every
+/// node watches anyway. Publishes the result in an annotation of this Node, where other nodes read
+/// it.
 #[derive(Clone)]
 pub struct SettingSync {
     pub peers: Arc<ImagePeers>,
     pub service_cidrs: Store<ServiceCIDR>,
-    /// Is notified when a ServiceCIDR changes.
+    /// The notification that a ServiceCIDR has changed.
     pub changed: Arc<Notify>,
     pub annotations: Annotations,
 }

@@ -1,12 +1,12 @@
-//! Limits concurrent layer uploads, in total and to each peer. A request over a limit is rejected,
-//! so that the peer tries another node.
+//! Limits how many image layers this node uploads at a time, in total and to each peer (another
+//! node). A request over a limit is rejected, so that the peer tries a different node.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 const MAX_UPLOADS: usize = 8;
-/// As many as one pull downloads at a time.
+/// The limit for one peer. It equals the number of layers that one pull downloads at a time.
 const MAX_FOR_ONE_PEER: usize = 4;
 
 /// The running uploads, each represented by the name of its receiver.
