@@ -47,19 +47,23 @@ impl ImageStore {
         self.import_archive(path, true).await
     }
 
+    /// `moves_existing` says whether a tag that already names another image is moved to the
+    /// imported one.
     async fn import_archive(
         &self,
         path: &Path,
         moves_existing: bool,
     ) -> Result<Vec<Image>, ImportError> {
-        let in_store = |source| ImportError::Store {
+        let store_error = |source| ImportError::Store {
             path: path.to_owned(),
             source,
         };
         let store = self.clone();
+        // The lease blocks garbage collection, which would delete blobs that are not in the index
+        // yet.
         let lease = spawn_blocking(move || store.inner.lease_all())
             .await
-            .map_err(in_store)?;
+            .map_err(store_error)?;
         let blobs = self.inner.blobs.clone();
         let archive = path.to_owned();
         let found = spawn_blocking(move || {
@@ -84,6 +88,7 @@ impl ImageStore {
         for (manifest, references) in found.await? {
             let names = Names {
                 references,
+                // No credentials are recorded, so any pod may use the image.
                 proofs: Vec::new(),
                 moves_existing,
                 is_shared: true,
@@ -92,7 +97,7 @@ impl ImageStore {
             images.push(
                 self.import_image(manifest, names, &lease)
                     .await
-                    .map_err(in_store)?,
+                    .map_err(store_error)?,
             );
         }
         Ok(images)
@@ -137,8 +142,9 @@ impl ImageStore {
         results
     }
 
-    /// Returns the IDs of the images whose archives are still in an image directory. They must not
-    /// be garbage collected: they would not be imported again, and no registry may have them.
+    /// Returns the IDs of the images that [`Self::import_directory`] imported and whose archives
+    /// still exist. They must not be garbage collected, because an unchanged archive is not
+    /// imported again, and there may be no registry that has them.
     pub fn pinned(&self) -> std::collections::BTreeSet<String> {
         directory::pinned(self.inner.root())
     }

@@ -123,7 +123,7 @@ impl Blobs {
             blobs: self.clone(),
             file,
             hash: Sha256::new(),
-            left: max_bytes,
+            remaining: max_bytes,
             max_bytes,
         })
     }
@@ -151,7 +151,7 @@ pub(crate) struct BlobWriter {
     blobs: Blobs,
     file: NamedTempFile,
     hash: Sha256,
-    left: u64,
+    remaining: u64,
     max_bytes: u64,
 }
 
@@ -181,13 +181,13 @@ impl BlobWriter {
 
 impl Write for BlobWriter {
     fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
-        if buffer.len() as u64 > self.left {
+        if buffer.len() as u64 > self.remaining {
             return Err(io::Error::other(BlobError::TooLong(self.max_bytes)));
         }
         crate::space::check(self.file.as_file())?;
         let written = self.file.write(buffer)?;
         self.hash.update(&buffer[..written]);
-        self.left -= written as u64;
+        self.remaining -= written as u64;
         Ok(written)
     }
 

@@ -1,9 +1,9 @@
-//! Garbage collection: deletes unreferenced layers and blobs, and the leftovers of pulls and
-//! imports.
+//! Garbage collection of the image store: deletes unreferenced layers and blobs, and the leftovers
+//! of pulls and imports.
 //!
 //! It never deletes a layer that a container uses, even if its image is gone, nor a file that a
-//! pull has leased. It does nothing during an import. The node agent decides which image references
-//! to remove.
+//! running pull has protected with a *lease*. It does nothing during an import. The node agent
+//! decides which image references to remove.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirEntry};
@@ -34,15 +34,15 @@ impl ImageStore {
         self.collect(Some(in_use))
     }
 
-    /// Deletes abandoned downloads, partly unpacked layers and the blobs of unpacked ones, but no
-    /// complete layer. Returns the bytes freed.
+    /// Deletes abandoned downloads, partly unpacked layers, and the blobs of layers that are
+    /// already unpacked. It deletes no complete layer. Returns the bytes freed.
     pub fn collect_leftovers(&self) -> Result<u64, StoreError> {
         Ok(self.collect(None)?.unwrap_or(0))
     }
 
     fn collect(&self, in_use: Option<&BTreeSet<PathBuf>>) -> Result<Option<u64>, StoreError> {
         let store = &self.inner;
-        // If the lock is taken, for example by an import, skip this collection.
+        // Skip this collection if anything else, such as an import, holds the store's lock.
         let Some(_exclusive) = store.lock(USERS, FlockOperation::NonBlockingLockExclusive)? else {
             return Ok(None);
         };
@@ -56,6 +56,7 @@ impl ImageStore {
         };
         let downloads = unleased(store.blobs.ingest());
         let directories = unleased(&store.layers());
+        // A layer's tar-split record is the data from which its tar is rebuilt for other nodes.
         let records = unleased(&store.tar_splits());
         let mut digests = store.blobs.digests();
         digests.retain(|digest| {
@@ -69,26 +70,28 @@ impl ImageStore {
         let mut blobs = BTreeSet::new();
         let mut layers = in_use.cloned().unwrap_or_default();
         let index = store.index()?;
-        // A peer needs the image's index to verify its manifest against a pod's digest.
+        // Keep the OCI index of each image that is shared with other nodes. A node that pulls by
+        // the index's digest needs it to verify the manifest.
         for (name, manifest) in &index.references {
-            if let Some((_, top)) = name.split_once('@')
+            if let Some((_, index_digest)) = name.split_once('@')
                 && index.is_shared(name, manifest)
             {
-                blobs.insert(top.to_owned());
+                blobs.insert(index_digest.to_owned());
             }
         }
-        let named: BTreeSet<String> = index.references.into_values().collect();
-        for digest in &named {
+        let referenced: BTreeSet<String> = index.references.into_values().collect();
+        for digest in &referenced {
             let (document, config) = store.documents(digest)?;
             blobs.insert(digest.clone());
             blobs.extend(document.config.map(|config| config.digest));
-            for diff in config.rootfs.diff_ids.iter().chain([digest]) {
-                layers.insert(store.layer(diff)?);
+            // An image may have an extra top layer, which is named after its manifest's digest.
+            for diff_id in config.rootfs.diff_ids.iter().chain([digest]) {
+                layers.insert(store.layer(diff_id)?);
             }
         }
         lock(&store.cache)
             .images
-            .retain(|digest, _| named.contains(digest));
+            .retain(|digest, _| referenced.contains(digest));
 
         let mut garbage = Vec::new();
         for digest in digests.iter().filter(|digest| !blobs.contains(*digest)) {
@@ -103,6 +106,8 @@ impl ImageStore {
         }
         for entry in directories {
             let name = entry.file_name().to_string_lossy().into_owned();
+            // Unfinished layers have names that start with a dot. A *staged* one is fully unpacked
+            // and only awaits its final name, so it is kept for a while for a retry.
             let is_leftover =
                 name.starts_with('.') && (!name.starts_with(&*STAGED) || is_abandoned(&entry));
             if is_leftover || is_full_gc && !layers.contains(&entry.path()) {
@@ -111,8 +116,8 @@ impl ImageStore {
         }
         let mut freed = garbage.into_iter().map(delete).sum::<Result<u64, _>>()?;
         for record in records {
-            let diff = format!("sha256:{}", record.file_name().to_string_lossy());
-            if !store.has_layer(&diff).unwrap_or(false) {
+            let diff_id = format!("sha256:{}", record.file_name().to_string_lossy());
+            if !store.has_layer(&diff_id).unwrap_or(false) {
                 freed += delete(record.path())?;
             }
         }
@@ -124,8 +129,8 @@ fn entries(directory: &Path) -> impl Iterator<Item = DirEntry> {
     fs::read_dir(directory).into_iter().flatten().flatten()
 }
 
-/// Whether the entry is too old to be resumed, or is dated as far in the future because the clock
-/// was set back.
+/// Whether the entry's mtime is more than `RESUMABLE` away from now. It can be in the future if the
+/// clock was set back.
 fn is_abandoned(entry: &DirEntry) -> bool {
     let modified = entry.metadata().and_then(|metadata| metadata.modified());
     modified.is_ok_and(|time| clock::distance(time, clock::kernel()) > RESUMABLE)
@@ -139,14 +144,14 @@ fn delete(path: PathBuf) -> Result<u64, StoreError> {
         }
         let bytes = caravel_tree::usage(&path).bytes;
         // Rename first, so that a partly deleted layer is never mistaken for a complete one.
-        let doomed = tempfile::Builder::new()
+        let renamed = tempfile::Builder::new()
             .prefix(".delete-")
             .tempdir_in(path.parent().unwrap_or(&path));
-        let doomed = doomed
+        let renamed = renamed
             .map(tempfile::TempDir::keep)
             .ok()
-            .filter(|doomed| caravel_host::files::rename(&path, doomed).is_ok());
-        caravel_tree::remove(doomed.as_ref().unwrap_or(&path)).map(|()| bytes)
+            .filter(|renamed| caravel_host::files::rename(&path, renamed).is_ok());
+        caravel_tree::remove(renamed.as_ref().unwrap_or(&path)).map(|()| bytes)
     });
     // A pull that has just finished may have removed it.
     if deleted.is_err() && !path.exists() {

@@ -10,7 +10,7 @@ pub(crate) const BUFFER: usize = 256 << 10;
 /// The largest zstd window that is accepted, as a power of two. It bounds the decoder's memory.
 #[derive(Clone, Copy)]
 pub(crate) enum Window {
-    /// 8 MiB, which suffices up to level 19.
+    /// 8 MiB, which suffices up to zstd's compression level 19.
     Usual = 23,
     /// 512 MiB, as in containerd.
     Largest = 29,
@@ -23,7 +23,7 @@ pub(crate) fn decompressed<'a>(
     let mut raw = BufReader::with_capacity(BUFFER, raw);
     Ok(match raw.fill_buf()? {
         [0x1f, 0x8b, 8, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(raw)),
-        // A frame, or a skippable frame.
+        // The magic number of a zstd frame, or of a skippable zstd frame.
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
             let mut decoder = zstd::Decoder::with_buffer(raw)?;
             decoder.window_log_max(window as u32)?;

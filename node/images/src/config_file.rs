@@ -20,6 +20,7 @@ pub enum ConfigError {
     },
 }
 
+/// Validates a key or a string value. The error describes the problem.
 pub(crate) type Check = fn(&str) -> Result<(), String>;
 
 /// The schema of a part of the file. Null is allowed anywhere.
@@ -108,10 +109,10 @@ impl<'de> Visitor<'de> for Walk<'_> {
         for position in 0.. {
             match items.next_element_seed(Walk(item)) {
                 Ok(None) => break,
-                Ok(Some(below)) => problems.extend(
-                    below
+                Ok(Some(nested)) => problems.extend(
+                    nested
                         .iter()
-                        .map(|problem| under(&format!("[{position}]"), problem)),
+                        .map(|problem| with_parent(&format!("[{position}]"), problem)),
                 ),
                 Err(error) => problems.push(error.to_string()),
             }
@@ -128,7 +129,9 @@ impl<'de> Visitor<'de> for Walk<'_> {
             match entries.next_key_seed(Key(self.0)) {
                 Ok(None) => return Ok(problems),
                 Ok(Some((key, shape))) => match entries.next_value_seed(Walk(shape)) {
-                    Ok(below) => problems.extend(below.iter().map(|problem| under(&key, problem))),
+                    Ok(nested) => {
+                        problems.extend(nested.iter().map(|problem| with_parent(&key, problem)))
+                    }
                     Err(error) => problems.push(error.to_string()),
                 },
                 Err(error) => {
@@ -140,7 +143,8 @@ impl<'de> Visitor<'de> for Walk<'_> {
     }
 }
 
-fn under(step: &str, problem: &str) -> String {
+/// Prefixes `problem` with the key or list index `step`, to build a path such as `mirrors.a[0]`.
+fn with_parent(step: &str, problem: &str) -> String {
     format!(
         "{step}{}{problem}",
         if problem.starts_with('[') { "" } else { "." }

@@ -1,4 +1,4 @@
-//! An image store in memory, whose registry has every image that a predicate accepts.
+//! An in-memory image store for tests. A predicate decides which images its simulated registry has.
 //!
 //! Every image is public and has one layer, which does not exist on disk. Tags never move.
 
@@ -26,8 +26,9 @@ pub struct FakeImages {
     pull_time: Duration,
     is_available: Box<dyn Fn(&str) -> bool + Send + Sync>,
     settings: Settings,
-    /// The images by ID. One without references awaits collection.
+    /// The images by ID. An image without references stays until the next garbage collection.
     images: Mutex<BTreeMap<String, Image>>,
+    /// The number of calls to `reboot` so far.
     boots: AtomicU64,
 }
 
@@ -50,7 +51,7 @@ impl FakeImages {
         }
     }
 
-    /// Lists the images that use disk space, including those that await collection.
+    /// Lists the images that use disk space, including those that await garbage collection.
     pub fn stored(&self) -> Vec<Image> {
         lock(&self.images).values().cloned().collect()
     }

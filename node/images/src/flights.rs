@@ -38,11 +38,12 @@ pub struct Pulled {
     pub image: Image,
     /// Where the layers that this pull downloaded came from.
     pub origins: BTreeSet<Origin>,
-    /// The peer that resolved the tag, if no registry did.
+    /// The name of the node that resolved the tag to an image, if no registry did.
     pub resolved_by: Option<String>,
 }
 
-/// The image, the credentials, and whether peers may replace the registry.
+/// What makes two pulls the same: the image's name, the credentials, and whether the whole image
+/// may come from other nodes if the registry fails.
 type Key = (String, Vec<Credential>, bool);
 type Outcome = Result<Pulled, PullError>;
 
@@ -51,7 +52,7 @@ pub(crate) struct Flights(Mutex<BTreeMap<Key, Weak<OnceCell<Outcome>>>>);
 
 impl Flights {
     /// Runs `pull`, or waits for the result of a running pull with the same key. If the caller that
-    /// runs it is dropped, a waiting caller runs its own.
+    /// runs it is dropped, a waiting caller runs its own `pull`.
     pub async fn join(&self, key: Key, pull: impl Future<Output = Outcome>) -> Outcome {
         let cell = self.cell(key);
         cell.get_or_init(|| pull).await.clone()

@@ -16,7 +16,7 @@ use crate::store::{ImageStore, StoreError};
 #[async_trait]
 pub trait Images: Send + Sync {
     /// Pulls an image for a pod of `namespace`, even if it is present. Unpacking is scheduled
-    /// fairly between namespaces.
+    /// fairly between namespaces. `peers` says what may be downloaded from other nodes.
     async fn pull_for(
         &self,
         namespace: &str,
@@ -35,7 +35,8 @@ pub trait Images: Send + Sync {
     ) -> Result<Option<Image>, StoreError>;
     /// Lists every image that has a reference, ordered by ID.
     fn list(&self) -> Result<Vec<Image>, StoreError>;
-    /// As [`Self::list`], without the tags that only a peer has resolved.
+    /// As [`Self::list`], for the Node's `status.images`. It omits the tags that were resolved by
+    /// another node instead of a registry.
     fn list_for_status(&self) -> Result<Vec<Image>, StoreError>;
     /// Returns the IDs of the images that must not be collected.
     fn pinned(&self) -> BTreeSet<String>;

@@ -1,9 +1,10 @@
 //! Restores the attributes of *implied* directories: those that a layer's tar needs but has no
 //! entry for, such as `tmp/` in a layer that lists only `tmp/file`.
 //!
-//! containerd copies their mode, owner and extended attributes from the lower layers (`mkparent`).
-//! Here an unpacked layer is shared by images with different lower layers, so it cannot hold those
-//! attributes. Such an image gets an extra top layer, which contains only these directories:
+//! containerd copies the mode, owner and extended attributes of such a directory from the lower
+//! layers (`mkparent`). Here an unpacked layer is shared by images with different lower layers, so
+//! it cannot hold those attributes. Instead, an image that needs them gets an extra top layer,
+//! which contains only these directories:
 //!
 //! ```text
 //! extra layer   tmp/ (1777)             restores the mode
@@ -25,8 +26,8 @@ use crate::rooted;
 
 /// The extended attribute that marks an implied directory during unpacking.
 pub(crate) const IMPLIED: &str = "trusted.caravel.implied";
-/// Replaces `IMPLIED` if the directory's own entry comes later in the tar. Only the extended
-/// attributes are then inherited.
+/// The extended attribute that replaces `IMPLIED` if the directory's own entry comes later in the
+/// tar. The entry sets the mode and owner, so only the extended attributes are inherited.
 pub(crate) const LISTED_LATE: &str = "trusted.caravel.listed-late";
 pub(crate) const OPAQUE: &str = "trusted.overlay.opaque";
 
@@ -66,7 +67,7 @@ impl Attributes {
 
     fn apply(&self, directory: &Path) -> io::Result<()> {
         chown(directory, Some(self.uid), Some(self.gid))?;
-        // Inherited from the parent's default ACL, if any.
+        // Remove the ACLs that the new directory got from its parent's default ACL, if any.
         for name in ["system.posix_acl_access", "system.posix_acl_default"] {
             let _ = xattr::remove(directory, name);
         }
@@ -78,19 +79,19 @@ impl Attributes {
 }
 
 /// Builds the extra layer in the empty directory `top`, and returns whether it is needed. `layers`
-/// are listed lowest first. An error from `proceed` cancels the work.
+/// are listed lowest first. An error from `check_cancelled` cancels the work.
 pub(crate) fn restore(
     layers: &[PathBuf],
     top: &Path,
-    proceed: impl Fn() -> io::Result<()>,
+    check_cancelled: impl Fn() -> io::Result<()>,
 ) -> io::Result<bool> {
     let mut lookups = 0;
     let mut is_needed = false;
     'layers: for (level, layer) in layers.iter().enumerate() {
-        let (up_to_here, upper) = layers.split_at(level + 1);
+        let (this_and_lower, upper) = layers.split_at(level + 1);
         let mut pending = vec![PathBuf::new()];
         while let Some(path) = pending.pop() {
-            proceed()?;
+            check_cancelled()?;
             let depth = path.iter().count();
             let directory = layer.join(&path);
             let mut has_whiteout = false;
@@ -112,17 +113,20 @@ pub(crate) fn restore(
                 );
                 break 'layers;
             }
-            // overlayfs shows the whiteouts of a directory that exists in only one layer. A copy in
-            // the extra layer hides them.
-            let is_alone = || {
+            // If a directory exists in only one layer, overlayfs lists its whiteouts as if they
+            // were files. With a copy of the directory in the extra layer, overlayfs merges the two
+            // and hides them.
+            let is_in_no_lower_layer = || {
                 !layers[..level]
                     .iter()
                     .any(|lower| is_directory(&lower.join(&path)))
             };
-            let shows_whiteout = has_whiteout && path.parent().is_some() && is_alone();
-            let is_wrong =
-                is_inheriting && intended(up_to_here, &path)? != Attributes::of(&directory)?;
-            if (shows_whiteout || is_wrong) && !upper.iter().any(|layer| covers(layer, &path)) {
+            let shows_whiteout = has_whiteout && path.parent().is_some() && is_in_no_lower_layer();
+            let has_wrong_attributes =
+                is_inheriting && intended(this_and_lower, &path)? != Attributes::of(&directory)?;
+            if (shows_whiteout || has_wrong_attributes)
+                && !upper.iter().any(|layer| covers(layer, &path))
+            {
                 crate::space::check(fs::File::open(top)?)?;
                 create(layers, &path, top)?;
                 is_needed = true;
@@ -153,23 +157,23 @@ fn create(layers: &[PathBuf], path: &Path, top: &Path) -> io::Result<()> {
 
 /// The attributes that containerd gives to the directory `path` of the last of `layers`.
 fn intended(layers: &[PathBuf], path: &Path) -> io::Result<Attributes> {
-    let mut sources = sources(layers, path);
-    let (level, lowest) = sources.pop().ok_or(io::ErrorKind::NotFound)?;
+    let mut inheritance_chain = inheritance_chain(layers, path);
+    let (level, lowest) = inheritance_chain.pop().ok_or(io::ErrorKind::NotFound)?;
     let directory = layers[level].join(&lowest);
     let mut attributes = Attributes::of(&directory)?;
     // A new directory takes the group of a set-group-ID parent, which may itself inherit its
     // attributes from a lower layer.
-    if has(&directory, IMPLIED)
+    if has_xattr(&directory, IMPLIED)
         && let Some(parent) = lowest.parent()
-        && let Some((level, parent)) = self::sources(&layers[..=level], parent).pop()
+        && let Some((level, parent)) = self::inheritance_chain(&layers[..=level], parent).pop()
         && let Ok(parent) = Attributes::of(&layers[level].join(parent))
         && parent.mode & SET_GROUP_ID != 0
     {
         attributes.gid = parent.gid;
     }
-    for (level, path) in sources.iter().rev() {
+    for (level, path) in inheritance_chain.iter().rev() {
         let directory = layers[*level].join(path);
-        if has(&directory, LISTED_LATE) {
+        if has_xattr(&directory, LISTED_LATE) {
             let inherited = std::mem::replace(&mut attributes, Attributes::of(&directory)?);
             for (name, value) in inherited.xattrs {
                 attributes.xattrs.entry(name).or_insert(value);
@@ -181,10 +185,10 @@ fn intended(layers: &[PathBuf], path: &Path) -> io::Result<Attributes> {
 
 /// Returns the chain of inheritance as (layer index, path): first the directory `path` of the last
 /// layer, then the one that it inherits from, and so on.
-fn sources(layers: &[PathBuf], path: &Path) -> Vec<(usize, PathBuf)> {
-    let mut sources: Vec<(usize, PathBuf)> = Vec::new();
+fn inheritance_chain(layers: &[PathBuf], path: &Path) -> Vec<(usize, PathBuf)> {
+    let mut inheritance_chain: Vec<(usize, PathBuf)> = Vec::new();
     for (level, layer) in layers.iter().enumerate().rev() {
-        let wanted = sources.last().map_or(path, |(_, path)| path);
+        let wanted = inheritance_chain.last().map_or(path, |(_, path)| path);
         let Ok(resolved) = resolve(layer, wanted) else {
             break;
         };
@@ -192,7 +196,7 @@ fn sources(layers: &[PathBuf], path: &Path) -> Vec<(usize, PathBuf)> {
         match candidate.symlink_metadata() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Ok(metadata) if metadata.is_dir() => {
-                sources.push((level, resolved));
+                inheritance_chain.push((level, resolved));
                 if !inherits(&candidate) {
                     break;
                 }
@@ -200,7 +204,7 @@ fn sources(layers: &[PathBuf], path: &Path) -> Vec<(usize, PathBuf)> {
             _ => break,
         }
     }
-    sources
+    inheritance_chain
 }
 
 /// Resolves the symlinks in `path` within `layer`. If there are none, it takes a single lookup.
@@ -219,7 +223,7 @@ fn resolve(layer: &Path, path: &Path) -> io::Result<PathBuf> {
 }
 
 fn inherits(directory: &Path) -> bool {
-    has(directory, IMPLIED) || has(directory, LISTED_LATE)
+    has_xattr(directory, IMPLIED) || has_xattr(directory, LISTED_LATE)
 }
 
 /// Whether `layer` has `path` itself, or hides it in the layers below.
@@ -229,7 +233,7 @@ fn covers(layer: &Path, path: &Path) -> bool {
         ancestor.push(name);
         match ancestor.symlink_metadata() {
             Err(_) => return false,
-            Ok(metadata) if !metadata.is_dir() || has(&ancestor, OPAQUE) => return true,
+            Ok(metadata) if !metadata.is_dir() || has_xattr(&ancestor, OPAQUE) => return true,
             Ok(_) => {}
         }
     }
@@ -241,6 +245,6 @@ fn is_directory(path: &Path) -> bool {
         .is_ok_and(|metadata| metadata.is_dir())
 }
 
-fn has(path: &Path, attribute: &str) -> bool {
+fn has_xattr(path: &Path, attribute: &str) -> bool {
     matches!(xattr::get(path, attribute), Ok(Some(_)))
 }

@@ -1,11 +1,13 @@
 //! The store's `index.json`: the references of images, and who may use the private ones. See
 //! docs/adr/031-*.
 //!
-//! An image is *private* if it was pulled with a pod's credentials. A pod may use it only with a
-//! *proof* that a pull has recorded, such as `secret:<uid>`. Any other image is *open* to all pods.
-//! A *shared* image may also be sent to any other node.
+//! An image is *private* if it was pulled with a pod's credentials. A *proof* is a string that
+//! identifies a credential, such as `secret:<uid>`. A pull records its proofs, and another pod may
+//! use the image only if it has one of them. Any other image is *open* to all pods. A *shared*
+//! image may also be sent to any other node.
 //!
-//! Follows the kubelet's pull records (pkg/kubelet/images/pullmanager), with its default policy `NeverVerifyPreloadedImages`.
+//! This follows the kubelet's pull records (pkg/kubelet/images/pullmanager), with its default
+//! policy `NeverVerifyPreloadedImages`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +27,8 @@ pub(crate) struct Index {
     /// The shared images, as `REPOSITORY@MANIFEST`. See docs/adr/065-*.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     shared: BTreeSet<String>,
-    /// Tags that only a peer has resolved. They are not offered to other nodes.
+    /// The tags that another node resolved for this one, instead of a registry. They are not
+    /// offered to further nodes, so that a false tag does not spread.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub peer_tags: BTreeSet<String>,
 }
@@ -36,7 +39,7 @@ impl Index {
     pub fn add(&mut self, manifest: &str, references: &[String], proofs: &[String]) {
         for reference in references {
             let key = key(reference, manifest);
-            let is_open = !self.private.contains_key(&key) && self.is_named(&key, manifest);
+            let is_open = !self.private.contains_key(&key) && self.is_referenced(&key, manifest);
             if proofs.is_empty() {
                 self.private.remove(&key);
             } else if !is_open {
@@ -54,12 +57,13 @@ impl Index {
         }
     }
 
-    /// Marks the image as shared, under those of `references` that name it and are not private.
+    /// Marks the image as shared in the repository of each of `references`, except where it is
+    /// private or has no reference.
     pub fn share(&mut self, manifest: &str, references: &[String]) {
         let keys = references.iter().map(|name| key(name, manifest));
         self.shared
             .extend(keys.filter(|key| !self.private.contains_key(key)));
-        self.drop_unnamed_shared();
+        self.drop_unreferenced_shared();
     }
 
     pub fn is_shared(&self, reference: &str, manifest: &str) -> bool {
@@ -67,12 +71,12 @@ impl Index {
         self.shared.contains(&key) && !self.private.contains_key(&key)
     }
 
-    fn drop_unnamed_shared(&mut self) {
-        let named = self
+    fn drop_unreferenced_shared(&mut self) {
+        let referenced = self
             .references
             .iter()
             .map(|(name, manifest)| key(name, manifest));
-        self.shared = named.filter(|key| self.shared.contains(key)).collect();
+        self.shared = referenced.filter(|key| self.shared.contains(key)).collect();
     }
 
     pub fn allows(&self, reference: &str, manifest: &str, proofs: &[String]) -> bool {
@@ -95,7 +99,7 @@ impl Index {
             self.references.retain(|_, other| *other != manifest);
             self.private.retain(|key, _| !key.ends_with(&manifest));
         }
-        self.drop_unnamed_shared();
+        self.drop_unreferenced_shared();
         true
     }
 
@@ -108,7 +112,7 @@ impl Index {
         })
     }
 
-    fn is_named(&self, wanted: &str, manifest: &str) -> bool {
+    fn is_referenced(&self, wanted: &str, manifest: &str) -> bool {
         self.references
             .iter()
             .any(|(name, other)| other == manifest && key(name, manifest) == wanted)
@@ -123,6 +127,7 @@ pub(crate) fn repository(reference: &str) -> &str {
     }
 }
 
+/// Returns `REPOSITORY@MANIFEST`, the key of `private` and `shared`.
 fn key(reference: &str, manifest: &str) -> String {
     format!("{}@{manifest}", repository(reference))
 }
@@ -138,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_private_image_needs_a_proof_that_pulled_it() {
+    fn a_private_image_needs_a_proof_that_a_pull_recorded() {
         // Each row: the references and proofs of each pull or import, the proofs of a pod that uses
         // r:1/a:1, and whether it is allowed.
         for (added, proofs, expected) in [
@@ -164,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_records_are_read() {
+    fn an_index_of_an_earlier_release_is_read() {
         let index: Index =
             serde_json::from_str(include_str!("../../../tests/upgrade/images/index.json")).unwrap();
         let allows = |reference: &str, proofs: &[String]| {

@@ -1,4 +1,5 @@
-//! A partial download: a file in `ingest/` that the next attempt resumes, even in another process.
+//! A partial download of a layer: a file in the image store's `ingest/` directory, which the next
+//! attempt resumes, even in another process.
 //!
 //! The file's name depends on the repository, so a repository that sends wrong bytes, or stalls,
 //! does not affect a download of the same layer from another.
@@ -15,7 +16,7 @@ use crate::manifest::Descriptor;
 
 pub(crate) struct Ingest {
     path: PathBuf,
-    /// Exclusively locked while this value exists.
+    /// The downloaded bytes. The file is locked exclusively while this value exists.
     file: File,
     hash: Sha256,
     length: u64,
@@ -39,7 +40,8 @@ impl Ingest {
             .mode(0o600)
             .open(path)?;
         match file.try_lock() {
-            // The previous holder may have deleted the file between the open and the lock.
+            // The pull that had the lock before may have deleted the file between the open and the
+            // lock.
             Ok(()) if file.metadata()?.nlink() > 0 => {}
             Ok(()) | Err(TryLockError::WouldBlock) => return Ok(None),
             Err(TryLockError::Error(error)) => return Err(error),
@@ -87,7 +89,7 @@ impl Ingest {
         self.file.rewind()
     }
 
-    /// If this fails, garbage collection deletes the file later.
+    /// Deletes the file. If this fails, garbage collection deletes it later.
     pub fn delete(self) {
         let _ = fs::remove_file(&self.path);
     }

@@ -25,7 +25,8 @@ use root::{Root, file_type, mark, set_mtime};
 /// Limits on the size of one layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The number of entries, including implied directories.
+    /// The number of entries. It includes *implied* directories: parents that have no entry of
+    /// their own.
     pub entries: u64,
     /// The size of the archive. It applies both before and after decompression.
     pub bytes: u64,
@@ -40,7 +41,7 @@ impl Default for Limits {
     }
 }
 
-/// Entries between two checks of the free space.
+/// The number of entries between two checks of the free disk space.
 const CHECK_SPACE: u64 = 64;
 
 #[derive(Debug, thiserror::Error)]
@@ -55,7 +56,8 @@ pub enum LayerError {
     Create { path: PathBuf, source: io::Error },
 }
 
-/// What unpacking reports to the writer of a tar-split record.
+/// What unpacking reports to an observer. The observer records all of the tar except the content of
+/// files, so that the tar can later be rebuilt from that record and the unpacked files.
 #[derive(Clone, Copy)]
 pub(crate) enum Event<'a> {
     /// The next `size` bytes of the stream are the whole content of the file at `path`, a path
@@ -79,7 +81,7 @@ pub(crate) fn unpack_observed(
     observer: Observer<'_>,
 ) -> Result<(), LayerError> {
     let mut tar = tar.take(limits.bytes.saturating_add(1));
-    let unpacked = entries(&mut Reader::new(&mut tar), root, limits, observer);
+    let unpacked = unpack_entries(&mut Reader::new(&mut tar), root, limits, observer);
     // Read past the end marker, since trailing bytes are part of the layer's digest.
     let drained =
         unpacked.and_then(|()| io::copy(&mut tar, &mut io::sink()).map_err(LayerError::Read));
@@ -89,7 +91,7 @@ pub(crate) fn unpack_observed(
     drained.map(drop)
 }
 
-fn entries(
+fn unpack_entries(
     reader: &mut Reader<impl BufRead>,
     root: &Path,
     limits: Limits,
@@ -104,7 +106,7 @@ fn entries(
         observer,
     };
     let mut count = 0;
-    let mut checked = 0;
+    let mut count_at_last_check = 0;
     while let Some(header) = reader.next_header().map_err(LayerError::Read)? {
         count += 1;
         if count > limits.entries {
@@ -118,8 +120,8 @@ fn entries(
         if count > limits.entries {
             return Err(LayerError::TooMany(limits.entries));
         }
-        if count - checked >= CHECK_SPACE {
-            checked = count;
+        if count - count_at_last_check >= CHECK_SPACE {
+            count_at_last_check = count;
             crate::space::check(unpacker.root.fd()).map_err(failed)?;
         }
     }
@@ -148,12 +150,13 @@ impl Unpacker<'_> {
         }
         if let Some(hidden) = name.as_bytes().strip_prefix(b".wh.") {
             self.root.invalidate();
-            return whiteout(parent.fd(), hidden);
+            return apply_whiteout(parent.fd(), hidden);
         }
         let at = parent.fd();
         let existing = file_type(at, name);
         let is_merged = header.kind == Kind::Directory && existing == Some(FileType::Directory);
         if is_merged {
+            // If the directory was implied so far, mark it as one whose entry came late.
             if fs::fremovexattr(root::open_child(at, name)?, IMPLIED).is_ok() {
                 mark(at, name, LISTED_LATE)?;
             }
@@ -183,8 +186,9 @@ impl Unpacker<'_> {
     /// Creates a hard link. Returns false if it is skipped because its target is itself or outside
     /// the layer.
     fn hard_link(&self, at: BorrowedFd<'_>, path: &Path, header: &Header) -> io::Result<bool> {
-        let written = Path::new(OsStr::from_bytes(&header.link));
-        let (Some(directory), Some(target_name)) = (written.parent(), written.file_name()) else {
+        let link_target = Path::new(OsStr::from_bytes(&header.link));
+        let (Some(directory), Some(target_name)) = (link_target.parent(), link_target.file_name())
+        else {
             return Ok(false);
         };
         let target = self.root.resolve(directory)?.join(target_name);
@@ -195,10 +199,10 @@ impl Unpacker<'_> {
         if file_type(at, name).is_some() {
             caravel_tree::remove_at(at, name)?;
         }
-        let leads_outside = written.starts_with("..") || target != clean(written);
+        let points_outside = link_target.starts_with("..") || target != clean(link_target);
         match fs::linkat(self.root.fd(), &target, at, name, AtFlags::empty()) {
             Ok(()) => Ok(true),
-            Err(Errno::NOENT) if leads_outside => Ok(false),
+            Err(Errno::NOENT) if points_outside => Ok(false),
             Err(Errno::NOENT) => Err(io::Error::other(format!(
                 "its hard link target {target:?} is not in the same layer"
             ))),
@@ -225,11 +229,11 @@ fn observe(observer: &dyn Fn(Event<'_>), parent: &root::Directory, name: &OsStr,
     }
 }
 
-fn whiteout(at: BorrowedFd<'_>, hidden: &[u8]) -> io::Result<()> {
+fn apply_whiteout(at: BorrowedFd<'_>, hidden: &[u8]) -> io::Result<()> {
     let name = OsStr::from_bytes(hidden);
     match hidden {
         b".wh..opq" => Ok(fs::fsetxattr(at, OPAQUE, b"y", fs::XattrFlags::empty())?),
-        // Invalid names, and the bookkeeping of aufs.
+        // Ignore invalid names, and the `.wh..wh.*` files that aufs uses internally.
         b"" | b"." | b".." | [b'.', b'w', b'h', b'.', ..] => Ok(()),
         _ => match file_type(at, name) {
             // A directory of this same layer stays, and hides the lower layers' contents.
@@ -269,12 +273,13 @@ fn create(
         }
         (Kind::Symlink, _) => fs::symlinkat(OsStr::from_bytes(&header.link), at, name)?,
         (Kind::Fifo, _) => fs::mknodat(at, name, FileType::Fifo, mode, 0)?,
-        // null, zero, full, random, urandom; tty, console, ptmx.
+        // The harmless devices: null, zero, full, random, urandom; tty, console, ptmx.
         (Kind::CharDevice, (1, 3 | 5 | 7 | 8 | 9) | (5, 0..=2)) => {
             let device = fs::makedev(header.device.0 as u32, header.device.1 as u32);
             fs::mknodat(at, name, FileType::CharacterDevice, mode, device)?;
         }
-        // Any other device is left out, but still hides what the lower layers have there.
+        // Any other device becomes a whiteout (device 0:0), so it still hides what the lower layers
+        // have at its path.
         (Kind::CharDevice | Kind::BlockDevice, _) => {
             fs::mknodat(at, name, FileType::CharacterDevice, mode, 0)?
         }
@@ -296,7 +301,7 @@ fn set_metadata(
     header: &Header,
     absolute: impl Fn() -> PathBuf,
 ) -> io::Result<()> {
-    // The kernel takes 32 bits, and -1 for "unchanged".
+    // The kernel's IDs have 32 bits, and -1 means "leave unchanged".
     let id = |id: i64| Some(id as u32).filter(|id| *id != u32::MAX);
     let owner = id(header.uid).map(Uid::from_raw);
     let group = id(header.gid).map(Gid::from_raw);

@@ -4,14 +4,14 @@
 //! A pull may wait for its registry indefinitely, so it must not block collection as a whole. It
 //! *pins* only its own files. A pin is a lock on one byte of `users.lock`, at the offset given by
 //! the first digits of the digest in the file's name. It needs no disk space, and is released when
-//! its process exits.
+//! its process exits. For example:
 //!
 //! ```text
 //! layers/3fa9...   is pinned by a read lock on byte 0x3fa9... (15 hex digits)
 //! ```
 //!
-//! Pins are added under a shared `flock` of the whole file, which is independent of byte locks. A
-//! collection holds that `flock` exclusively.
+//! Pins are added under a shared `flock` of the whole file, which is independent of byte locks.
+//! Garbage collection holds that `flock` exclusively, so no pin is added while it runs.
 
 use std::fs::File;
 use std::io;
@@ -25,12 +25,14 @@ use rustix::fs::FlockOperation;
 use crate::store::{Inner, StoreError};
 
 pub(crate) const USERS: &str = "users.lock";
-/// overlayfs cannot mount more layers.
+/// The most layers that overlayfs can mount.
 const MAX_LAYERS: usize = 500;
 
 #[derive(Clone)]
 pub(crate) struct Lease {
+    /// The open `users.lock`. Its byte locks are released when it is closed.
     pins: Arc<File>,
+    /// The shared `flock`, if this lease blocks all garbage collection.
     _whole_store: Option<Arc<File>>,
 }
 
@@ -67,11 +69,13 @@ impl Inner {
     /// Pins every file and directory whose name ends with the same digest as `path`'s.
     pub(crate) fn pin(&self, lease: &Lease, path: &Path) -> Result<(), StoreError> {
         let _no_collection = self.lock(USERS, FlockOperation::LockShared)?;
-        if let Some(range) = range(path, libc::F_RDLCK) {
-            fcntl(&lease.pins, FcntlArg::F_OFD_SETLK(&range)).map_err(|errno| StoreError::Io {
-                operation: "lease",
-                path: path.to_owned(),
-                source: io::Error::from(errno),
+        if let Some(byte_lock) = byte_lock(path, libc::F_RDLCK) {
+            fcntl(&lease.pins, FcntlArg::F_OFD_SETLK(&byte_lock)).map_err(|errno| {
+                StoreError::Io {
+                    operation: "lease",
+                    path: path.to_owned(),
+                    source: io::Error::from(errno),
+                }
             })?;
         }
         Ok(())
@@ -98,14 +102,15 @@ impl Inner {
 impl Lease {
     /// Whether another lease has pinned `path`. Returns true if that cannot be determined.
     pub fn is_pinned_by_others(&self, path: &Path) -> bool {
-        range(path, libc::F_WRLCK).is_some_and(|mut range| {
-            fcntl(&self.pins, FcntlArg::F_OFD_GETLK(&mut range)).is_err()
-                || libc::c_int::from(range.l_type) != libc::F_UNLCK
+        byte_lock(path, libc::F_WRLCK).is_some_and(|mut byte_lock| {
+            fcntl(&self.pins, FcntlArg::F_OFD_GETLK(&mut byte_lock)).is_err()
+                || libc::c_int::from(byte_lock.l_type) != libc::F_UNLCK
         })
     }
 }
 
-fn range(path: &Path, kind: libc::c_int) -> Option<libc::flock> {
+/// The lock on the byte that stands for `path`, or `None` if its name does not end with a digest.
+fn byte_lock(path: &Path, kind: libc::c_int) -> Option<libc::flock> {
     let name = path.file_name()?.to_str()?.trim_end_matches(".json");
     let digest = name
         .rsplit('-')

@@ -6,8 +6,9 @@
 //! or a configuration. A *diff ID* (`diff` in the code) is the digest of a layer's uncompressed
 //! tar. A *peer* is another node of the cluster.
 //!
-//! Accepts what containerd and the kubelet accept, but trusts no archive, registry or peer: every blob is verified against its digest,
-//! and every layer is unpacked beneath one directory with limits on entries and bytes.
+//! The store accepts what containerd and the kubelet accept, but trusts no archive, registry or
+//! peer: every blob is verified against its digest, and every layer is unpacked beneath one
+//! directory with limits on entries and bytes.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod archive;

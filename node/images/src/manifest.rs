@@ -87,13 +87,13 @@ pub(crate) struct DockerImage {
 }
 
 impl Document {
-    /// Pairs each layer with its diff ID, lowest first. Returns `None` if `config` has a different
-    /// number of layers.
+    /// Pairs each layer with its diff ID (the digest of its uncompressed tar), lowest first.
+    /// Returns `None` if `config` has a different number of layers.
     pub fn layers<'a>(&'a self, config: &'a Config) -> Option<Vec<(&'a Descriptor, &'a str)>> {
         let diffs = &config.rootfs.diff_ids;
         let mut layers = Vec::from_iter(&self.layers);
         if layers.len() != diffs.len() {
-            // Signatures and the like may be listed among them.
+            // A manifest may list blobs that are not file system layers, such as signatures.
             layers.retain(|blob| {
                 blob.media_type.contains(".image.layer.") || blob.media_type.contains(".rootfs.")
             });

@@ -3,6 +3,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Every change under these locks is a single assignment: a panic elsewhere leaves them consistent.
+    // In this crate, every change under a mutex is a single assignment, so a panic cannot leave the
+    // data inconsistent.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

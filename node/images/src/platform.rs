@@ -1,4 +1,6 @@
-//! Selects the manifest for this machine from an index, as containerd does (core/images/image.go, `Manifest`).
+//! Selects the manifest for this machine from an OCI image index, as containerd does
+//! (core/images/image.go, `Manifest`). A *document* is an index, a manifest or an image
+//! configuration.
 //!
 //! The platform is checked only for the entries of an index. A lone manifest is used whatever its
 //! configuration says, since it may be mislabelled, hold only data, or run under binfmt_misc.
@@ -8,7 +10,8 @@ use crate::manifest::{Descriptor, Document, Platform};
 
 /// The most documents that are read for one image. Indexes may nest.
 const MAX_DOCUMENTS: usize = 32;
-/// Digests from an index are truncated to this length, which no valid digest reaches.
+/// Digests from an index are truncated to this length, which bounds their memory. Every valid
+/// digest is shorter.
 const MAX_DIGEST: usize = 200;
 
 /// A source of verified documents by digest, such as a registry or an archive.
@@ -35,7 +38,8 @@ pub enum SelectError {
     },
 }
 
-/// Follows the document `top` to the manifest for this machine, and returns its digest and content.
+/// Follows the index or manifest with the digest `top` to the manifest for this machine, and
+/// returns its digest and content.
 pub(crate) async fn select<D: Documents>(
     documents: &D,
     top: &str,
@@ -43,7 +47,7 @@ pub(crate) async fn select<D: Documents>(
     // Each item is a digest, and whether its platform must be read from its configuration.
     let mut pending = vec![(top.to_owned(), false)];
     for _ in 0..MAX_DOCUMENTS {
-        let Some((digest, is_unlabelled)) = pending.pop() else {
+        let Some((digest, must_check_config)) = pending.pop() else {
             break;
         };
         let document: Document = match json::from_slice(&documents.manifest(&digest).await?) {
@@ -54,18 +58,18 @@ pub(crate) async fn select<D: Documents>(
             if document.schema_version == 1 {
                 return Err(SelectError::SchemaOne.into());
             }
-            let is_alone = document.manifests.len() == 1;
+            let is_only_entry = document.manifests.len() == 1;
             for entry in candidates(&document.manifests)
                 .into_iter()
                 .take(MAX_DOCUMENTS)
                 .rev()
             {
                 let digest = entry.digest.chars().take(MAX_DIGEST).collect();
-                pending.push((digest, label(entry).is_none() && !is_alone));
+                pending.push((digest, declared_platform(entry).is_none() && !is_only_entry));
             }
             continue;
         };
-        if is_unlabelled {
+        if must_check_config {
             let platform = json::from_slice(&documents.config(config).await?);
             if rank(&platform.unwrap_or_default()).is_none() {
                 continue;
@@ -78,7 +82,7 @@ pub(crate) async fn select<D: Documents>(
 
 /// The entries that may suit this machine, best first; those without a platform last.
 pub(crate) fn candidates(entries: &[Descriptor]) -> Vec<&Descriptor> {
-    let order = |entry| label(entry).map_or(Some(u8::MAX), rank);
+    let order = |entry| declared_platform(entry).map_or(Some(u8::MAX), rank);
     let mut suitable: Vec<_> = entries
         .iter()
         .filter(|entry| order(entry).is_some())
@@ -87,7 +91,7 @@ pub(crate) fn candidates(entries: &[Descriptor]) -> Vec<&Descriptor> {
     suitable
 }
 
-fn label(entry: &Descriptor) -> Option<&Platform> {
+fn declared_platform(entry: &Descriptor) -> Option<&Platform> {
     entry
         .platform
         .as_ref()
@@ -130,7 +134,7 @@ fn rank_on(machine: &str, platform: &Platform) -> Option<u8> {
         platform.variant.trim_start_matches(['v', 'V']),
     ) {
         (host, other, "" | "1" | "8" | "8.0") if host == other => Some(0),
-        // It may need instructions that this CPU lacks.
+        // A higher variant, such as amd64 v3, may need instructions that this CPU lacks.
         (host, other, _) if host == other => Some(1),
         ("amd64", "386", _) | ("arm64", "arm", "" | "7" | "8") => Some(2),
         ("arm64", "arm", _) => Some(3),
@@ -144,7 +148,7 @@ mod tests {
 
     #[test]
     fn platforms_are_normalized_and_ranked() {
-        for (machine, written, expected) in [
+        for (machine, platform, expected) in [
             ("amd64", "linux/amd64/", Some(0)),
             ("amd64", "Linux/X86_64/v1", Some(0)),
             ("amd64", "/amd64/", Some(0)),
@@ -157,7 +161,7 @@ mod tests {
             ("arm64", "linux/arm/v6", Some(3)),
             ("arm64", "linux/amd64/", None),
         ] {
-            let parts: Vec<_> = written.split('/').map(String::from).collect();
+            let parts: Vec<_> = platform.split('/').map(String::from).collect();
             let [os, architecture, variant] = parts.try_into().unwrap();
             assert_eq!(
                 rank_on(
@@ -169,7 +173,7 @@ mod tests {
                     }
                 ),
                 expected,
-                "{written}"
+                "{platform}"
             );
         }
     }

@@ -4,6 +4,10 @@
 //! A tag is checked with HEAD, which does not count against a registry's rate limit. Content that
 //! was pulled from one repository never satisfies a pull from another: a registry cannot gain
 //! access to a private image merely by naming its digest.
+//!
+//! A *peer* is another node of the cluster. A *shared* image is one that needed no credentials, so
+//! a node may send it to its peers. A *document* is an index, a manifest or a configuration. A
+//! *lease* protects the pull's files from garbage collection.
 
 mod download;
 mod failure;
@@ -38,9 +42,10 @@ use peers::{Patience, Swarm};
 #[derive(Clone)]
 pub enum PeerUse {
     Nothing,
-    /// Only layers. The manifest must come from the registry.
+    /// Only layers may come from peers. The manifest must come from the registry.
     Layers(Arc<dyn Peers>),
-    /// Layers, and also a whole shared image if the pull from the registry fails.
+    /// Layers may come from peers, and so may a whole shared image if the pull from the registry
+    /// fails.
     Images(Arc<dyn Peers>),
 }
 
@@ -62,7 +67,7 @@ impl ImageStore {
         &self,
         reference: &str,
         credentials: &[Credential],
-        usage: PeerUse,
+        peer_use: PeerUse,
     ) -> Result<Pulled, PullError> {
         let name = Reference::parse(reference).map_err(|error| PullError {
             reason: Reason::InvalidImageName,
@@ -77,13 +82,13 @@ impl ImageStore {
         let key = (
             name.to_string(),
             credentials.to_vec(),
-            matches!(usage, PeerUse::Images(_)),
+            matches!(peer_use, PeerUse::Images(_)),
         );
         self.inner
             .flights
             .join(
                 key,
-                Box::pin(self.pull_from_any(&name, credentials, &usage)),
+                Box::pin(self.pull_from_any(&name, credentials, &peer_use)),
             )
             .await
     }
@@ -92,13 +97,13 @@ impl ImageStore {
         &self,
         name: &Reference,
         credentials: &[Credential],
-        usage: &PeerUse,
+        peer_use: &PeerUse,
     ) -> Result<Pulled, PullError> {
-        let peers = match usage {
+        let peers = match peer_use {
             PeerUse::Nothing => None,
             PeerUse::Layers(peers) | PeerUse::Images(peers) => Some(peers),
         };
-        let stated = Mutex::default();
+        let registry_digest = Mutex::default();
         let registries = lock(&self.inner.registries).clone();
         let failed = |cause: String| PullError {
             reason: Reason::ErrImagePull,
@@ -126,7 +131,7 @@ impl ImageStore {
                             repository,
                             lease: &lease,
                             peers,
-                            stated: &stated,
+                            registry_digest: &registry_digest,
                             documents: Mutex::default(),
                         }
                         .run(proofs)
@@ -153,9 +158,9 @@ impl ImageStore {
                 }
             }
         }
-        if let PeerUse::Images(peers) = usage {
-            let stated = lock(&stated).take();
-            match Box::pin(shared::pull(self, peers, name, stated, &lease)).await {
+        if let PeerUse::Images(peers) = peer_use {
+            let registry_digest = lock(&registry_digest).take();
+            match Box::pin(shared::pull(self, peers, name, registry_digest, &lease)).await {
                 Ok(pulled) => return Ok(pulled),
                 Err(failure) => failures.push(format!("peers: {failure}")),
             }
@@ -182,8 +187,9 @@ impl ImageStore {
         .await
     }
 
-    /// Stores the index of a shared image that has just been added, for peers that pull it by digest.
-    async fn keep_index(&self, index: Option<Vec<u8>>) {
+    /// Stores the OCI index of a shared image that has just been added, for peers that pull it by
+    /// digest.
+    async fn store_index_for_peers(&self, index: Option<Vec<u8>>) {
         let Some(index) = index else { return };
         let store = self.inner.clone();
         let keep = move || {
@@ -206,27 +212,30 @@ struct Pull<'a> {
     repository: Repository,
     lease: &'a Lease,
     peers: Option<&'a Arc<dyn Peers>>,
-    /// The digest to which a registry endpoint has resolved the reference. Peers may not contradict
-    /// it.
-    stated: &'a Mutex<Option<String>>,
+    /// The digest to which a registry endpoint has resolved the reference. If the pull then falls
+    /// back to peers, they must supply this digest.
+    registry_digest: &'a Mutex<Option<String>>,
     /// The documents that are cached in `ingest/` until the pull succeeds. Fetching them on each
     /// retry would use up Docker Hub's rate limit.
     documents: Mutex<Vec<PathBuf>>,
 }
 
 impl Pull<'_> {
+    /// `proofs` identify this attempt's credentials. If the login was needed, they are recorded,
+    /// and only pods with the same credentials may use the image.
     async fn run(self, mut proofs: Vec<String>) -> Result<Pulled, Failure> {
         let mut origins = BTreeSet::new();
         let mut index = None;
-        let (top, manifest) = match self.resolve().await? {
-            (top, Some(manifest)) => (top, manifest),
-            (top, None) => {
-                let manifest = self.fetch_documents(&top).await?;
-                if top != manifest && self.repository.is_anonymous() {
-                    index = self.cached_document(&top).await?;
+        // `top_digest` is the digest that the reference resolves to, which may be that of an index.
+        let (top_digest, manifest) = match self.resolve().await? {
+            (top_digest, Some(manifest)) => (top_digest, manifest),
+            (top_digest, None) => {
+                let manifest = self.fetch_documents(&top_digest).await?;
+                if top_digest != manifest && self.repository.is_anonymous() {
+                    index = self.cached_document(&top_digest).await?;
                 }
                 let wanted = Reference {
-                    digest: Some(top.clone()),
+                    digest: Some(top_digest.clone()),
                     ..self.name.clone()
                 };
                 let swarm = match self.peers {
@@ -243,10 +252,10 @@ impl Pull<'_> {
                     lease: self.lease,
                 };
                 origins = source.layers(&manifest, swarm.as_ref()).await?;
-                (top, manifest)
+                (top_digest, manifest)
             }
         };
-        let mut references = vec![self.name.at(&top)];
+        let mut references = vec![self.name.at(&top_digest)];
         if self.name.digest.is_none() {
             references.push(self.name.to_string());
         }
@@ -267,7 +276,7 @@ impl Pull<'_> {
                 self.lease,
             )
             .await?;
-        self.store.keep_index(index).await;
+        self.store.store_index_for_peers(index).await;
         let documents = std::mem::take(&mut *lock(&self.documents));
         spawn_blocking(move || {
             documents
@@ -299,7 +308,7 @@ impl Pull<'_> {
                 .as_ref()
                 .is_none_or(|wanted| *wanted == digest)
         {
-            *lock(self.stated) = Some(digest.clone());
+            *lock(self.registry_digest) = Some(digest.clone());
             let manifest = self.stored_manifest(&digest).await?;
             if manifest.is_some() || self.cached_document(&digest).await?.is_some() {
                 return Ok((digest, manifest));
@@ -312,7 +321,7 @@ impl Pull<'_> {
             .clone()
             .unwrap_or_else(|| digest_of(&bytes));
         download::verify(&digest, digest_of(&bytes))?;
-        *lock(self.stated) = Some(digest.clone());
+        *lock(self.registry_digest) = Some(digest.clone());
         let manifest = self.stored_manifest(&digest).await?;
         if manifest.is_none() {
             self.cache_document(&digest, bytes).await?;
@@ -320,8 +329,8 @@ impl Pull<'_> {
         Ok((digest, manifest))
     }
 
-    /// If the store has this repository's image `digest`, pins it and returns its manifest's
-    /// digest.
+    /// If the store has this repository's image `digest`, adds it to the lease and returns its
+    /// manifest's digest.
     async fn stored_manifest(&self, digest: &str) -> Result<Option<String>, Failure> {
         let store = self.store.clone();
         let lease = self.lease.clone();
@@ -338,8 +347,8 @@ impl Pull<'_> {
     }
 
     /// Stores the manifest for this machine and its configuration. Returns the manifest's digest.
-    async fn fetch_documents(&self, top: &str) -> Result<String, Failure> {
-        let (digest, document) = platform::select(self, top).await?;
+    async fn fetch_documents(&self, top_digest: &str) -> Result<String, Failure> {
+        let (digest, document) = platform::select(self, top_digest).await?;
         let manifest = self.manifest(&digest).await?;
         let config = self.config(&document.config.unwrap_or_default()).await?;
         self.store.put_documents(manifest, config, self.lease).await

@@ -1,10 +1,11 @@
 //! Image names, normalised as docker does: `nginx:1.7.9` is `docker.io/library/nginx:1.7.9`.
 //!
-//! Upstream: github.com/distribution/reference. Never talks to a registry.
+//! Upstream: github.com/distribution/reference. This module never contacts a registry.
 
 use std::fmt;
 
-/// A normalised reference: registry, repository, and a tag or a digest (or both; the digest decides).
+/// A normalised reference: a registry, a repository, and a tag or a digest. If it has both, the
+/// digest identifies the image.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Reference {
     pub registry: String,

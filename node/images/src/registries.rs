@@ -75,15 +75,18 @@ impl Registries {
                 endpoints.extend(interpretations(&address, &base));
             }
         }
-        let own = self.endpoint(registry, registry);
+        let default_endpoint = self.endpoint(registry, registry);
         let is_listed = endpoints.iter().any(|listed| {
-            !listed.is_mirror && listed.path == own.path && listed.rewrite.is_empty()
+            !listed.is_mirror && listed.path == default_endpoint.path && listed.rewrite.is_empty()
         });
         if is_listed || disable_default && !endpoints.is_empty() {
             return endpoints;
         }
-        if !is_loopback(registry) || own.tls.ca.is_some() || !own.tls.identity.is_empty() {
-            endpoints.push(own);
+        if !is_loopback(registry)
+            || default_endpoint.tls.ca.is_some()
+            || !default_endpoint.tls.identity.is_empty()
+        {
+            endpoints.push(default_endpoint);
             return endpoints;
         }
         // As with containerd, a registry on loopback may use HTTP, or HTTPS with any certificate.
@@ -91,11 +94,11 @@ impl Registries {
             skip_verify: true,
             ..TlsFiles::default()
         };
-        let first = prefers_http(registry);
-        endpoints.extend([first, !first].map(|plain_http| Endpoint {
+        let is_http_first = prefers_http(registry);
+        endpoints.extend([is_http_first, !is_http_first].map(|plain_http| Endpoint {
             plain_http,
             tls: tls.clone(),
-            ..own.clone()
+            ..default_endpoint.clone()
         }));
         endpoints
     }
@@ -130,7 +133,7 @@ fn interpretations(address: &Address, base: &Endpoint) -> Vec<Endpoint> {
         None if base.tls == TlsFiles::default() => vec![true, false],
         None => vec![false, true],
     };
-    // k3s uses a path unchanged, whereas release 0.3 appended /v2, so both are tried.
+    // k3s uses a mirror's path unchanged, whereas Caravel 0.3 appended `/v2`, so both are tried.
     let has_version = address.path.split('/').any(|part| part == "v2");
     let mut paths = Vec::from_iter((!has_version).then(|| format!("{}/v2", address.path)));
     paths.extend((!address.path.is_empty()).then(|| address.path.clone()));

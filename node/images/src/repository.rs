@@ -1,9 +1,9 @@
-//! A client for one repository on one endpoint: the pull half of the OCI distribution
-//! specification. The caller verifies digests.
+//! A client for one repository on one endpoint, which is a registry or one of its mirrors. It
+//! implements the pull half of the OCI distribution specification. The caller verifies digests.
 //!
-//! Any request may receive an authentication challenge, since a registry may be open at `/v2/` and
-//! closed at a repository, and a token may expire during a pull. A login is sent only to the
-//! endpoint and to the token service that the endpoint names.
+//! Any request may receive an authentication challenge, since a registry may allow anonymous access
+//! to `/v2/` but not to a repository, and a token may expire during a pull. A login is sent only to
+//! the endpoint and to the token service that the endpoint names.
 
 mod response;
 mod token;
@@ -38,10 +38,11 @@ enum Authorization {
 
 pub(crate) struct Repository {
     client: Client,
-    /// Ends with the repository's name and a slash.
+    /// The base URL of requests. It ends with the repository's name and a slash.
     url: Url,
     name: String,
-    /// The registry that the image is from, if the endpoint is a mirror of it.
+    /// The registry that the image is from, if the endpoint is a mirror of it. It is sent as the
+    /// query parameter `ns`.
     namespace: Option<String>,
     login: Option<Login>,
     has_sent_login: AtomicBool,
@@ -173,24 +174,24 @@ impl Repository {
             }
         };
         let authorization = lock(&self.authorization).clone();
-        let refusal = caravel_http::send(|| request(&url, &authorization)).await?;
-        if refusal.status() != StatusCode::UNAUTHORIZED {
-            return Ok(refusal);
+        let first_response = caravel_http::send(|| request(&url, &authorization)).await?;
+        if first_response.status() != StatusCode::UNAUTHORIZED {
+            return Ok(first_response);
         }
         // Many projects' own domains only redirect to another registry. Authenticate there
         // anonymously, without this endpoint's login.
-        let target = refusal.url().clone();
+        let target = first_response.url().clone();
         let is_own = target.origin() == self.url.origin();
         let login = self.login.as_ref().filter(|_| is_own);
         self.has_sent_login
             .fetch_or(login.is_some(), Ordering::Relaxed);
-        let authorization = match Challenge::of(&refusal) {
+        let authorization = match Challenge::of(&first_response) {
             Some(challenge) => {
                 let name = is_own.then_some(self.name.as_str());
                 Authorization::Bearer(challenge.token(&self.client, name, login).await?)
             }
             None if login.is_some() => Authorization::Basic,
-            None => return Ok(refusal),
+            None => return Ok(first_response),
         };
         if is_own {
             *lock(&self.authorization) = authorization.clone();

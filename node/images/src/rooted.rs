@@ -22,14 +22,14 @@ pub(crate) fn clean(path: &Path) -> PathBuf {
     cleaned
 }
 
-/// Resolves `written` to a relative path without symlinks, which need not exist. `read_link` is
+/// Resolves `archive_path` to a relative path without symlinks, which need not exist. `read_link` is
 /// called only with paths whose parent is already resolved.
 pub(crate) fn resolve(
-    written: &Path,
+    archive_path: &Path,
     read_link: impl Fn(&Path) -> io::Result<PathBuf>,
 ) -> io::Result<PathBuf> {
     let reversed = |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
-    let mut pending = reversed(written);
+    let mut pending = reversed(archive_path);
     let mut resolved = PathBuf::new();
     for _ in 0..MAX_STEPS {
         let Some(name) = pending.pop() else {

@@ -1,5 +1,6 @@
-//! A directory that is removed when dropped. It uses `caravel_tree`, because symlinks let a layer
-//! nest directories to any depth.
+//! A temporary directory that is removed when dropped. It uses `caravel_tree` instead of
+//! `remove_dir_all`, because an image layer that is unpacked in it can nest directories to any
+//! depth.
 
 use std::path::PathBuf;
 

@@ -1,5 +1,8 @@
 //! The protocol by which nodes get images from each other, and the [`Peers`] trait for its
-//! transport. See docs/adr/065-*.
+//! transport. A *peer* is another node. A *shared* image is one that a node got without
+//! credentials, and so may send to any peer. A layer is requested by a *ticket*: a hash of the
+//! requesting node's name and the layer's diff ID (the digest of its uncompressed tar). See
+//! docs/adr/065-*.
 //!
 //! `serve` is the sending side, and `pull::peers` the receiving one. A pull without a registry
 //! sends these requests:
@@ -7,7 +10,7 @@
 //! ```text
 //! Resolve    tag        -> the image ID and the manifest's digest
 //! Document   digest     -> the manifest, then the configuration
-//! Inventory  tickets    -> those of the layers that the peer can send
+//! Inventory  tickets    -> the tickets whose layers the peer can send
 //! Layer      ticket     -> the layer
 //! ```
 
@@ -42,8 +45,8 @@ pub enum PeerRequest {
 pub(crate) struct Offer {
     pub id: String,
     pub platform: Platform,
-    /// The manifest's digest, or `None` if the image is not shared. Such an offer can still
-    /// contradict others.
+    /// The manifest's digest, or `None` if the image is not shared. Such an offer still counts when
+    /// the receiver checks that all peers agree on the tag.
     pub manifest: Option<String>,
 }
 
@@ -51,8 +54,8 @@ pub(crate) struct Offer {
 /// ID. It proves that the node knows the diff ID, which only the image's configuration reveals. A
 /// peer that receives a ticket does not learn the diff ID, and cannot reuse the ticket under its
 /// own name.
-pub(crate) fn ticket(node: &str, diff: &str) -> String {
-    digest_of(format!("caravel layer ticket\n{node}\n{diff}").as_bytes())
+pub(crate) fn ticket(node: &str, diff_id: &str) -> String {
+    digest_of(format!("caravel layer ticket\n{node}\n{diff_id}").as_bytes())
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,7 +63,8 @@ pub struct Peer {
     pub name: String,
     /// Whether it is trusted to resolve a tag to an image.
     pub may_resolve_tags: bool,
-    /// Such a peer is tried last, and only if the pull from the registry has failed.
+    /// Whether it failed in a recent pull. Such a peer is tried last, and only if the pull from the
+    /// registry has failed.
     pub has_failed_recently: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Keeps a pull from filling the disk, which the datastore and the pods' logs may share.
+//! Keeps an image pull from filling the disk, which the datastore and the pods' logs may share.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -7,8 +7,8 @@ const RESERVED_PERCENT: u64 = 2;
 const MAX_RESERVED: u64 = 1 << 30;
 const MAX_RESERVED_INODES: u64 = 1 << 16;
 
-/// Fails with `StorageFull` if the file system of `file` has less than its reserve of free bytes or
-/// inodes.
+/// Fails with `StorageFull` if the file system of `file` has too few free bytes or inodes: less
+/// than `RESERVED_PERCENT` of its total, and less than `MAX_RESERVED` or `MAX_RESERVED_INODES`.
 pub(crate) fn check(file: impl AsFd) -> io::Result<()> {
     let disk = rustix::fs::fstatvfs(file)?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);

@@ -12,6 +12,11 @@
 //! replaced atomically under a lock, and is read again when it has changed. A layer directory gets
 //! its final name only when it is complete. A layer that the caller reports as in use is never
 //! deleted.
+//!
+//! A *diff ID* (`diff` in the code) is the digest of a layer's uncompressed tar. A *private* image
+//! was pulled with a pod's credentials, and only pods with the same credentials may use it. A
+//! *peer* is another node, and *sharing* is the setting that prepares new images for being sent to
+//! peers.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -75,7 +80,7 @@ pub enum StoreError {
 #[derive(Clone)]
 pub struct ImageStore {
     pub(crate) inner: Arc<Inner>,
-    /// The namespace to which this handle's unpacking is charged: see [`Self::for_namespace`].
+    /// The Kubernetes namespace that this handle pulls for. See [`Self::for_namespace`].
     pub(crate) namespace: Arc<str>,
 }
 
@@ -84,6 +89,7 @@ pub(crate) struct Inner {
     pub(crate) blobs: Blobs,
     pub(crate) registries: Mutex<Arc<Registries>>,
     pub(crate) settings: Settings,
+    /// The pulls in progress, which identical pulls join.
     pub(crate) flights: Flights,
     pub(crate) cache: Mutex<Cache>,
     /// Limits concurrent unpacking. A permit is never held while waiting for a registry.
@@ -93,7 +99,9 @@ pub(crate) struct Inner {
 #[derive(Default)]
 pub(crate) struct Cache {
     index: Index,
+    /// The mtime and length that `index.json` had when it was read. `None` forces a new read.
     pub read_at: Option<(SystemTime, u64)>,
+    /// The images by their manifest's digest.
     pub images: BTreeMap<String, Image>,
 }
 
@@ -212,7 +220,8 @@ impl ImageStore {
             return Ok(None);
         }
         let name = Reference::parse(reference)?;
-        // Earlier releases stored an archive's NAME:TAG@DIGEST without normalizing it.
+        // A name with a digest is stored as `NAME@DIGEST`. It is also looked up in full, because
+        // earlier releases stored an archive's `NAME:TAG@DIGEST` unchanged.
         let keys = name
             .digest
             .iter()
@@ -254,8 +263,8 @@ impl ImageStore {
         Ok(images.into_values().collect())
     }
 
-    /// As [`Self::list`], without the tags that only a peer has resolved, since those are not
-    /// offered to other nodes.
+    /// As [`Self::list`], without the tags that a peer resolved instead of a registry. Those are
+    /// not offered to other nodes, so that a false tag does not spread.
     pub fn list_for_status(&self) -> Result<Vec<Image>, StoreError> {
         let (index, mut images) = (self.inner.index()?, self.list()?);
         for image in &mut images {
@@ -418,7 +427,8 @@ impl Inner {
             return Ok(image.clone());
         }
         let (document, config) = self.documents(digest)?;
-        // The extra top layer of `implied`, if there is one, is named after the manifest.
+        // An image may have an extra top layer that restores the attributes of directories (see
+        // `crate::implied`). It is named after the manifest's digest.
         let mut layers = Vec::from_iter(Some(self.layer(digest)?).filter(|top| top.exists()));
         for diff in config.rootfs.diff_ids.iter().rev() {
             let path = self.layer(diff)?;
@@ -438,7 +448,10 @@ impl Inner {
         let size = sizes.fold(self.blobs.size(digest), u64::saturating_add);
         let defaults = config.config;
         let image = Image {
-            id: document.config.map(|c| c.digest).unwrap_or_default(),
+            id: document
+                .config
+                .map(|config| config.digest)
+                .unwrap_or_default(),
             references,
             size,
             config: ImageConfig {
@@ -448,7 +461,7 @@ impl Inner {
                 user: defaults.user,
                 working_dir: defaults.working_dir,
                 volumes: defaults.volumes.into_keys().map(PathBuf::from).collect(),
-                stop_signal: defaults.stop_signal.filter(|s| !s.is_empty()),
+                stop_signal: defaults.stop_signal.filter(|signal| !signal.is_empty()),
             },
             layers,
         };

@@ -1,6 +1,8 @@
-//! Reproduces a layer's tar stream, byte for byte, from its unpacked files and a record of everything else. See docs/adr/065-*.
+//! Reproduces a layer's tar stream, byte for byte, from its unpacked files and a *record* of
+//! everything else. A node can thus send a layer to other nodes without keeping its archive. See
+//! docs/adr/065-*.
 //!
-//! The idea is that of github.com/vbatts/tar-split. A *record* is a zstd stream of `MAGIC` followed
+//! The idea is that of github.com/vbatts/tar-split. A record is a zstd stream of `MAGIC` followed
 //! by segments of two types. Numbers are big-endian.
 //!
 //! ```text
@@ -28,7 +30,8 @@ const MAX_SEGMENT: u32 = 1 << 20;
 
 /// Writes a record.
 pub(crate) struct Splitter {
-    /// Holds the first write error until `finish`, since it must not stop the unpacking.
+    /// The record's encoder, or the first write error. The error is kept until `finish`, since it
+    /// must not stop the unpacking.
     output: io::Result<zstd::Encoder<'static, File>>,
     literal: Vec<u8>,
     /// The remaining bytes of the current file's content, which are not recorded.
@@ -55,7 +58,7 @@ impl Splitter {
         match event {
             Event::Content { path, size } => {
                 self.flush_literal();
-                self.segment(FILE, path.as_os_str().as_bytes(), &size.to_be_bytes());
+                self.write_segment(FILE, path.as_os_str().as_bytes(), &size.to_be_bytes());
                 self.content = size;
             }
             Event::Replaced => self.has_lost_content = true,
@@ -72,7 +75,7 @@ impl Splitter {
         self.output?.finish()?.sync_data()
     }
 
-    fn pass(&mut self, bytes: &[u8]) {
+    fn consume_tar(&mut self, bytes: &[u8]) {
         let skipped = self.content.min(bytes.len() as u64);
         self.content -= skipped;
         for part in bytes[skipped as usize..].chunks(SEGMENT) {
@@ -86,11 +89,11 @@ impl Splitter {
     fn flush_literal(&mut self) {
         let literal = std::mem::take(&mut self.literal);
         if !literal.is_empty() {
-            self.segment(LITERAL, &literal, &[]);
+            self.write_segment(LITERAL, &literal, &[]);
         }
     }
 
-    fn segment(&mut self, kind: u8, bytes: &[u8], trailer: &[u8]) {
+    fn write_segment(&mut self, kind: u8, bytes: &[u8], trailer: &[u8]) {
         let Ok(output) = &mut self.output else {
             return;
         };
@@ -114,11 +117,11 @@ impl<R: BufRead> BufRead for Tee<'_, R> {
     }
 
     fn consume(&mut self, amount: usize) {
-        // The bytes are buffered, so this reads nothing.
+        // The bytes are still in the buffer, so this `fill_buf` does no I/O.
         if amount > 0
             && let Ok(buffered) = self.input.fill_buf()
         {
-            self.splitter.borrow_mut().pass(&buffered[..amount]);
+            self.splitter.borrow_mut().consume_tar(&buffered[..amount]);
         }
         self.input.consume(amount);
     }
@@ -127,7 +130,7 @@ impl<R: BufRead> BufRead for Tee<'_, R> {
 impl<R: BufRead> Read for Tee<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.input.read(buffer)?;
-        self.splitter.borrow_mut().pass(&buffer[..read]);
+        self.splitter.borrow_mut().consume_tar(&buffer[..read]);
         Ok(read)
     }
 }
@@ -179,8 +182,8 @@ impl Assembler {
     /// Opens a file of the layer with `O_NOATIME`, so that sending a layer writes nothing to disk.
     fn file(&self, path: &OsStr) -> io::Result<File> {
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOATIME;
-        let direct = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
-        Ok(rustix::fs::openat2(&self.root, path, flags, Mode::empty(), direct)?.into())
+        let no_escape = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+        Ok(rustix::fs::openat2(&self.root, path, flags, Mode::empty(), no_escape)?.into())
     }
 }
 

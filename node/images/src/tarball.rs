@@ -1,7 +1,8 @@
 //! A streaming tar reader that accepts what Go's `archive/tar` accepts: V7, ustar, pax, GNU and star, with sparse files.
 //!
-//! Builders are tested against Go's reader, and the `tar` crate differs from it: it splits pax records at newlines, and trusts
-//! the size field of entries that have no content. Memory does not depend on the archive's size.
+//! Image build tools are tested against Go's reader, and the `tar` crate differs from it: it splits
+//! pax records at newlines, and trusts the size field of entries that have no content. Memory does
+//! not depend on the archive's size.
 
 mod header;
 mod pax;
@@ -41,12 +42,14 @@ impl<R: BufRead> Reader<R> {
                 return Ok(None);
             };
             let mut header = block.parse()?;
-            self.expect(header.size);
+            self.begin_content(header.size);
+            // `x` and `g` are pax headers, for the next entry and global. `L` and `K` are GNU's
+            // long name and long link target. `S` is a GNU sparse file.
             match block.type_flag() {
-                b'x' => records = Records::parse(&self.metadata()?)?,
+                b'x' => records = Records::parse(&self.read_extended_header()?)?,
                 b'g' => {}
-                b'L' => long_name = header::text(&self.metadata()?).to_vec(),
-                b'K' => long_link = header::text(&self.metadata()?).to_vec(),
+                b'L' => long_name = header::text(&self.read_extended_header()?).to_vec(),
+                b'K' => long_link = header::text(&self.read_extended_header()?).to_vec(),
                 flag => {
                     records.apply(&mut header)?;
                     if !long_name.is_empty() {
@@ -62,7 +65,7 @@ impl<R: BufRead> Reader<R> {
                     if !matches!(header.kind, Kind::File | Kind::Other(_)) {
                         header.size = 0;
                     }
-                    self.expect(header.size);
+                    self.begin_content(header.size);
                     let map = match flag {
                         b'S' => Some(sparse::gnu_map(&block, &mut self.input)?),
                         _ => sparse::pax_map(&records, self)?,
@@ -76,7 +79,8 @@ impl<R: BufRead> Reader<R> {
         }
     }
 
-    fn expect(&mut self, size: u64) {
+    /// Notes that `size` bytes of content follow, padded to a whole block.
+    fn begin_content(&mut self, size: u64) {
         self.unread = size;
         self.padding = size.wrapping_neg() % BLOCK as u64;
     }
@@ -100,7 +104,7 @@ impl<R: BufRead> Reader<R> {
         Ok(Some(block).filter(|block| block.0 != [0; BLOCK]))
     }
 
-    fn metadata(&mut self) -> io::Result<Vec<u8>> {
+    fn read_extended_header(&mut self) -> io::Result<Vec<u8>> {
         if self.unread > MAX_METADATA {
             return Err(invalid("an extended header is longer than 1 MiB"));
         }

@@ -1,4 +1,4 @@
-//! Imports of valid archives, and of those that must be rejected.
+//! Tests of the image store: imports of valid and invalid archives, and garbage collection.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -31,7 +31,7 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
-struct Case {
+struct Fixture {
     store: ImageStore,
     dir: tempfile::TempDir,
 }
@@ -46,16 +46,16 @@ fn settings() -> Settings {
     }
 }
 
-fn case() -> Case {
+fn fixture() -> Fixture {
     let dir = tempfile::tempdir().unwrap();
-    Case {
+    Fixture {
         store: ImageStore::open(&dir.path().join("store"), Registries::default(), settings())
             .unwrap(),
         dir,
     }
 }
 
-impl Case {
+impl Fixture {
     fn file(&self, name: &str, bytes: &[u8]) -> PathBuf {
         let path = self.dir.path().join(name);
         std::fs::write(&path, bytes).unwrap();
@@ -79,11 +79,11 @@ fn docker_archive(layer: &[u8], diff: &str) -> Vec<u8> {
 
 #[tokio::test]
 async fn docker_archives_and_layouts_are_imported() {
-    let case = case();
+    let fixture = fixture();
     let layer = tar_of(&[("bin/sh", b"#!"), ("etc/passwd", b"root")]);
-    let image = &case
+    let image = &fixture
         .store
-        .import(&case.file("a.tar.gz", &gzip(&docker_archive(&layer, &sha(&layer)))))
+        .import(&fixture.file("a.tar.gz", &gzip(&docker_archive(&layer, &sha(&layer)))))
         .await
         .unwrap()[0];
     assert_eq!(image.references, ["docker.io/library/busybox:1.36"]);
@@ -94,11 +94,11 @@ async fn docker_archives_and_layouts_are_imported() {
         b"#!"
     );
     assert_eq!(
-        case.store.get("busybox:1.36").unwrap().as_ref(),
+        fixture.store.get("busybox:1.36").unwrap().as_ref(),
         Some(image)
     );
-    assert_eq!(case.store.get(&image.id).unwrap().as_ref(), Some(image));
-    assert_eq!(case.store.get("busybox:1.37").unwrap(), None);
+    assert_eq!(fixture.store.get(&image.id).unwrap().as_ref(), Some(image));
+    assert_eq!(fixture.store.get("busybox:1.37").unwrap(), None);
 
     // The same content as an OCI layout with a compressed layer, under another name: the layer is shared.
     let zipped = gzip(&layer);
@@ -130,73 +130,77 @@ async fn docker_archives_and_layouts_are_imported() {
         (&blob(&config), &config),
         (&blob(&zipped), &zipped),
     ]);
-    let other = &case
+    let other = &fixture
         .store
-        .import(&case.file("b.tar", &layout))
+        .import(&fixture.file("b.tar", &layout))
         .await
         .unwrap()[0];
     assert_eq!(other.layers, image.layers);
 
-    let pinned = format!("other:3@sha256:{}", sha(&manifest));
-    assert_eq!(case.store.get(&pinned).unwrap().as_ref(), Some(other));
+    let by_digest = format!("other:3@sha256:{}", sha(&manifest));
+    assert_eq!(fixture.store.get(&by_digest).unwrap().as_ref(), Some(other));
 
     // A second process sees the image, and garbage collection deletes only what is unreferenced.
-    let again = ImageStore::open(
-        &case.dir.path().join("store"),
+    let second_store = ImageStore::open(
+        &fixture.dir.path().join("store"),
         Registries::default(),
         settings(),
     )
     .unwrap();
-    assert_eq!(again.list().unwrap().len(), 1, "two names of one identity");
-    assert!(case.store.remove("busybox:1.36").unwrap());
-    assert!(again.get("busybox:1.36").unwrap().is_none());
-    case.store.gc(&BTreeSet::new()).unwrap();
+    assert_eq!(
+        second_store.list().unwrap().len(),
+        1,
+        "both names have the same image ID"
+    );
+    assert!(fixture.store.remove("busybox:1.36").unwrap());
+    assert!(second_store.get("busybox:1.36").unwrap().is_none());
+    fixture.store.gc(&BTreeSet::new()).unwrap();
     assert!(
-        again.get("other:2").unwrap().unwrap().layers[0]
+        second_store.get("other:2").unwrap().unwrap().layers[0]
             .join("bin/sh")
             .exists()
     );
-    assert!(case.store.remove("other:2").unwrap());
+    assert!(fixture.store.remove("other:2").unwrap());
     // A layer that a container uses is kept, even when no image has it.
-    let standing = image.layers.iter().cloned().collect();
-    let freed = case.store.gc(&standing).unwrap();
+    let in_use = image.layers.iter().cloned().collect();
+    let freed = fixture.store.gc(&in_use).unwrap();
     assert!(freed > 0 && image.layers[0].join("bin/sh").exists());
-    case.store.gc(&BTreeSet::new()).unwrap();
+    fixture.store.gc(&BTreeSet::new()).unwrap();
     assert!(!image.layers[0].exists());
 }
 
 #[tokio::test]
-async fn images_of_a_directory_are_pinned_while_it_has_them() {
-    let case = case();
+async fn images_are_exempt_from_garbage_collection_while_their_archive_exists() {
+    let fixture = fixture();
     let layer = tar_of(&[("bin/sh", b"#!")]);
-    let directory = case.dir.path().join("images");
+    let directory = fixture.dir.path().join("images");
     std::fs::create_dir(&directory).unwrap();
     std::fs::write(
         directory.join("a.tar"),
         docker_archive(&layer, &sha(&layer)),
     )
     .unwrap();
-    let imported = case.store.import_directory(&directory).await;
+    let imported = fixture.store.import_directory(&directory).await;
     let id = imported[0].as_ref().unwrap()[0].id.clone();
-    assert_eq!(case.store.pinned(), BTreeSet::from([id.clone()]));
+    assert_eq!(fixture.store.pinned(), BTreeSet::from([id.clone()]));
     assert!(
-        case.store.import_directory(&directory).await.is_empty(),
-        "it has not changed"
+        fixture.store.import_directory(&directory).await.is_empty(),
+        "an unchanged archive is not imported again"
     );
     assert_eq!(
-        case.store.pinned(),
+        fixture.store.pinned(),
         BTreeSet::from([id]),
-        "also at a later start"
+        "the image stays pinned although its import was skipped"
     );
     std::fs::remove_file(directory.join("a.tar")).unwrap();
-    assert_eq!(case.store.pinned(), BTreeSet::new());
+    assert_eq!(fixture.store.pinned(), BTreeSet::new());
 }
 
 #[tokio::test]
 async fn archives_that_misstate_their_content_are_rejected() {
-    let case = case();
+    let fixture = fixture();
     let layer = tar_of(&[("bin/sh", b"#!")]);
-    for (name, bytes, says) in [
+    for (name, bytes, expected_error) in [
         (
             "diff.tar",
             docker_archive(&layer, &"0".repeat(64)),
@@ -243,16 +247,16 @@ async fn archives_that_misstate_their_content_are_rejected() {
             "not a sha256 digest",
         ),
     ] {
-        let error = case
+        let error = fixture
             .store
-            .import(&case.file(name, &bytes))
+            .import(&fixture.file(name, &bytes))
             .await
             .unwrap_err()
             .to_string();
-        assert!(error.contains(says), "{name}: {error}");
+        assert!(error.contains(expected_error), "{name}: {error}");
     }
-    assert!(case.store.list().unwrap().is_empty());
-    let left: Vec<_> = std::fs::read_dir(case.dir.path().join("store/layers"))
+    assert!(fixture.store.list().unwrap().is_empty());
+    let left: Vec<_> = std::fs::read_dir(fixture.dir.path().join("store/layers"))
         .unwrap()
         .collect();
     assert!(left.is_empty(), "{left:?}");
@@ -260,24 +264,25 @@ async fn archives_that_misstate_their_content_are_rejected() {
 
 #[tokio::test]
 async fn a_directory_is_imported_once() {
-    let case = case();
+    let fixture = fixture();
     let layer = tar_of(&[("bin/sh", b"#!")]);
-    let images = case.dir.path().join("images");
+    let images = fixture.dir.path().join("images");
     std::fs::create_dir(&images).unwrap();
     std::fs::write(images.join("b.tar"), docker_archive(&layer, &sha(&layer))).unwrap();
     std::fs::write(images.join("a.tar"), b"broken").unwrap();
-    let first = case.store.import_directory(&images).await;
+    let first = fixture.store.import_directory(&images).await;
     assert_eq!(
         first.iter().map(Result::is_ok).collect::<Vec<_>>(),
         [false, true]
     );
     assert_eq!(
-        case.store.import_directory(&images).await.len(),
+        fixture.store.import_directory(&images).await.len(),
         1,
         "only the broken one is tried again"
     );
     assert!(
-        case.store
+        fixture
+            .store
             .import_directory(Path::new("/does/not/exist"))
             .await
             .is_empty()
@@ -285,16 +290,21 @@ async fn a_directory_is_imported_once() {
 }
 
 #[tokio::test]
-async fn a_registry_that_refuses_fails_at_once() {
-    let case = case();
-    let error = case.store.pull("127.0.0.1:1/x:1", &[]).await.unwrap_err();
+async fn a_refused_connection_fails_the_pull_at_once() {
+    let fixture = fixture();
+    let error = fixture
+        .store
+        .pull("127.0.0.1:1/x:1", &[])
+        .await
+        .unwrap_err();
     assert_eq!(error.reason.as_str(), "ErrImagePull");
     assert_eq!(
         error.message,
         "failed to pull and unpack image \"127.0.0.1:1/x:1\": 127.0.0.1:1: Connection refused (os error 111)"
     );
     assert_eq!(
-        case.store
+        fixture
+            .store
             .pull("No Such", &[])
             .await
             .unwrap_err()
@@ -314,11 +324,11 @@ async fn any_compression_and_any_ratio_is_unpacked() {
         encoder.finish().unwrap()
     };
     let skippable = [b"\x5a\x2a\x4d\x18\x01\0\0\0x".to_vec(), zstd(20)].concat();
-    let members = [gzip(&layer[..700]), gzip(&layer[700..])].concat();
-    for blob in [members, skippable, zstd(28)] {
-        let case = case();
-        let archive = case.file("a.tar", &docker_archive(&blob, &sha(&layer)));
-        let image = &case.store.import(&archive).await.unwrap()[0];
+    let two_gzip_members = [gzip(&layer[..700]), gzip(&layer[700..])].concat();
+    for blob in [two_gzip_members, skippable, zstd(28)] {
+        let fixture = fixture();
+        let archive = fixture.file("a.tar", &docker_archive(&blob, &sha(&layer)));
+        let image = &fixture.store.import(&archive).await.unwrap()[0];
         let file = image.layers[0].join("zeros").metadata().unwrap();
         assert_eq!(file.len(), 16 << 20);
         assert!(file.blocks() * 512 < 4 << 20, "zeros are holes");
@@ -327,14 +337,17 @@ async fn any_compression_and_any_ratio_is_unpacked() {
 
 #[tokio::test]
 async fn leftovers_are_collected_and_recent_downloads_stay() {
-    let case = case();
+    let fixture = fixture();
     let layer = tar_of(&[("bin/sh", b"#!")]);
-    case.store
-        .import(&case.file("a.tar", &docker_archive(&layer, &sha(&layer))))
+    fixture
+        .store
+        .import(&fixture.file("a.tar", &docker_archive(&layer, &sha(&layer))))
         .await
         .unwrap();
     let staged = format!("layers/{}a", *crate::unpack::STAGED);
     let blob = format!("blobs/sha256/{}", sha(&layer));
+    // Each row has a path in the store, its age in seconds, and whether it is kept. A *staged*
+    // layer is fully unpacked and awaits its final name, which it can get only in the same boot.
     let files = [
         ("ingest/recent", 60, true),
         ("ingest/old", 7200, false),
@@ -345,7 +358,7 @@ async fn leftovers_are_collected_and_recent_downloads_stay() {
         (&staged, 60, true),
         (&blob, 60, false),
     ];
-    let root = case.dir.path().join("store");
+    let root = fixture.dir.path().join("store");
     for (name, age, _) in files {
         let modified = std::time::SystemTime::now() - std::time::Duration::from_secs(age);
         std::fs::File::create(root.join(name))
@@ -353,48 +366,55 @@ async fn leftovers_are_collected_and_recent_downloads_stay() {
             .set_modified(modified)
             .unwrap();
     }
-    case.store.collect_leftovers().unwrap();
+    fixture.store.collect_leftovers().unwrap();
     for (name, _, stays) in files {
         assert_eq!(root.join(name).exists(), stays, "{name}");
     }
     assert!(
-        case.store.get("busybox:1.36").unwrap().unwrap().layers[0]
+        fixture.store.get("busybox:1.36").unwrap().unwrap().layers[0]
             .join("bin/sh")
             .exists()
     );
 }
 
 #[tokio::test]
-async fn a_new_generation_adds_missing_names_and_moves_none() {
-    let case = case();
+async fn a_reimport_after_an_upgrade_adds_missing_tags_and_moves_none() {
+    let fixture = fixture();
     let [old, new] = [b"1", b"2"].map(|version| {
         let layer = tar_of(&[("version", version)]);
         docker_archive(&layer, &sha(&layer))
     });
-    let archive = case.file("old.tar", &old);
-    case.store.import_directory(case.dir.path()).await;
-    let current = || case.store.get("busybox:1.36").unwrap().unwrap().id;
+    let archive = fixture.file("old.tar", &old);
+    fixture.store.import_directory(fixture.dir.path()).await;
+    let current = || fixture.store.get("busybox:1.36").unwrap().unwrap().id;
     let old_id = current();
-    case.store.import(&case.file("new", &new)).await.unwrap();
+    fixture
+        .store
+        .import(&fixture.file("new", &new))
+        .await
+        .unwrap();
     let new_id = current();
+    // Simulates an upgrade: without the import format's version (2) in `imported.json`, the archive
+    // counts as imported by an earlier release, and is imported again.
     let upgrade = async || {
-        let record = case.dir.path().join("store/imported.json");
+        let record = fixture.dir.path().join("store/imported.json");
         let text = std::fs::read_to_string(&record).unwrap();
         std::fs::write(record, text.replace(" 2\"", "\"")).unwrap();
-        assert!(case.store.import_directory(case.dir.path()).await[0].is_ok());
+        assert!(fixture.store.import_directory(fixture.dir.path()).await[0].is_ok());
     };
     upgrade().await;
     assert_eq!(current(), new_id);
-    case.store.remove("busybox:1.36").unwrap();
+    fixture.store.remove("busybox:1.36").unwrap();
     upgrade().await;
     assert_eq!(current(), old_id);
 
-    case.store
-        .import(&case.dir.path().join("new"))
+    fixture
+        .store
+        .import(&fixture.dir.path().join("new"))
         .await
         .unwrap();
     let changed = std::fs::File::open(archive).unwrap();
     changed.set_modified(std::time::UNIX_EPOCH).unwrap();
-    case.store.import_directory(case.dir.path()).await;
+    fixture.store.import_directory(fixture.dir.path()).await;
     assert_eq!(current(), old_id, "a changed archive moves its tags");
 }

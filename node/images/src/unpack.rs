@@ -1,14 +1,18 @@
 //! Unpacks verified blobs into layer directories, and commits those as an image. See
 //! docs/adr/032-*.
 //!
-//! An unpacked layer is *staged* under a name that contains the boot ID. The commit calls `syncfs`
-//! once for the whole image, and then renames its layers. A layer with its final name is therefore
-//! complete even after a power cut. A staged layer is reused after a killed process, but not after
-//! a reboot.
+//! An unpacked layer is *staged*: it is kept under a temporary name that contains the boot ID. The
+//! commit calls `syncfs` once for the whole image, and then renames its layers. A layer with its
+//! final name is therefore complete even after a power cut. A staged layer is reused if the process
+//! was killed, but not after a reboot, which may have lost unsynced data. A layer's directory has
+//! these names in turn, where `<diff>` is its *diff ID*, the digest of its uncompressed tar:
 //!
 //! ```text
 //! .unpack-XXXX-<diff>/root  ->  .staged-<boot ID>-<diff>  ->  <diff>
 //! ```
+//!
+//! A *lease* protects files from garbage collection. If the node shares images with *peers* (other
+//! nodes), unpacking also writes a tar-split *record*, from which the layer's tar can be rebuilt.
 
 use std::cell::RefCell;
 use std::fs::{self, File};
@@ -29,11 +33,12 @@ use crate::scratch::Scratch;
 use crate::store::{ImageStore, Inner, StoreError};
 use crate::tar_split::{Splitter, Tee};
 
-/// Layers of one image that are downloaded or unpacked at a time.
+/// The number of an image's layers that are downloaded or unpacked at a time.
 pub(crate) const PARALLEL_LAYERS: usize = 4;
-/// Bytes of a layer between two checks of the free space.
+/// The number of a layer's bytes between two checks of the free disk space.
 const CHECK_SPACE: usize = 1 << 20;
 
+/// The name prefix of the layers that were staged in this boot.
 pub(crate) static STAGED: LazyLock<String> = LazyLock::new(|| {
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id");
     let boot = boot.unwrap_or_else(|_| {
@@ -51,7 +56,8 @@ static LARGEST_WINDOW: Mutex<()> = Mutex::new(());
 /// The references and access rules with which an image is added to the index.
 pub(crate) struct Names {
     pub references: Vec<String>,
-    /// The proofs of the credentials that pulled the image. Empty if any pod may use it.
+    /// Strings that identify the credentials that pulled the image, such as `secret:<uid>`. A pod
+    /// needs one of them to use the image. If there are none, any pod may use it.
     pub proofs: Vec<String>,
     /// Whether a reference that already names another image is moved to this one.
     pub moves_existing: bool,
@@ -62,7 +68,8 @@ pub(crate) struct Names {
 }
 
 impl ImageStore {
-    /// The distinct layers of a stored manifest with their diff IDs, largest first, which shortens the tail of parallel work.
+    /// The distinct layers of a stored manifest with their diff IDs, largest first, so that a large
+    /// layer does not start last and delay the whole image.
     pub(crate) async fn layers_of(
         &self,
         manifest: &str,
@@ -124,8 +131,8 @@ impl ImageStore {
     ) -> Result<Image, StoreError> {
         let store = self.clone();
         let lease = lease.clone();
-        let waiting = Arc::new(());
-        let caller = Arc::downgrade(&waiting);
+        let alive = Arc::new(());
+        let caller = Arc::downgrade(&alive);
         spawn_blocking(move || {
             let _lease = lease;
             let store = &store.inner;
@@ -137,7 +144,9 @@ impl ImageStore {
             {
                 store.publish_layers(&manifest, &caller)?;
             }
-            if !names.proofs.is_empty() && store.is_open(&manifest, &names.references)? {
+            if !names.proofs.is_empty()
+                && store.is_usable_by_all_pods(&manifest, &names.references)?
+            {
                 names.proofs.clear();
             }
             let is_shared = names.is_shared && store.is_sharing();
@@ -157,6 +166,7 @@ impl ImageStore {
                     index.share(&manifest, &references);
                 }
             })?;
+            // Reading the index again clears the cached images, whose references are now outdated.
             store.index()?;
             store.image(&manifest)
         })
@@ -173,8 +183,13 @@ impl Inner {
     }
 
     /// Whether any pod may already use an image with the same ID from the repository of
-    /// `references`. IDs are compared because `docker save` loses the registry's manifest.
-    fn is_open(&self, manifest: &str, references: &[String]) -> Result<bool, StoreError> {
+    /// `references`. IDs are compared instead of manifests, because an image that was imported from
+    /// `docker save` has a different manifest than in its registry.
+    fn is_usable_by_all_pods(
+        &self,
+        manifest: &str,
+        references: &[String],
+    ) -> Result<bool, StoreError> {
         let id = |manifest: &str| Some(self.documents(manifest).ok()?.0.config?.digest);
         let wanted = id(manifest);
         let index = self.index()?;
@@ -241,7 +256,8 @@ fn staged(layer: &Path) -> PathBuf {
     layer.with_file_name(format!("{}{name}", *STAGED))
 }
 
-/// Does nothing if `to` exists: another pull was faster, and containers may be using its directory.
+/// Renames a layer, unless `to` exists. In that case another pull was faster, and containers may be
+/// using its directory.
 fn rename(from: &Path, to: &Path) -> io::Result<()> {
     if to.exists() {
         return Ok(());
@@ -255,6 +271,7 @@ struct Job {
     file: PathBuf,
     blob: String,
     diff: String,
+    /// Dangles once the future that started the job is dropped.
     caller: Weak<()>,
     _lease: Lease,
 }
@@ -352,6 +369,7 @@ struct Guarded<'a, R> {
     content: R,
     root: &'a Path,
     caller: &'a Weak<()>,
+    /// The bytes that were read since the last check of the free disk space.
     unchecked: usize,
 }
 

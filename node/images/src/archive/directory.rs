@@ -1,4 +1,7 @@
-//! Remembers which archives of the image directories were imported, in `imported.json`.
+//! Records in `imported.json` which archives were imported from the directories that the node
+//! watches for image archives, so that an unchanged archive is not imported again.
+//!
+//! *Sharing* is the setting that prepares imported images for being sent to other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -6,12 +9,15 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 const IMPORTED: &str = "imported.json";
-/// Increment this when an import starts to record more data. Every archive is then imported again.
+/// The version of the import logic. Increment it when an import starts to record more data. Every
+/// archive is then imported again.
 const GENERATION: u32 = 2;
+/// The suffix of a mark if sharing was on during the import.
 const SHARED: &str = " shared";
 
 #[derive(Serialize, Deserialize)]
 struct Imported {
+    /// The [`Archive::mark`] of the last import.
     mark: String,
     /// The IDs of the archive's images.
     images: Vec<String>,
@@ -22,8 +28,8 @@ pub(super) struct Archive {
     /// Identifies this import: the file's length and modification time, `GENERATION`, and whether
     /// sharing is on.
     mark: String,
-    /// The same file was imported before, by an earlier generation or without sharing. Its tags may
-    /// since have moved to newer images, and must not be moved back.
+    /// Whether the same file was imported before, with an earlier `GENERATION` or without sharing.
+    /// Its tags may since have moved to newer images, and must not be moved back.
     pub was_imported: bool,
 }
 
@@ -46,7 +52,7 @@ pub(super) fn changed(root: &Path, directory: &Path, is_sharing: bool) -> Vec<Ar
         let version = format!("{} {:?}", metadata.len(), metadata.modified().ok());
         let was_imported = known
             .get(&path)
-            .is_some_and(|before| before.mark.starts_with(&version));
+            .is_some_and(|previous| previous.mark.starts_with(&version));
         let mark = format!(
             "{version} {GENERATION}{}",
             if is_sharing { SHARED } else { "" }
@@ -59,9 +65,9 @@ pub(super) fn changed(root: &Path, directory: &Path, is_sharing: bool) -> Vec<Ar
     });
     archives
         .filter(|archive| {
-            known.get(&archive.path).is_none_or(|before| {
-                before.mark != archive.mark
-                    && before.mark.strip_suffix(SHARED) != Some(&archive.mark)
+            known.get(&archive.path).is_none_or(|previous| {
+                previous.mark != archive.mark
+                    && previous.mark.strip_suffix(SHARED) != Some(&archive.mark)
             })
         })
         .collect()
@@ -91,6 +97,6 @@ fn is_archive(path: &Path) -> bool {
         .to_lowercase();
     [".tar", ".tar.gz", ".tgz", ".tar.zst"]
         .iter()
-        .any(|end| name.ends_with(end))
+        .any(|extension| name.ends_with(extension))
         && path.is_file()
 }

@@ -32,6 +32,7 @@ pub enum LayoutError {
 
 /// Manifest digests, each with its references.
 type Images = Vec<(String, Vec<String>)>;
+/// The digests of the archive's files, by their paths in the archive.
 type Files = BTreeMap<PathBuf, String>;
 
 pub(super) fn images(blobs: &Blobs, files: &Files, archive: &Path) -> Result<Images, LayoutError> {
@@ -40,7 +41,8 @@ pub(super) fn images(blobs: &Blobs, files: &Files, archive: &Path) -> Result<Ima
         .map(|digest| oci(blobs, digest, archive));
     let is_named =
         |images: &Images| !images.is_empty() && images.iter().all(|(_, names)| !names.is_empty());
-    // Docker 25 and later write both. Only the index has the digests that the registry knows.
+    // Docker 25 and later write both files. `index.json` is preferred if it has all the tags of
+    // `manifest.json`, because only it has the manifest digests that the registry knows.
     let mut images = match (from_index, files.get(Path::new("manifest.json"))) {
         (Some(found), None) => found?,
         (None, None) => return Err(LayoutError::Unknown),
@@ -118,7 +120,7 @@ fn docker(blobs: &Blobs, files: &Files, digest: &str) -> Result<Images, LayoutEr
 fn oci(blobs: &Blobs, digest: &str, archive: &Path) -> Result<Images, LayoutError> {
     let index: Document = parse(blobs, "index.json", digest)?;
     let mut images = Vec::new();
-    let mut taken = BTreeSet::new();
+    let mut seen_names = BTreeSet::new();
     let mut entries = platform::candidates(&index.manifests);
     // An entry for another platform is still imported if no better entry has its name.
     entries.extend(
@@ -129,7 +131,7 @@ fn oci(blobs: &Blobs, digest: &str, archive: &Path) -> Result<Images, LayoutErro
     );
     for entry in entries {
         let name = name(entry, archive);
-        if !taken.insert(name.clone().unwrap_or_else(|| entry.digest.clone())) {
+        if !seen_names.insert(name.clone().unwrap_or_else(|| entry.digest.clone())) {
             continue;
         }
         let manifest = match futures::executor::block_on(platform::select(blobs, &entry.digest)) {
@@ -176,8 +178,9 @@ fn name(entry: &Descriptor, archive: &Path) -> Option<String> {
     Some(format!("{repository}:{name}"))
 }
 
-/// Returns `NAME:TAG`, and `NAME@DIGEST` both for a digest in `name` and for the `actual` one, as
-/// k3s does.
+/// Returns the references to store for an image, as k3s does: `NAME:TAG` if `name` has a tag,
+/// `NAME@DIGEST` if it has a digest, and `NAME@DIGEST` for `actual`, the digest in the archive's
+/// index.
 fn references(name: &str, actual: Option<&String>) -> Result<Vec<String>, InvalidReference> {
     let name = Reference::parse(name)?;
     let tagged = name.tag.iter().map(|tag| format!("{}:{tag}", name.name()));

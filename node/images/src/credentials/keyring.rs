@@ -56,7 +56,8 @@ pub enum Owner {
     Secret(String),
     /// A ServiceAccount, by UID.
     ServiceAccount(String),
-    /// A CRI client. Its images may be used by the pods that have the same login.
+    /// A CRI client, such as `crictl`. A pod may use an image that it pulled if the pod has the
+    /// same login.
     Caller,
 }
 
@@ -83,10 +84,10 @@ impl Credential {
         Login::decode(auth).map(|login| Self::of_caller(&login.username, &login.password))
     }
 
-    /// Returns the *proofs* that a pull with this credential records in the index. A later pod may
-    /// use the image if it has one of them: the same Secret (even if rotated), the same
-    /// ServiceAccount, or the same login. The node's credentials have none, so their images are
-    /// open to all pods.
+    /// Returns this credential's *proofs*: strings that identify it without revealing the password.
+    /// A pull records them with the image. A later pod may use the image if its credentials have
+    /// one of them: the same Secret (even if rotated), the same ServiceAccount, or the same login.
+    /// The node's credentials have no proofs, so all pods may use the images that they pull.
     pub(crate) fn proofs(&self) -> Vec<String> {
         let login = || {
             let Login { username, password } = &self.login;
@@ -104,7 +105,7 @@ impl Credential {
 
 #[derive(Debug, thiserror::Error)]
 pub enum KeyringError {
-    /// The message omits serde's, which may quote a password.
+    /// The message omits serde's error, which may quote a password.
     #[error("it is not a valid Docker configuration")]
     Json(#[source] serde_json::Error),
     #[error("the auth of {0:.100} is not base64 of USERNAME:PASSWORD")]
@@ -146,7 +147,7 @@ impl Keyring {
         self.add(json::from_slice(bytes).map_err(KeyringError::Json)?, owner)
     }
 
-    /// Loads the first of `files` that can be read and parsed. Blocks.
+    /// Loads the node's own logins from the first of `files` that can be read and parsed. Blocks.
     pub fn of_node(files: &[PathBuf]) -> Self {
         let mut keyring = Self::default();
         for path in files {
@@ -188,8 +189,8 @@ impl Keyring {
             if decoded.is_none() && !auth.is_empty() {
                 result = Err(KeyringError::Auth(key.clone()));
             }
-            // Try both forms: the kubelet prefers `auth`, and release 0.3 preferred `username` and
-            // `password`.
+            // If an entry has both forms, both are tried: the kubelet prefers `auth`, and Caravel
+            // 0.3 preferred `username` and `password`.
             let plain = Some(Login { username, password })
                 .filter(|login| !login.password.is_empty() || decoded.is_none());
             let logins = decoded
@@ -215,11 +216,13 @@ impl Keyring {
         if !found.is_empty() {
             return found;
         }
+        // No location matches, so fall back to looser rules, such as Docker Hub's other host names.
         self.select(|location, credential| {
             let (host, path) = split(location);
             let is_hub = image.registry == "docker.io"
                 && matches!(host, "index.docker.io" | "registry-1.docker.io");
-            // Release 0.3 ignored the path in a Secret, and such Secrets are in use.
+            // A Secret's login applies to its whole host. Caravel 0.3 ignored the path in a
+            // Secret's location, and existing Secrets rely on that.
             let is_secret = matches!(credential.owner, Owner::Secret(_));
             is_hub && (path.is_empty() || is_secret) || is_secret && matches(host, &name)
         })

@@ -43,7 +43,8 @@ pub struct Provider {
 pub struct Account {
     pub uid: String,
     pub token: String,
-    /// See [`TokenAttributes::annotations`].
+    /// The annotations that are passed to the plugin. [`TokenAttributes::annotations`] selects
+    /// them.
     pub annotations: BTreeMap<String, String>,
 }
 
@@ -233,7 +234,8 @@ impl Provider {
             .map_err(|_| ProviderError::Response("an auth is not base64"))?;
         let credentials = keyring.lookup(image);
         let mut cache = lock(&self.cache);
-        // A negative duration means that the password is about to expire, so it is not cached.
+        // A negative duration, which means that the password is about to expire, does not parse.
+        // Such a response is not cached.
         if let Ok(lifetime) = lifetime
             && cache.len() < MAX_CACHED
         {

@@ -51,7 +51,7 @@ impl Schema for File {
     const SHAPE: Shape = Shape::Fields(&[
         (
             "apiVersion",
-            Shape::Text(|text| version(text, "kubelet.config.k8s.io")),
+            Shape::Text(|text| check_api_version(text, "kubelet.config.k8s.io")),
         ),
         ("kind", TEXT),
         (
@@ -63,7 +63,10 @@ impl Schema for File {
                     "defaultCacheDuration",
                     Shape::Text(|text| duration(text).map(drop)),
                 ),
-                ("apiVersion", Shape::Text(|text| version(text, GROUP))),
+                (
+                    "apiVersion",
+                    Shape::Text(|text| check_api_version(text, GROUP)),
+                ),
                 ("args", Shape::List(&TEXT)),
                 (
                     "env",
@@ -84,7 +87,7 @@ impl Schema for File {
     ]);
 }
 
-fn version(text: &str, group: &str) -> Result<(), String> {
+fn check_api_version(text: &str, group: &str) -> Result<(), String> {
     match text.strip_prefix(group) {
         Some("/v1" | "/v1beta1" | "/v1alpha1") => Ok(()),
         _ => Err(format!("{text:?} is not supported: use {group}/v1")),
@@ -140,9 +143,9 @@ fn files(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
     })?;
     let is_config = |file: &PathBuf| {
         file.is_file()
-            && file
-                .extension()
-                .is_some_and(|end| end == "json" || end == "yaml" || end == "yml")
+            && file.extension().is_some_and(|extension| {
+                extension == "json" || extension == "yaml" || extension == "yml"
+            })
     };
     let mut files: Vec<PathBuf> = entries
         .flatten()
@@ -160,6 +163,7 @@ impl ProviderConfig {
             .metadata()
             .is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0);
         let missing = format!("name: {} is not an executable file", program.display());
+        // Each rule is a condition under which the configuration is invalid, and its message.
         let mut rules = vec![
             (
                 self.name.contains(['/', ' ']),

@@ -1,4 +1,5 @@
-//! Pull secrets as the kubelet reads them, and its credential provider protocol.
+//! Tests that pull secrets are read as the kubelet reads them, and tests of credential provider
+//! plugins.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,8 @@ fn logins(credentials: &[Credential]) -> String {
     Vec::from_iter(each).join(" ")
 }
 
-fn looked_up(config: &str, owner: Owner, image: &str) -> (bool, String) {
+/// Returns whether the Docker configuration is valid, and its logins for `image`.
+fn look_up(config: &str, owner: Owner, image: &str) -> (bool, String) {
     let mut keyring = Keyring::default();
     let is_valid = keyring.add_config_json(config.as_bytes(), &owner).is_ok();
     (
@@ -27,6 +29,7 @@ fn looked_up(config: &str, owner: Owner, image: &str) -> (bool, String) {
 
 #[test]
 fn entries_are_read_as_go_reads_them() {
+    // `dTpw` is the base64 of `u:p`, and `dTpwOnE=` that of `u:p:q`.
     for (entry, is_valid, expected) in [
         (r#"{"auth": "dTpwOnE="}"#, true, "u:p:q"),
         (r#"{"auth": "dTpw\r\nOnE=\n"}"#, true, "u:p:q"),
@@ -48,7 +51,7 @@ fn entries_are_read_as_go_reads_them() {
     ] {
         let config = format!(r#"{{"Auths": {{"a.io": {entry}}}, "credsStore": "none"}}"#);
         assert_eq!(
-            looked_up(&config, Owner::Node, "a.io/app"),
+            look_up(&config, Owner::Node, "a.io/app"),
             (is_valid, expected.into()),
             "{entry}"
         );
@@ -56,7 +59,7 @@ fn entries_are_read_as_go_reads_them() {
 }
 
 #[test]
-fn patterns() {
+fn host_globs_ports_and_paths_are_matched() {
     for (pattern, image, expected) in [
         (
             "*.dkr.ecr.*.amazonaws.com",
@@ -78,8 +81,10 @@ fn patterns() {
 }
 
 #[test]
-fn locations_select_logins() {
+fn logins_are_selected_by_host_and_path_most_specific_first() {
     let secret = || Owner::Secret("uid".into());
+    // The username of each key's login is that key's index, so `1:p` is the login of the second
+    // key.
     for (keys, owner, image, expected) in [
         (
             &["a.io", "a.io/team", "a.io/other", "*.io"][..],
@@ -110,7 +115,7 @@ fn locations_select_logins() {
             .map(|(user, key)| format!(r#""{key}": {{"username": "{user}", "password": "p"}}"#));
         let config = format!(r#"{{"auths": {{{}}}}}"#, Vec::from_iter(entries).join(","));
         assert_eq!(
-            looked_up(&config, owner, image).1,
+            look_up(&config, owner, image).1,
             expected,
             "{keys:?} {image}"
         );
@@ -119,7 +124,7 @@ fn locations_select_logins() {
 
 /// A provider, written in shell, that returns its run count as the username and saves its last
 /// request.
-fn provider(response: &str, more: &str) -> (tempfile::TempDir, Providers) {
+fn provider(response: &str, extra_config: &str) -> (tempfile::TempDir, Providers) {
     let directory = tempfile::tempdir().unwrap();
     let script = format!(
         r#"cd "$DIR"; cat > request; echo >> runs; cat <<END
@@ -129,7 +134,7 @@ END"#
     );
     let config = format!(
         "{{apiVersion: kubelet.config.k8s.io/v1, kind: CredentialProviderConfig, providers: [{{name: sh, matchImages: ['*.io'], defaultCacheDuration: 12h,
-          apiVersion: credentialprovider.kubelet.k8s.io/v1, args: [-c, {script:?}], env: [{{name: DIR, value: {:?}}}], {more}}}]}}",
+          apiVersion: credentialprovider.kubelet.k8s.io/v1, args: [-c, {script:?}], env: [{{name: DIR, value: {:?}}}], {extra_config}}}]}}",
         directory.path()
     );
     std::fs::write(directory.path().join("config.yaml"), config).unwrap();
@@ -137,7 +142,7 @@ END"#
     (directory, providers)
 }
 
-async fn provided(providers: &Providers, image: &str, account: Option<&Account>) -> String {
+async fn provided_logins(providers: &Providers, image: &str, account: Option<&Account>) -> String {
     let image = Reference::parse(image).unwrap();
     match providers.matching(&image)[0]
         .credentials(&image, account)
@@ -150,6 +155,8 @@ async fn provided(providers: &Providers, image: &str, account: Option<&Account>)
 
 #[tokio::test]
 async fn responses_are_cached_by_their_key_type_and_duration() {
+    // `expected` has the login for each of four images. A repeated username means a cached
+    // response.
     for (response, expected) in [
         (r#""cacheKeyType": "Image""#, "1:p 1:p 2:p 3:p"),
         (
@@ -169,7 +176,7 @@ async fn responses_are_cached_by_their_key_type_and_duration() {
         let (_directory, providers) = provider(response, "");
         let mut seen = Vec::new();
         for image in ["a.io/x:1", "a.io/x:2", "a.io/y", "b.io/x"] {
-            seen.push(provided(&providers, image, None).await);
+            seen.push(provided_logins(&providers, image, None).await);
         }
         assert_eq!(seen.join(" "), expected, "{response}");
         assert!(
@@ -199,11 +206,12 @@ async fn service_accounts_do_not_share_responses() {
         (None, ""),
         (Some(account("ann", "t1")), "1:p"),
         (Some(account("ann", "t2")), "1:p"),
+        // The plugin's password equals this token, which `cacheType: ServiceAccount` forbids.
         (Some(account("eve", "p")), "error"),
         (Some(account("bob", "t3")), "3:p"),
     ] {
         assert_eq!(
-            provided(&providers, "a.io/x:1", account.as_ref()).await,
+            provided_logins(&providers, "a.io/x:1", account.as_ref()).await,
             expected
         );
     }

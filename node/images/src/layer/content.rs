@@ -1,4 +1,5 @@
-//! Writes a regular file's content. Long runs of zeros become holes, so they cost neither disk space nor write time.
+//! Writes the content of a regular file from a layer's tar. Long runs of zeros become holes, so
+//! they cost neither disk space nor write time.
 
 use std::fs::File;
 use std::io::{self, BufRead};
@@ -6,18 +7,18 @@ use std::os::unix::fs::FileExt;
 
 use crate::tarball::{Extent, Header};
 
-/// Its length is the shortest run of zeros that becomes a hole.
+/// A block of zeros to compare with. Its length is the shortest run of zeros that becomes a hole.
 static ZEROS: [u8; 32 << 10] = [0; 32 << 10];
 /// From this size on, a file's write-back starts at once, and overlaps with unpacking instead of delaying the final sync.
 const WRITE_BACK: u64 = 256 << 10;
 
 pub(super) fn write(content: &mut impl BufRead, header: &Header, file: &File) -> io::Result<()> {
-    let whole = [Extent {
+    let whole_file = [Extent {
         offset: 0,
         length: header.size,
     }];
     let mut written_to = 0;
-    for extent in header.extents.as_deref().unwrap_or(&whole) {
+    for extent in header.extents.as_deref().unwrap_or(&whole_file) {
         let mut offset = extent.offset;
         let end = extent.offset + extent.length;
         while offset < end {

@@ -1,6 +1,10 @@
 //! Finds and creates the parent directories of a layer's entries, as if the layer's root were `/`.
 //!
-//! `..` stops at the root and symlinks are resolved here, so the kernel is only ever given paths without either.
+//! This module resolves `..` and symlinks itself, and stops them at the root. The kernel never
+//! follows either, so an entry cannot escape.
+//!
+//! A directory is *implied* if an entry needs it as a parent, but the tar has had no entry for it
+//! so far.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -26,9 +30,9 @@ pub(super) struct Root {
     /// The current parent directory. It is cached because most entries have the same parent as the
     /// one before.
     current: Option<Rc<Directory>>,
-    /// The path of `current` as the archive spells it. It is cleared when it may resolve
-    /// differently.
-    written: Option<PathBuf>,
+    /// The path of `current` as the archive spells it. It is cleared when that path may no longer
+    /// resolve to `current`.
+    archive_path: Option<PathBuf>,
     /// The number of implied directories that were created since the caller last took this count.
     pub implied: u64,
 }
@@ -73,8 +77,8 @@ impl Directory {
             if is_whiteout {
                 mark(self.fd(), name, OPAQUE)?;
             } else {
-                // Only root may set this attribute. Without it the directory keeps the default
-                // mode.
+                // The mark lets the directory inherit its mode from the lower layers later. Only
+                // root may set it, and without it the directory keeps the default mode.
                 let _ = mark(self.fd(), name, IMPLIED);
             }
             self.restore_mtime()?;
@@ -91,7 +95,7 @@ impl Root {
             path: path.to_owned(),
             fd,
             current: None,
-            written: None,
+            archive_path: None,
             implied: 0,
         })
     }
@@ -104,40 +108,41 @@ impl Root {
         self.path.join(resolved)
     }
 
-    pub fn resolve(&self, written: &Path) -> io::Result<PathBuf> {
-        rooted::resolve(written, |path| {
+    pub fn resolve(&self, archive_path: &Path) -> io::Result<PathBuf> {
+        rooted::resolve(archive_path, |path| {
             let target = fs::readlinkat(&self.fd, path, Vec::new())?;
             Ok(OsString::from(OsStr::from_bytes(target.as_bytes())).into())
         })
     }
 
-    /// Opens the parent directory `written`, and creates it if necessary. The path must come from
+    /// Opens the parent directory `archive_path`, and creates it if necessary. The path must come from
     /// `rooted::clean`.
-    pub fn enter(&mut self, written: &Path) -> io::Result<Rc<Directory>> {
+    pub fn enter(&mut self, archive_path: &Path) -> io::Result<Rc<Directory>> {
         if let Some(current) = &self.current
-            && self.written.as_deref() == Some(written)
+            && self.archive_path.as_deref() == Some(archive_path)
         {
             return Ok(current.clone());
         }
         self.leave()?;
-        let direct = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
-        let directory = match fs::openat2(&self.fd, written, DIRECTORY, Mode::empty(), direct) {
-            Ok(fd) => Directory::new(written.to_owned(), fd)?,
-            Err(Errno::NAMETOOLONG) => return Err(Errno::NAMETOOLONG.into()),
-            Err(_) => {
-                let top = Directory::new(PathBuf::new(), self.fd.try_clone()?)?;
-                self.resolve(written)?
-                    .iter()
-                    .try_fold(top, |parent, name| parent.child(name, &mut self.implied))?
-            }
-        };
-        self.written = Some(written.to_owned());
+        let no_escape = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+        let directory =
+            match fs::openat2(&self.fd, archive_path, DIRECTORY, Mode::empty(), no_escape) {
+                Ok(fd) => Directory::new(archive_path.to_owned(), fd)?,
+                Err(Errno::NAMETOOLONG) => return Err(Errno::NAMETOOLONG.into()),
+                Err(_) => {
+                    let top = Directory::new(PathBuf::new(), self.fd.try_clone()?)?;
+                    self.resolve(archive_path)?
+                        .iter()
+                        .try_fold(top, |parent, name| parent.child(name, &mut self.implied))?
+                }
+            };
+        self.archive_path = Some(archive_path.to_owned());
         Ok(self.current.insert(Rc::new(directory)).clone())
     }
 
     /// Drops the cached resolution. Call it whenever an entry is removed or a symlink created.
     pub fn invalidate(&mut self) {
-        self.written = None;
+        self.archive_path = None;
     }
 
     /// Restores the mtime of the current directory, and closes it.
@@ -163,6 +168,7 @@ pub(super) fn open_child(at: BorrowedFd<'_>, name: &OsStr) -> io::Result<OwnedFd
     Ok(fs::openat(at, name, DIRECTORY, Mode::empty())?)
 }
 
+/// Sets the extended attribute `attribute` on the subdirectory `directory` of `at`.
 pub(super) fn mark(at: BorrowedFd<'_>, directory: &OsStr, attribute: &str) -> io::Result<()> {
     Ok(fs::fsetxattr(
         open_child(at, directory)?,

@@ -1,4 +1,7 @@
-//! Layers unpack to the same files as with containerd, and nothing outside their root changes.
+//! Tests that layers unpack to the same files as with containerd, and that nothing outside their
+//! root changes.
+//!
+//! A directory is *implied* if a layer has entries inside it, but none for the directory itself.
 
 use std::io::Read;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
@@ -10,13 +13,19 @@ use tar::{Builder, EntryType, Header};
 
 use super::*;
 
+/// An entry of a tar. The first field is always its path.
 #[derive(Debug)]
 enum Item {
+    /// A regular file, with its content and mode.
     File(&'static str, &'static str, u32),
     Dir(&'static str),
+    /// A symlink, with its target.
     Sym(&'static str, &'static str),
+    /// A hard link, with its target.
     Hard(&'static str, &'static str),
+    /// A device, with its type and its major and minor number.
     Dev(&'static str, EntryType, u32, u32),
+    /// An empty file with a pax record of this key.
     Attribute(&'static str, &'static str),
 }
 use Item::*;
@@ -66,7 +75,8 @@ fn tar_of(items: &[Item]) -> Vec<u8> {
             }
         };
         header.set_size(body.len() as u64);
-        // Written by hand: the builder refuses the very names that are tested.
+        // The names are copied into the header directly, because the builder refuses the unsafe
+        // ones that are tested.
         let gnu = header.as_gnu_mut().unwrap();
         gnu.name[..name.len()].copy_from_slice(name.as_bytes());
         if let Some(target) = target {
@@ -191,7 +201,7 @@ fn listing(root: &Path) -> String {
 }
 
 #[test]
-fn paths_stay_inside_and_what_is_unsafe_is_left_out() {
+fn paths_stay_inside_the_root_and_unsafe_entries_are_omitted() {
     if caravel_support::skip::without_root() {
         return;
     }
@@ -254,7 +264,7 @@ fn what_containerd_cannot_unpack_is_an_error() {
 }
 
 #[test]
-fn attributes_are_kept_unless_they_steer_the_overlay() {
+fn xattrs_are_kept_unless_they_control_overlayfs() {
     for (key, is_kept) in [
         ("SCHILY.xattr.user.note", true),
         ("SCHILY.xattr.user.overlay.origin", false),
@@ -325,12 +335,12 @@ fn no_layer_changes_anything_outside_its_root() {
                 .map(PathBuf::as_path)
                 .chain([top.path(), &outside]);
             Vec::from_iter(paths.map(|path| {
-                let about = path.metadata().unwrap();
+                let metadata = path.metadata().unwrap();
                 (
-                    about.mode(),
-                    about.len(),
-                    about.nlink(),
-                    about.modified().unwrap(),
+                    metadata.mode(),
+                    metadata.len(),
+                    metadata.nlink(),
+                    metadata.modified().unwrap(),
                     xattr::list(path).unwrap().count(),
                 )
             }))
@@ -351,7 +361,8 @@ fn implied_directories_take_the_mode_of_the_lower_layers() {
         return;
     }
     let file = |name| File(name, "x", 0o644);
-    // The lowest layer's `a` is given mode 0700 below.
+    // Each row has the layers above the lowest, and the listing of the extra top layer in which
+    // `restore` corrects modes. The lowest layer has the directory `a`, with mode 0700.
     for (upper, expected) in [
         (vec![vec![file("a/x")]], "a/"),
         (vec![vec![file("a/x")], vec![file("a/b/y")]], "a/"),
@@ -391,7 +402,7 @@ fn implied_directories_take_the_mode_of_the_lower_layers() {
 }
 
 #[test]
-fn bombs_are_refused() {
+fn layers_over_the_entry_or_size_limit_are_refused() {
     let directory = tempfile::tempdir().unwrap();
     let tar = tar_of(&[File("a", "0123456789", 0o644), File("b", "", 0o644)]);
     assert!(matches!(
@@ -416,7 +427,7 @@ fn bombs_are_refused() {
         ),
         Err(LayerError::TooLarge(700))
     ));
-    // A long file of zeros behind a small one: the limit holds while it is written.
+    // The size limit also applies to trailing zeros after the tar's end marker.
     let zeros = io::BufReader::new(tar.as_slice().chain(io::repeat(0)).take(1 << 22));
     assert!(matches!(
         unpack(
@@ -432,7 +443,7 @@ fn bombs_are_refused() {
 }
 
 #[test]
-fn a_directory_that_is_deleted_and_made_anew_hides_the_old_one_and_devices_are_left_out() {
+fn a_deleted_and_recreated_directory_is_opaque_and_unsafe_devices_become_whiteouts() {
     if caravel_support::skip::without_root() {
         return;
     }
@@ -480,6 +491,7 @@ fn restoring_directories_is_bounded_and_can_be_cancelled() {
         Ok(())
     };
     crate::implied::restore(&layers, top.path(), count).unwrap();
+    // The roots of both layers, and 128 directories, which is the depth limit.
     assert_eq!(visited.get(), 130);
     crate::implied::restore(&layers, top.path(), || Err(io::Error::other("cancelled")))
         .unwrap_err();

@@ -1,5 +1,10 @@
-//! Downloads layers, from peers or else from the registry, and unpacks them. An interrupted
-//! transfer from a registry is resumed for as long as each new connection makes progress.
+//! Downloads layers, from peers (other nodes) or else from the registry, and unpacks them. An
+//! interrupted transfer from a registry is resumed for as long as each new connection makes
+//! progress.
+//!
+//! To *stage* a layer is to unpack it under a temporary name, until its whole image is added to the
+//! store. `diff_id` is the digest of a layer's uncompressed tar. An `Ingest` is a partial download
+//! on disk.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -36,6 +41,7 @@ pub(super) fn verify(expected: &str, actual: String) -> Result<(), BlobError> {
     Ok(())
 }
 
+/// The places from which one pull may download its layers.
 pub(super) struct Source<'a> {
     pub store: &'a ImageStore,
     pub registry: Option<&'a Repository>,
@@ -47,7 +53,7 @@ pub(super) struct Source<'a> {
 
 impl Source<'_> {
     /// Downloads and stages the missing layers of a stored manifest, and returns where they came
-    /// from.
+    /// from. `swarm` has the peers to try first.
     pub async fn layers(
         &self,
         manifest: &str,
@@ -56,7 +62,7 @@ impl Source<'_> {
         let layers = self.store.layers_of(manifest).await?;
         let inventories = swarm.map(|swarm| swarm.inventories(&layers));
         let mut downloads = futures::stream::iter(layers)
-            .map(|(blob, diff)| Box::pin(self.layer(blob, diff, inventories.as_ref())))
+            .map(|(blob, diff_id)| Box::pin(self.layer(blob, diff_id, inventories.as_ref())))
             .buffer_unordered(PARALLEL_LAYERS);
         let mut origins = BTreeSet::new();
         while let Some(origin) = downloads.try_next().await? {
@@ -68,11 +74,11 @@ impl Source<'_> {
         Ok(origins)
     }
 
-    /// Stages the layer `diff`, unless the store has it.
+    /// Stages the layer `diff_id`, unless the store has it.
     async fn layer(
         &self,
         blob: Descriptor,
-        diff: String,
+        diff_id: String,
         inventories: Option<&Inventories<'_>>,
     ) -> Result<Option<Origin>, Failure> {
         let store = &self.store.inner;
@@ -86,25 +92,29 @@ impl Source<'_> {
             .into());
         }
         let path = ingest::path(store.blobs.ingest(), &self.name, &blob.digest);
-        let Some(ingest) = self.claim(&path, &blob, &diff).await? else {
+        let Some(ingest) = self.lock_download(&path, &blob, &diff_id).await? else {
             return Ok(None);
         };
         if let Some(inventories) = inventories {
-            let sender = inventories.layer(&blob, &diff, self.lease).await?;
-            // A partial download from a registry is kept for the next attempt, unless a peer sent
-            // the layer.
+            let sender = inventories.layer(&blob, &diff_id, self.lease).await?;
+            // Delete the download file if a peer sent the layer, or if it is empty and there is no
+            // registry to fill it. Otherwise keep it, so that a download from the registry can
+            // resume.
             if sender.is_some() || self.registry.is_none() && ingest.length() == 0 {
                 spawn_blocking(move || ingest.delete()).await;
-                let sender = sender.ok_or_else(|| inventories.missing(&diff))?;
+                let sender = sender.ok_or_else(|| inventories.missing(&diff_id))?;
                 return Ok(Some(Origin::Peer(sender)));
             }
             if self.registry.is_none() {
-                return Err(inventories.missing(&diff));
+                return Err(inventories.missing(&diff_id));
             }
         }
-        let registry = self.registry.ok_or(BlobError::Missing(diff.clone()))?;
+        let registry = self.registry.ok_or(BlobError::Missing(diff_id.clone()))?;
         let ingest = self.download(registry, ingest, &blob).await?;
-        let unpacked = self.store.unpack(path, blob.digest, diff, self.lease).await;
+        let unpacked = self
+            .store
+            .unpack(path, blob.digest, diff_id, self.lease)
+            .await;
         // Delete the download after success, or to free a full disk. After any other failure it is
         // kept, so that a retry need not repeat it.
         if unpacked.as_ref().err().is_none_or(is_disk_full) {
@@ -116,18 +126,19 @@ impl Source<'_> {
 
     /// Locks the layer's download, and waits while another pull has it. Returns `None` if the store
     /// has the layer.
-    async fn claim(
+    async fn lock_download(
         &self,
         path: &std::path::Path,
         blob: &Descriptor,
-        diff: &str,
+        diff_id: &str,
     ) -> Result<Option<Ingest>, Failure> {
         loop {
             let store = self.store.clone();
-            let (path, blob, diff) = (path.to_owned(), blob.clone(), diff.to_owned());
+            let (path, blob, diff_id) = (path.to_owned(), blob.clone(), diff_id.to_owned());
             let lease = self.lease.clone();
-            let claimed = spawn_blocking(move || -> Result<_, Failure> {
-                if store.inner.has_layer(&diff)? {
+            // The outer `Option` is `None` if another pull has the lock.
+            let locked = spawn_blocking(move || -> Result<_, Failure> {
+                if store.inner.has_layer(&diff_id)? {
                     return Ok(Some(None));
                 }
                 store.inner.pin(&lease, &path)?;
@@ -135,7 +146,7 @@ impl Source<'_> {
                     Ingest::open(&path, &blob).map_err(|source| Failure::Disk { path, source })?;
                 Ok(ingest.map(Some))
             });
-            match claimed.await? {
+            match locked.await? {
                 Some(ingest) => return Ok(ingest),
                 None => tokio::time::sleep(POLL).await,
             }
@@ -159,7 +170,8 @@ impl Source<'_> {
                 spawn_blocking(move || ingest.delete()).await;
                 return Err(mismatch.into());
             }
-            // A power cut may have damaged the earlier part.
+            // A power cut may have damaged the part from an earlier attempt, so start again from
+            // zero.
             ingest = self.on_disk(ingest, Ingest::clear).await?;
         }
     }
@@ -191,7 +203,8 @@ impl Source<'_> {
             if ingest.length() > before {
                 retry.progress();
             }
-            // A manifest may overstate the size; the digest decides.
+            // A manifest may overstate the size, so a shorter blob is complete if its digest
+            // matches.
             if ingest.length() == blob.size || outcome.is_ok() && ingest.digest() == blob.digest {
                 break;
             }

@@ -1,9 +1,10 @@
-//! Downloads layers from other nodes. Peers are not trusted: a layer is unpacked only after it has
-//! matched its diff ID.
+//! Downloads layers from peers, which are other nodes. Peers are not trusted: a layer is unpacked
+//! only after it has matched its *diff ID*, the digest of its uncompressed tar.
 //!
 //! Each candidate peer is first queried for its *inventory*: which of the image's layers it can
-//! send. Requests name layers by *ticket*, as `sharing::ticket` explains. A peer that fails is not
-//! used again during the pull.
+//! send. Requests name each layer by a *ticket*: a hash of this node's name and the diff ID, which
+//! proves that the node knows the diff ID without revealing it. A peer that fails is not used again
+//! during the pull.
 
 #[cfg(test)]
 mod tests;
@@ -30,18 +31,19 @@ use crate::store::ImageStore;
 
 /// The timeout for a whole response, other than a layer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The size limit for an offer or an inventory.
+/// The size limit for a JSON response, such as an inventory.
 const MAX_JSON: u64 = 64 << 10;
+/// The delay before busy peers are tried again.
 const BUSY_PAUSE: Duration = Duration::from_millis(500);
 
 /// How slow peers may be. The limits are more generous if there is no registry to fall back on.
 #[derive(Clone, Copy)]
 pub(super) struct Patience {
-    /// Bytes that must arrive in each `transfer::WINDOW`.
+    /// The bytes that a peer must send in each period of `transfer::WINDOW`.
     min_bytes: u64,
-    /// How long a layer waits for a busy peer.
+    /// How long a layer's download waits for a busy peer.
     busy: Duration,
-    /// How long a layer waits for a peer's inventory.
+    /// How long a layer's download waits for a peer's inventory.
     inventory: Duration,
     /// Whether peers that failed in earlier pulls are tried.
     retries_failed: bool,
@@ -77,6 +79,7 @@ pub(super) struct Swarm<'a> {
 pub(super) struct Inventories<'a> {
     swarm: &'a Swarm<'a>,
     request: PeerRequest,
+    /// The inventory of each of `swarm.candidates`, in the same order.
     tickets: Vec<OnceCell<BTreeSet<String>>>,
 }
 
@@ -87,9 +90,9 @@ impl<'a> Swarm<'a> {
         image: &Reference,
         patience: Patience,
     ) -> Self {
-        let directory = peers.clone();
+        let peers_for_task = peers.clone();
         let name = image.clone();
-        let mut candidates = spawn_blocking(move || directory.candidates(&name)).await;
+        let mut candidates = spawn_blocking(move || peers_for_task.candidates(&name)).await;
         candidates.retain(|peer| patience.retries_failed || !peer.has_failed_recently);
         Self {
             store,
@@ -107,14 +110,18 @@ impl<'a> Swarm<'a> {
             swarm: self,
             request: PeerRequest::Inventory {
                 repository: self.repository.clone(),
-                tickets: layers.iter().map(|(_, diff)| ticket(own, diff)).collect(),
+                tickets: layers
+                    .iter()
+                    .map(|(_, diff_id)| ticket(own, diff_id))
+                    .collect(),
             },
             tickets: self.candidates.iter().map(|_| OnceCell::new()).collect(),
         }
     }
 
-    /// Records a peer's error, and reports its first fault to [`Peers::failed`].
-    pub fn note(&self, peer: &str, error: PeerError) {
+    /// Records a peer's error. A *fault* is an error that counts against the peer, such as damaged
+    /// data. Each peer's first fault is reported to [`Peers::failed`].
+    pub fn record_error(&self, peer: &str, error: PeerError) {
         if error == PeerError::Absent {
             return;
         }
@@ -158,7 +165,7 @@ impl<'a> Swarm<'a> {
         };
         let fetched = tokio::time::timeout(RESPONSE_TIMEOUT, fetch).await;
         let fetched = fetched.unwrap_or(Err(PeerError::TooSlow));
-        fetched.map_err(|error| self.note(peer, error)).ok()
+        fetched.map_err(|error| self.record_error(peer, error)).ok()
     }
 
     pub async fn fetch_json<T: DeserializeOwned>(
@@ -167,21 +174,23 @@ impl<'a> Swarm<'a> {
         request: &PeerRequest,
     ) -> Option<T> {
         let parsed = serde_json::from_slice(&self.fetch(peer, request, MAX_JSON).await?);
-        let invalid = |_| self.note(peer, PeerError::Damaged("the response is invalid".into()));
+        let invalid =
+            |_| self.record_error(peer, PeerError::Damaged("the response is invalid".into()));
         parsed.map_err(invalid).ok()
     }
 }
 
 impl Inventories<'_> {
-    /// Stages the layer `diff`, and returns the peer that sent it. `None` if none did.
+    /// Downloads and unpacks the layer `diff_id`. Returns the peer that sent it, or `None` if none
+    /// did.
     pub async fn layer(
         &self,
         blob: &Descriptor,
-        diff: &str,
+        diff_id: &str,
         lease: &Lease,
     ) -> Result<Option<String>, Failure> {
         let swarm = self.swarm;
-        let ticket = ticket(swarm.peers.own_name(), diff);
+        let ticket = ticket(swarm.peers.own_name(), diff_id);
         let request = PeerRequest::Layer {
             repository: swarm.repository.clone(),
             ticket: ticket.clone(),
@@ -190,13 +199,13 @@ impl Inventories<'_> {
         let mut tried = BTreeSet::new();
         loop {
             let mut busy = Vec::new();
-            while let Some(peer) = self.holder(&ticket, &tried).await {
+            while let Some(peer) = self.next_peer_with_layer(&ticket, &tried).await {
                 tried.insert(peer);
-                match transfer::layer(swarm, peer, &request, (blob, diff), lease).await? {
+                match transfer::layer(swarm, peer, &request, (blob, diff_id), lease).await? {
                     Ok(()) => return Ok(Some(peer.to_owned())),
                     Err(error) => {
                         busy.extend((error == PeerError::Busy).then_some(peer));
-                        swarm.note(peer, error);
+                        swarm.record_error(peer, error);
                     }
                 }
             }
@@ -210,14 +219,14 @@ impl Inventories<'_> {
 
     /// Returns the first peer to respond that it has the layer, which favours near and idle peers.
     /// Those that failed recently come last.
-    async fn holder(&self, ticket: &str, tried: &BTreeSet<&str>) -> Option<&str> {
+    async fn next_peer_with_layer(&self, ticket: &str, tried: &BTreeSet<&str>) -> Option<&str> {
         let swarm = self.swarm;
         for has_failed_recently in [false, true] {
             let mut responses = FuturesUnordered::new();
             for (peer, tickets) in swarm.candidates.iter().zip(&self.tickets) {
                 let name = peer.name.as_str();
                 if peer.has_failed_recently == has_failed_recently && !tried.contains(name) {
-                    responses.push(self.if_holds(name, tickets, ticket));
+                    responses.push(self.peer_if_it_has_layer(name, tickets, ticket));
                 }
             }
             while let Some(response) = responses.next().await {
@@ -229,7 +238,7 @@ impl Inventories<'_> {
         None
     }
 
-    async fn if_holds<'p>(
+    async fn peer_if_it_has_layer<'p>(
         &self,
         peer: &'p str,
         tickets: &OnceCell<BTreeSet<String>>,
@@ -238,14 +247,16 @@ impl Inventories<'_> {
         let fetch = async {
             let listed = self.swarm.fetch_json(peer, &self.request);
             let listed = tokio::time::timeout(self.swarm.patience.inventory, listed).await;
-            let listed = listed.map_err(|_| self.swarm.note(peer, PeerError::TooSlow));
+            let listed = listed.map_err(|_| self.swarm.record_error(peer, PeerError::TooSlow));
             listed.ok().flatten().unwrap_or_default()
         };
         let tickets = tickets.get_or_init(|| fetch).await;
         tickets.contains(ticket).then_some(peer)
     }
 
-    pub fn missing(&self, diff: &str) -> Failure {
-        self.swarm.failure(&format!("none sent the layer {diff}"))
+    /// Returns the error for a layer that no peer has sent.
+    pub fn missing(&self, diff_id: &str) -> Failure {
+        self.swarm
+            .failure(&format!("none sent the layer {diff_id}"))
     }
 }

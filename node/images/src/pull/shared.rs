@@ -1,8 +1,10 @@
-//! Pulls a shared image from peers alone, after every registry endpoint has failed.
+//! Pulls a shared image from peers alone, after every registry endpoint has failed. A *peer* is
+//! another node, and a *shared* image is one that it got without credentials. An *offer* is a
+//! peer's statement of which image it has under a tag.
 //!
 //! If the pod or a registry has given a digest, everything is verified against it. A tag without a
-//! digest is accepted only if all the trusted peers that have it agree. Such a tag never replaces
-//! one of this node, and is not offered to other nodes.
+//! digest is accepted only if all the trusted peers that have it agree. Such a tag never replaces a
+//! tag that this node already has, and is not offered to other nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,42 +27,47 @@ use crate::sharing::{Offer, PeerError, PeerRequest, Peers};
 use crate::store::ImageStore;
 use crate::unpack::Names;
 
+/// The error if no peer has the image. It follows the prefix `peers: `.
 const ABSENT: &str =
     "none shares the image; a node shares only what it got with embedded-registry on";
+/// The addition to `ABSENT` if some peers are not trusted to resolve tags.
 const ONLY_SOURCES: &str =
     "; only nodes with the label node-restriction.kubernetes.io/image-source are queried for a tag";
 
-/// `stated` is the digest to which a registry resolved the tag before it failed, if any.
+/// `registry_digest` is the digest to which a registry resolved the tag before it failed, if any.
 pub(super) async fn pull(
     store: &ImageStore,
     peers: &Arc<dyn Peers>,
     name: &Reference,
-    stated: Option<String>,
+    registry_digest: Option<String>,
     lease: &Lease,
 ) -> Result<Pulled, Failure> {
     let wanted = Reference {
-        digest: name.digest.clone().or(stated),
+        digest: name.digest.clone().or(registry_digest),
         ..name.clone()
     };
     let swarm = Swarm::new(store, peers, &wanted, Patience::WITHOUT_REGISTRY).await;
-    let (top, resolved_by) = match &wanted.digest {
+    let (top_digest, resolved_by) = match &wanted.digest {
         Some(digest) => (digest.clone(), None),
         None => {
             let (peer, manifest) = swarm.resolve(name).await?;
             (manifest, Some(peer))
         }
     };
-    let (digest, document) = platform::select(&swarm, &top).await?;
+    let (digest, document) = platform::select(&swarm, &top_digest).await?;
     let config = swarm.config(&document.config.unwrap_or_default()).await?;
     let built_for: Platform = crate::json::from_slice(&config).unwrap_or_default();
     if !platform::runs_here(&built_for) {
-        return Err(Failure::Peers(foreign("the image is", &built_for)));
+        return Err(Failure::Peers(wrong_platform_message(
+            "the image is",
+            &built_for,
+        )));
     }
     let manifest = swarm.manifest(&digest).await?;
-    let index = if top == digest {
+    let index = if top_digest == digest {
         None
     } else {
-        Some(swarm.manifest(&top).await?)
+        Some(swarm.manifest(&top_digest).await?)
     };
     let manifest = store.put_documents(manifest, config, lease).await?;
     let source = Source {
@@ -71,7 +78,7 @@ pub(super) async fn pull(
         lease,
     };
     let origins = source.layers(&manifest, Some(&swarm)).await?;
-    let mut references = vec![name.at(&top)];
+    let mut references = vec![name.at(&top_digest)];
     references.extend(name.digest.is_none().then(|| name.to_string()));
     let names = Names {
         references,
@@ -81,7 +88,7 @@ pub(super) async fn pull(
         is_peer_tag: resolved_by.is_some(),
     };
     let image = store.commit(manifest, names, lease).await?;
-    store.keep_index(index).await;
+    store.store_index_for_peers(index).await;
     Ok(Pulled {
         image,
         origins,
@@ -89,7 +96,7 @@ pub(super) async fn pull(
     })
 }
 
-fn foreign(subject: &str, platform: &Platform) -> String {
+fn wrong_platform_message(subject: &str, platform: &Platform) -> String {
     format!(
         "{subject} for {:.20}/{:.20}, and this node is linux/{}",
         platform.os,
@@ -100,17 +107,20 @@ fn foreign(subject: &str, platform: &Platform) -> String {
 
 /// Returns the image ID on which all offers for this machine's platform agree, or `None` if no node shares the image.
 fn agreed_id(offers: &[(&str, Offer)]) -> Result<Option<String>, String> {
-    let (own, other): (Vec<_>, Vec<_>) = offers
+    let (native, foreign): (Vec<_>, Vec<_>) = offers
         .iter()
         .partition(|(_, offer)| platform::runs_here(&offer.platform));
     let is_shared = |(_, offer): &&&(&str, Offer)| offer.manifest.is_some();
-    let Some((first, agreed)) = own.iter().find(is_shared) else {
-        return match other.iter().find(is_shared) {
-            Some((peer, offer)) => Err(foreign(&format!("node {peer} has it"), &offer.platform)),
+    let Some((first, agreed)) = native.iter().find(is_shared) else {
+        return match foreign.iter().find(is_shared) {
+            Some((peer, offer)) => Err(wrong_platform_message(
+                &format!("node {peer} has it"),
+                &offer.platform,
+            )),
             None => Ok(None),
         };
     };
-    match own.iter().find(|(_, offer)| offer.id != agreed.id) {
+    match native.iter().find(|(_, offer)| offer.id != agreed.id) {
         None => Ok(Some(agreed.id.clone())),
         Some((second, _)) => Err(format!(
             "nodes {first} and {second} have different images under this tag: use a digest or a new tag, or remove the wrong image"
@@ -124,8 +134,8 @@ impl Swarm<'_> {
         let store = self.store.clone();
         let tag = name.to_string();
         let request = PeerRequest::Resolve { tag: tag.clone() };
-        // If this node has the tag, the image is private here. The error must not reveal that to
-        // the pod.
+        // If this node already has the tag, the image is private and this pod may not use it. The
+        // error must not reveal that the image is here, so it is the usual one for a missing image.
         if spawn_blocking(move || store.get(&tag)).await?.is_some() {
             return Err(self.failure(ABSENT));
         }
@@ -151,7 +161,7 @@ impl Swarm<'_> {
                     return Ok((peer.to_owned(), manifest));
                 }
                 let error = PeerError::Damaged("its manifest is that of another image".into());
-                self.note(peer, error);
+                self.record_error(peer, error);
             }
         }
         Err(self.failure("none sent the image's manifest"))
@@ -186,7 +196,7 @@ impl Swarm<'_> {
         let (actual, bytes) = spawn_blocking(move || (digest_of(&bytes), bytes)).await;
         if actual != digest {
             let why = format!("document {digest} has the digest {actual}");
-            self.note(peer, PeerError::Damaged(why));
+            self.record_error(peer, PeerError::Damaged(why));
             return None;
         }
         Some(bytes)

@@ -1,4 +1,4 @@
-//! One suite for the image store and its fake.
+//! Runs the same tests against the real image store and against its fake.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -34,7 +34,7 @@ pub(super) struct Reply {
     pub status: u16,
     pub headers: String,
     pub body: Vec<u8>,
-    /// The connection closes after this many bytes of the body.
+    /// If set, the connection closes after this many bytes of the body.
     pub cut: Option<usize>,
 }
 
@@ -66,7 +66,8 @@ impl Content {
         self.put(document.to_string().into())
     }
 
-    /// An image whose file `file` holds `text`.
+    /// Adds an image whose only file, named `file`, contains `text`. Returns its manifest's
+    /// descriptor.
     pub fn image(&mut self, architecture: &str, text: &str) -> Value {
         let layer = self.put(crate::tests::tar_of(&[("file", text.as_bytes())]));
         let config = json!({"architecture": architecture, "os": "linux", "config": null, "rootfs": {"diff_ids": [layer["digest"]]}});
@@ -108,8 +109,8 @@ pub(super) struct Registry {
 }
 
 impl Registry {
-    /// `change` receives each request with the correct reply, which ignores ranges, and returns the
-    /// reply to send.
+    /// Starts a registry that serves `content`. `change` receives each request with the correct
+    /// reply, and returns the reply to send. The correct reply ignores `Range` headers.
     pub async fn start(
         content: Content,
         change: impl Fn(&Request, Reply) -> Reply + Send + 'static,
@@ -148,6 +149,7 @@ impl Registry {
         registry
     }
 
+    /// Counts the requests that contain `text`.
     pub fn count(&self, text: &str) -> usize {
         self.requests
             .lock()
@@ -157,7 +159,7 @@ impl Registry {
             .count()
     }
 
-    /// A store with this as the mirror of `a.test`.
+    /// Opens an image store that uses this registry as the mirror of `a.test`.
     pub fn store(&self) -> (tempfile::TempDir, ImageStore) {
         let directory = tempfile::tempdir().unwrap();
         let store = open(

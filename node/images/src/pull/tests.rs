@@ -1,4 +1,4 @@
-//! Pulls from honest and misbehaving registries.
+//! Tests of pulls from honest and misbehaving registries.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,19 +11,22 @@ use crate::platform::architecture;
 use crate::{Keyring, Owner};
 
 const APP: &str = "a.test/team/app:1";
-/// u:p
+/// The `Authorization` header for the username `u` and the password `p`.
 const LOGIN: &str = "Basic dTpw";
 
+/// Returns a registry's content with one image, and the digest of its manifest.
 fn content() -> (Content, String) {
     let mut content = Content::default();
     let manifest = content.image(architecture(), "hello");
     (content, manifest["digest"].as_str().unwrap().to_owned())
 }
 
+/// Reads the only file of the image.
 fn text(image: &Image) -> String {
     std::fs::read_to_string(image.layers[0].join("file")).unwrap()
 }
 
+/// A layer's tar starts with the name of its only file.
 fn is_layer(reply: &Reply) -> bool {
     reply.body.starts_with(b"file")
 }
@@ -55,7 +58,7 @@ fn secret(uid: &str, password: &str) -> Vec<Credential> {
 }
 
 #[tokio::test]
-async fn one_transfer_serves_all_and_later_checks_use_head() {
+async fn concurrent_pulls_share_one_download_and_later_pulls_send_only_head() {
     let (content, digest) = content();
     let registry = Registry::start(content, |_, reply| reply).await;
     let (directory, store) = registry.store();
@@ -83,7 +86,7 @@ async fn one_transfer_serves_all_and_later_checks_use_head() {
 }
 
 #[tokio::test]
-async fn odd_registries_are_pulled_from() {
+async fn pulls_succeed_despite_the_quirks_of_registries() {
     type Change = fn(&Request, Reply) -> Reply;
     let table: [(&str, Change); 6] = [
         ("HEAD is unauthorized", |request, reply| {
@@ -111,21 +114,27 @@ async fn odd_registries_are_pulled_from() {
             headers: String::new(),
             ..reply
         }),
-        ("many breaks", |request, reply| Reply {
-            cut: is_layer(&reply).then_some(300),
-            ..ranged(request, reply)
-        }),
-        ("a break and no ranges", |request, reply| Reply {
-            cut: (is_layer(&reply) && !request.has("range:")).then_some(300),
-            ..reply
-        }),
+        (
+            "every connection breaks after 300 bytes",
+            |request, reply| Reply {
+                cut: is_layer(&reply).then_some(300),
+                ..ranged(request, reply)
+            },
+        ),
+        (
+            "the connection breaks and Range is ignored",
+            |request, reply| Reply {
+                cut: (is_layer(&reply) && !request.has("range:")).then_some(300),
+                ..reply
+            },
+        ),
     ];
-    for (story, change) in table {
+    for (case, change) in table {
         let registry = Registry::start(content().0, change).await;
         let (_directory, store) = registry.store();
         // On loopback, plain HTTP needs no configuration.
         let pulled = store.pull(&format!("{}/app:1", registry.host), &[]).await;
-        assert_eq!(text(&pulled.expect(story)), "hello");
+        assert_eq!(text(&pulled.expect(case)), "hello");
         assert_eq!(registry.count("ns="), 0);
     }
 }
@@ -162,7 +171,7 @@ async fn the_next_pull_resumes_a_download_and_repairs_a_damaged_one() {
 }
 
 #[tokio::test]
-async fn indexes_of_any_form_select_this_machine() {
+async fn the_manifest_for_this_platform_is_selected_from_any_form_of_index() {
     let own = || json!({"os": "linux", "architecture": architecture(), "variant": null});
     let other = || json!({"os": "linux", "architecture": "mips"});
     let mut base = Content::default();
@@ -189,15 +198,15 @@ async fn indexes_of_any_form_select_this_machine() {
 }
 
 /// A registry that requires a token, which its token service issues to a request that contains
-/// `proof`.
-async fn with_tokens(proof: &'static str) -> Registry {
+/// `token_request`.
+async fn with_tokens(token_request: &'static str) -> Registry {
     Registry::start(content().0, move |request, reply| {
         let challenge = format!(
             "www-authenticate: Bearer realm=\"http://{}/token\",service=\"s\"\r\n",
             request.header("host").unwrap()
         );
         match request.target() {
-            target if target.starts_with("/token") && request.has(proof) => {
+            target if target.starts_with("/token") && request.has(token_request) => {
                 Reply::new(200, "", r#"{"token": "", "access_token": "t"}"#)
             }
             _ if request.has("Bearer t") => reply,
@@ -208,8 +217,8 @@ async fn with_tokens(proof: &'static str) -> Registry {
 }
 
 #[tokio::test]
-async fn tokens_are_fetched_in_either_form() {
-    for (auth, proof) in [
+async fn tokens_are_fetched_by_get_or_by_oauth2_post() {
+    for (auth, token_request) in [
         (
             "",
             "GET /token?service=s&scope=repository%3Anew%2Fapp%3Apull ",
@@ -224,7 +233,7 @@ async fn tokens_are_fetched_in_either_form() {
             "grant_type=refresh_token&refresh_token=r",
         ),
     ] {
-        let registry = with_tokens(proof).await;
+        let registry = with_tokens(token_request).await;
         let directory = tempfile::tempdir().unwrap();
         let mirror = format!(
             "endpoint: ['http://{}/v2/proxy'], rewrite: {{'^team/(.*)': new/$1}}",
@@ -234,10 +243,10 @@ async fn tokens_are_fetched_in_either_form() {
             directory.path(),
             &format!("mirrors: {{a.test: {{{mirror}}}}}\nconfigs: {{'*': {{auth: {{{auth}}}}}}}"),
         );
-        store.pull(APP, &[]).await.expect(proof);
+        store.pull(APP, &[]).await.expect(token_request);
         assert_eq!(
             [
-                registry.count(proof),
+                registry.count(token_request),
                 registry.count("GET /v2/proxy/new/app/")
             ],
             [1, 3]
@@ -261,21 +270,21 @@ async fn a_redirect_to_another_registry_is_followed_without_the_login() {
     assert_eq!(real.count("Basic "), 0);
     assert!(
         store.get_for(APP, &[]).unwrap().is_some(),
-        "it needed no login"
+        "an image that needed no login is usable by every pod"
     );
 }
 
 #[tokio::test]
 async fn a_private_image_needs_a_login_that_could_pull_it() {
     let (content, digest) = content();
-    let closed = |request: &Request, reply| {
+    let require_login = |request: &Request, reply| {
         if request.has(LOGIN) {
             reply
         } else {
             Reply::new(401, "www-authenticate: Basic realm=r\r\n", "")
         }
     };
-    let (_directory, store) = Registry::start(content, closed).await.store();
+    let (_directory, store) = Registry::start(content, require_login).await.store();
     let image = store
         .pull(APP, &[secret("bob", "old"), secret("ann", "p")].concat())
         .await
@@ -308,7 +317,8 @@ async fn a_private_image_needs_a_login_that_could_pull_it() {
             .contains("401")
     );
 
-    // This registry knows only the digest, which every Node's status shows.
+    // A malicious registry knows only the image's digest, which every Node's status shows.
+    // Announcing that digest must not give access to the private image in the store.
     let header = format!("docker-content-digest: {digest}\r\n");
     let pretender = Registry::start(Content::default(), move |_, _| {
         Reply::new(200, &header, "{}")
@@ -328,9 +338,10 @@ async fn a_private_image_needs_a_login_that_could_pull_it() {
 }
 
 #[tokio::test]
-async fn what_a_registry_gets_wrong_is_refused() {
+async fn corrupt_or_missing_content_fails_the_pull() {
     let (content, digest) = content();
-    for (changed, reference, says) in [
+    // The registry corrupts each response that starts with `corrupted_prefix`.
+    for (corrupted_prefix, reference, expected_error) in [
         ("file", APP, "digest"),
         ("{\"architecture", APP, "digest"),
         ("{\"config", &format!("a.test/app@{digest}"), "digest"),
@@ -342,7 +353,7 @@ async fn what_a_registry_gets_wrong_is_refused() {
         ),
     ] {
         let registry = Registry::start(content.clone(), move |_, mut reply| {
-            if reply.body.starts_with(changed.as_bytes()) {
+            if reply.body.starts_with(corrupted_prefix.as_bytes()) {
                 *reply.body.last_mut().unwrap() ^= 1;
             }
             reply
@@ -352,8 +363,8 @@ async fn what_a_registry_gets_wrong_is_refused() {
         let error = store.pull(reference, &[]).await.unwrap_err();
         assert_eq!(error.reason, Reason::ErrImagePull);
         assert!(
-            error.message.contains(says),
-            "{changed} {reference}: {error}"
+            error.message.contains(expected_error),
+            "{corrupted_prefix} {reference}: {error}"
         );
         assert!(store.list().unwrap().is_empty());
         assert_eq!(
@@ -366,14 +377,14 @@ async fn what_a_registry_gets_wrong_is_refused() {
 }
 
 #[tokio::test]
-async fn a_silent_registry_holds_up_nobody_else() {
+async fn an_unresponsive_registry_does_not_block_other_pulls() {
     let (_directory, store) = Registry::start(content().0, |_, reply| reply).await.store();
     // Accepts connections and never responds.
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let name = format!("{}/app:1", silent.local_addr().unwrap());
     tokio::select! {
         biased;
-        _ = store.pull(&name, &[]) => panic!("it cannot answer"),
+        _ = store.pull(&name, &[]) => panic!("the silent registry never responds"),
         pulled = store.pull(APP, &[]) => drop(pulled.unwrap()),
     }
 }
@@ -407,7 +418,7 @@ async fn the_login_is_not_forwarded_after_any_number_of_redirects() {
 }
 
 #[tokio::test]
-async fn a_sign_in_page_opens_no_private_image() {
+async fn a_sign_in_page_gives_no_access_to_a_private_image() {
     let (content, digest) = content();
     let is_signing_in = Arc::new(AtomicBool::new(false));
     let switch = is_signing_in.clone();
@@ -429,7 +440,7 @@ async fn a_sign_in_page_opens_no_private_image() {
 }
 
 #[tokio::test]
-async fn an_imported_image_stays_open_under_the_manifest_of_its_registry() {
+async fn an_imported_image_stays_usable_by_all_pods_after_a_pull_with_a_login() {
     let (content, digest) = content();
     let manifest: Value = serde_json::from_slice(&content.0[&digest]).unwrap();
     let blob = |descriptor: &Value| content.0[descriptor["digest"].as_str().unwrap()].as_slice();
@@ -448,7 +459,7 @@ async fn an_imported_image_stays_open_under_the_manifest_of_its_registry() {
 }
 
 #[tokio::test]
-async fn a_collection_during_a_pull_deletes_all_but_its_files() {
+async fn garbage_collection_during_a_pull_keeps_only_the_files_of_that_pull() {
     let shared = Arc::new(std::sync::OnceLock::<ImageStore>::new());
     let collector = shared.clone();
     let registry = Registry::start(content().0, move |request, reply| {

@@ -1,4 +1,4 @@
-//! The schema of `registries.yaml`.
+//! The schema of `registries.yaml`, which configures the mirrors, logins and TLS of registries.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,7 +13,7 @@ use crate::credentials::Login;
 pub(super) struct File {
     pub mirrors: BTreeMap<String, Mirror>,
     pub configs: BTreeMap<String, RegistryConfig>,
-    /// Logins in the older format.
+    /// Logins by registry. This is the older form of `configs.REGISTRY.auth`.
     pub auths: BTreeMap<String, Auth>,
 }
 
@@ -22,7 +22,8 @@ pub(super) struct File {
 pub(super) struct Mirror {
     #[serde(alias = "endpoints")]
     pub endpoint: Vec<String>,
-    /// Replacements by regular expression, which rewrite repository names on these endpoints.
+    /// Rules that rewrite repository names for these endpoints: a regular expression and its
+    /// replacement.
     pub rewrite: BTreeMap<String, String>,
 }
 
@@ -127,7 +128,8 @@ impl fmt::Debug for Auth {
     }
 }
 
-/// An endpoint or a key as written: `[SCHEME://]HOST[:PORT][/PATH]`.
+/// An endpoint, or a registry's key in `mirrors`, `configs` or `auths`:
+/// `[SCHEME://]HOST[:PORT][/PATH]`.
 pub(super) struct Address {
     pub plain_http: Option<bool>,
     pub host: String,

@@ -1,8 +1,11 @@
-//! The forms of `registries.yaml` that k3s's manual shows, and the endpoints that they give.
+//! Tests the forms of `registries.yaml` that k3s's manual shows, and the endpoints that they
+//! produce.
 
 use super::*;
 
-fn shown(file: &str, registry: &str, disable_default: bool) -> String {
+/// Describes the endpoints for `registry`. Each has its URL, `ns` if it is a mirror (which gets the
+/// query parameter `ns`), `insecure` if TLS is not verified, its TLS files, and its login.
+fn describe_endpoints(file: &str, registry: &str, disable_default: bool) -> String {
     let endpoints = Registries::parse(file)
         .unwrap()
         .endpoints(registry, disable_default);
@@ -36,6 +39,8 @@ fn shown(file: &str, registry: &str, disable_default: bool) -> String {
 #[test]
 fn endpoints_in_order() {
     let wildcards = "mirrors:\n  '*':\n    endpoint: [https://m:5000]\nconfigs:\n  docker.io:\n  '*':\n    tls:\n      insecure_skip_verify: true";
+    // Each row has the file, the image's registry, and the endpoints. `dTpw` is the base64 of
+    // `u:p`.
     #[rustfmt::skip]
     let table = [
         ("", "quay.io", "https://quay.io/v2"),
@@ -63,15 +68,19 @@ fn endpoints_in_order() {
         ("mirrors: {a.io: {endpoint: [m]}}\nconfigs: {a.io: {auth: {auth: dTpw}}}", "a.io", "https://m/v2 ns, https://a.io/v2 u:p"),
     ];
     for (file, registry, expected) in table {
-        assert_eq!(shown(file, registry, false), expected, "{file}");
+        assert_eq!(
+            describe_endpoints(file, registry, false),
+            expected,
+            "{file}"
+        );
     }
 }
 
 #[test]
 fn the_default_endpoint_is_disabled_only_where_there_are_mirrors() {
     let file = "mirrors: {a.io: {endpoint: [m]}}";
-    assert_eq!(shown(file, "a.io", true), "https://m/v2 ns");
-    assert_eq!(shown(file, "b.io", true), "https://b.io/v2");
+    assert_eq!(describe_endpoints(file, "a.io", true), "https://m/v2 ns");
+    assert_eq!(describe_endpoints(file, "b.io", true), "https://b.io/v2");
 }
 
 #[test]
@@ -90,6 +99,7 @@ configs:
     tls: {insecure_skip_verify: perhaps}
 ";
     let problems = Registries::parse(file).unwrap_err();
+    // The start of each problem's message, and its line.
     let expected = [
         ("mirror: unknown key", 1),
         ("mirrors.a.io.endpoint[1]: the scheme", 4),

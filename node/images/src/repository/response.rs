@@ -1,4 +1,5 @@
-//! A registry's responses: their errors, and their bodies within limits.
+//! Reads a registry's responses, with limits on their size and duration, and turns failures into
+//! errors.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,7 +17,7 @@ use crate::registries::TlsFiles;
 /// The longest time that received bytes are buffered, so that a slow transfer loses little if the
 /// process is killed.
 const FLUSH: Duration = Duration::from_millis(500);
-/// For the body of a manifest, a configuration or a token.
+/// The timeout for reading the body of a manifest, a configuration or a token.
 const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
@@ -56,7 +57,8 @@ fn explain(error: &reqwest::Error) -> String {
     while let Some(source) = cause.source() {
         cause = source;
     }
-    // A redirect or a token service can make this another host than the registry.
+    // The host is named because, after a redirect or for a token service, it may not be the
+    // registry.
     match error.url() {
         Some(url) => format!("{}: {cause}", url.authority()),
         None => cause.to_string(),
@@ -154,7 +156,7 @@ impl Body {
             .headers()
             .get(CONTENT_RANGE)
             .and_then(|value| value.to_str().ok());
-        let stated = range.and_then(|range| {
+        let range_start = range.and_then(|range| {
             range
                 .strip_prefix("bytes ")?
                 .split('-')
@@ -163,7 +165,7 @@ impl Body {
                 .ok()
         });
         let is_partial = response.status() == StatusCode::PARTIAL_CONTENT;
-        let start = stated.unwrap_or(if is_partial { offset } else { 0 });
+        let start = range_start.unwrap_or(if is_partial { offset } else { 0 });
         let skip = offset.checked_sub(start).ok_or(RegistryError::Range)?;
         Ok(Self { response, skip })
     }

@@ -96,13 +96,13 @@ impl Challenge {
             // The service may support only one of the two forms. If both fail, the first has the
             // better message.
             Some(login) if matches!(response.status().as_u16(), 400 | 401 | 404 | 405) => {
-                let other = if login.username.is_empty() {
+                let fallback = if login.username.is_empty() {
                     caravel_http::send(get).await?
                 } else {
                     self.post(client, &scopes, login).await?
                 };
-                if other.status().is_success() {
-                    other
+                if fallback.status().is_success() {
+                    fallback
                 } else {
                     response
                 }

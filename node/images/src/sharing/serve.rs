@@ -1,8 +1,12 @@
-//! Responds to a peer's requests from the store.
+//! Responds to the image requests of a peer (another node) from the store.
 //!
-//! An image's documents are sent only if it is shared: imported, or pulled without any credential.
-//! A layer is sent only for a valid ticket. If its image is not shared, the request must also name
-//! that image's repository.
+//! An image's *documents* (its index, manifest and configuration) are sent only if it is *shared*:
+//! imported, or pulled without any credential. A layer is sent only for a valid *ticket*: a hash of
+//! the peer's name and the layer's diff ID, which proves that the peer has read the image's
+//! configuration. If the image is not shared, the request must also name its repository.
+//!
+//! A layer's tar is rebuilt from its unpacked files and its tar-split *record*, which holds the
+//! rest of the tar. A layer without a record cannot be sent.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,7 +23,7 @@ use crate::manifest::MAX_DOCUMENT;
 use crate::store::{ImageStore, Inner, StoreError};
 use crate::tar_split::Assembler;
 
-/// Fast enough for a small CPU, and about as compact as gzip.
+/// The zstd level. It is fast enough for a small CPU, and about as compact as gzip.
 const COMPRESSION_LEVEL: i32 = 1;
 
 type Response = Option<Box<dyn Read + Send>>;
@@ -38,14 +42,14 @@ impl ImageStore {
             } => {
                 let layers = store.layers_for(peer, repository)?;
                 let can_send = |ticket: &&String| {
-                    let record = layers.get(*ticket).map(|diff| store.tar_split(diff));
+                    let record = layers.get(*ticket).map(|diff_id| store.tar_split(diff_id));
                     matches!(record, Some(Ok(record)) if record.exists())
                 };
                 Ok(json(&Vec::from_iter(tickets.iter().filter(can_send))))
             }
             PeerRequest::Layer { repository, ticket } => {
                 match store.layers_for(peer, repository)?.remove(ticket) {
-                    Some(diff) => store.upload(diff),
+                    Some(diff_id) => store.upload(diff_id),
                     None => Ok(None),
                 }
             }
@@ -58,6 +62,8 @@ fn json(value: &impl Serialize) -> Response {
 }
 
 impl Inner {
+    /// Describes the image that has this tag. A tag that this node itself got from a peer is not
+    /// offered, so that a false tag does not spread.
     fn offer(&self, tag: &str) -> Result<Option<Offer>, StoreError> {
         let index = self.index()?;
         let manifest = index.references.get(tag);
@@ -79,7 +85,9 @@ impl Inner {
             index::repository(name) == repository
                 && index.is_shared(name, manifest)
                 && (manifest == digest
-                    || name.split_once('@').is_some_and(|(_, top)| top == digest)
+                    || name
+                        .split_once('@')
+                        .is_some_and(|(_, index_digest)| index_digest == digest)
                     || self.image(manifest).is_ok_and(|image| image.id == digest))
         };
         if !index.references.iter().any(belongs_to) {
@@ -106,14 +114,16 @@ impl Inner {
         let layers = images
             .filter_map(|(_, manifest)| self.image(manifest).ok())
             .flat_map(|image| image.layers);
-        let diffs =
+        let diff_ids =
             layers.filter_map(|path| Some(format!("sha256:{}", path.file_name()?.to_str()?)));
-        Ok(diffs.map(|diff| (ticket(peer, &diff), diff)).collect())
+        Ok(diff_ids
+            .map(|diff_id| (ticket(peer, &diff_id), diff_id))
+            .collect())
     }
 
-    fn upload(&self, diff: String) -> Result<Response, StoreError> {
-        let root = self.layer(&diff)?;
-        let record = self.tar_split(&diff)?;
+    fn upload(&self, diff_id: String) -> Result<Response, StoreError> {
+        let root = self.layer(&diff_id)?;
+        let record = self.tar_split(&diff_id)?;
         let lease = self.lease()?;
         self.pin(&lease, &root)?;
         let failed = |source| StoreError::Io {
@@ -129,7 +139,7 @@ impl Inner {
         let upload = Upload {
             tar,
             hash: Some(Sha256::new()),
-            diff,
+            diff_id,
             record: record.clone(),
             _lease: lease,
         };
@@ -142,18 +152,19 @@ impl Inner {
 /// offered again.
 struct Upload {
     tar: Assembler,
-    /// Becomes `None` at the end of the stream.
+    /// The hash of what was sent so far. It becomes `None` at the end of the stream.
     hash: Option<Sha256>,
-    diff: String,
+    diff_id: String,
     record: PathBuf,
     /// Protects the layer from garbage collection.
     _lease: Lease,
 }
 
 impl Upload {
+    /// Deletes the layer's record, so that the layer is no longer offered.
     fn withdraw(&self) {
         tracing::error!(
-            layer = self.diff,
+            layer = self.diff_id,
             "an image layer is damaged on this node's disk, and is no longer sent to peers"
         );
         let _ = fs::remove_file(&self.record);
@@ -172,7 +183,7 @@ impl Read for Upload {
             hash.update(&buffer[..read]);
         }
         if let Some(hash) = self.hash.take_if(|_| read == 0 && !buffer.is_empty())
-            && format!("sha256:{}", hex::encode(hash.finalize())) != self.diff
+            && format!("sha256:{}", hex::encode(hash.finalize())) != self.diff_id
         {
             self.withdraw();
         }

@@ -38,7 +38,7 @@ pub(crate) struct Header {
     pub gid: i64,
     /// The file's size, including holes.
     pub size: u64,
-    /// Seconds and nanoseconds.
+    /// The modification time, in seconds and nanoseconds.
     pub mtime: (i64, u32),
     /// Major and minor number.
     pub device: (i64, i64),
@@ -59,9 +59,10 @@ impl Block {
         let bytes = &self.0;
         let is_ustar = &bytes[257..263] == b"ustar\0";
         let is_gnu = &bytes[257..265] == b"ustar  \0";
+        // The star format ends its header with `tar\0`, and has a shorter name prefix.
         let prefix = if is_ustar && &bytes[508..] == b"tar\0" {
             text(&bytes[345..476])
-        } else if is_ustar || is_gnu && self.has_prefix_for_times() {
+        } else if is_ustar || is_gnu && self.has_prefix_in_place_of_times() {
             text(&bytes[345..500])
         } else {
             b""
@@ -99,8 +100,9 @@ impl Block {
         })
     }
 
-    /// Go before 1.8 wrote a ustar prefix where the GNU format has its access and change times.
-    fn has_prefix_for_times(&self) -> bool {
+    /// Whether a GNU header has a ustar name prefix in place of its access and change times. Go
+    /// before 1.8 wrote such headers.
+    fn has_prefix_in_place_of_times(&self) -> bool {
         let is_time = |field: &[u8]| field[0] == 0 || number(field).is_ok();
         let has_times = is_time(&self.0[345..357]) && is_time(&self.0[357..369]);
         !has_times && text(&self.0[345..500]).is_ascii()

@@ -1,4 +1,6 @@
-//! The maps of sparse files: GNU tar's own format, and versions 0.0, 0.1 and 1.0 of its pax format, which bsdtar writes too.
+//! Reads the map of a sparse file in a tar, which lists the *extents* (byte ranges) that are not
+//! holes. It supports GNU tar's own format, and versions 0.0, 0.1 and 1.0 of its pax format, which
+//! bsdtar writes too.
 
 use std::io::{self, Read};
 
@@ -55,6 +57,7 @@ pub(super) fn gnu_map(block: &Block, archive: &mut impl Read) -> io::Result<Map>
         {
             numbers.extend([header::size(&extent[..12])?, header::size(&extent[12..])?]);
         }
+        // The byte after the extents, of 24 bytes each, says whether another block follows.
         if table[table.len() / 24 * 24] == 0 {
             let size = header::size(&block.0[483..495])?;
             return Ok(Map {

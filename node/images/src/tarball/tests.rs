@@ -1,8 +1,10 @@
-//! Dialects and quirks of tar that Go's reader accepts.
+//! Tests the dialects and quirks of tar that Go's reader accepts.
 
 use super::*;
 
-/// A header with `fields` at their offsets, and its content.
+/// Builds a tar entry of the type `flag`. `fields` overwrite the header at their offsets: 108 is
+/// the UID, 124 the size, 257 the magic, 345 the name prefix (in GNU's format, the access time),
+/// 386 and 398 a sparse extent's offset and length, and 483 a sparse file's size.
 fn entry(name: &str, flag: u8, content: &[u8], fields: &[(usize, &[u8])]) -> Vec<u8> {
     let mut block = vec![0; BLOCK];
     let size = format!("{:011o}", content.len());
@@ -30,7 +32,9 @@ fn pax(records: &[&str]) -> Vec<u8> {
     entry("pax", b'x', text.as_bytes(), &[])
 }
 
-fn described(archive: &[u8]) -> io::Result<String> {
+/// Describes each entry as `KIND NAME UID SIZE "CONTENT"`, and `OFFSET+LENGTH` for each sparse
+/// extent.
+fn describe(archive: &[u8]) -> io::Result<String> {
     let mut reader = Reader::new(archive);
     let mut lines = Vec::new();
     while let Some(header) = reader.next_header()? {
@@ -53,13 +57,13 @@ fn described(archive: &[u8]) -> io::Result<String> {
 }
 
 #[test]
-fn dialects() {
+fn every_dialect_is_read() {
     let file = || entry("a", b'0', b"xy", &[]);
     let ustar: (usize, &[u8]) = (257, b"ustar\x0000");
     let gnu: (usize, &[u8]) = (257, b"ustar  \0");
-    let mut mapped = b"1\n7\n2\n".to_vec();
-    mapped.resize(BLOCK, 0);
-    mapped.extend(b"xy");
+    let mut content_with_map = b"1\n7\n2\n".to_vec();
+    content_with_map.resize(BLOCK, 0);
+    content_with_map.extend(b"xy");
     let sparse = r#"File a 0 9 "xy" 7+2"#;
     for (entries, expected) in [
         (vec![], ""),
@@ -136,19 +140,19 @@ fn dialects() {
                     "GNU.sparse.realsize=9",
                     "GNU.sparse.name=a",
                 ]),
-                entry("b", b'0', &mapped, &[]),
+                entry("b", b'0', &content_with_map, &[]),
             ],
             sparse,
         ),
     ] {
-        assert_eq!(described(&entries.concat()).unwrap(), expected);
+        assert_eq!(describe(&entries.concat()).unwrap(), expected);
     }
 }
 
 #[test]
 fn damage_is_an_error() {
     let file = || entry("a", b'0', b"xy", &[]);
-    for (story, entries) in [
+    for (case, entries) in [
         ("checksum", vec![vec![1; BLOCK]]),
         ("half a header", vec![file()[..100].to_vec()]),
         ("half a file", vec![file()[..BLOCK + 1].to_vec()]),
@@ -169,6 +173,6 @@ fn damage_is_an_error() {
             vec![pax(&["GNU.sparse.size=9", "GNU.sparse.map=0,5"]), file()],
         ),
     ] {
-        assert!(described(&entries.concat()).is_err(), "{story}");
+        assert!(describe(&entries.concat()).is_err(), "{case}");
     }
 }

@@ -1,4 +1,8 @@
-//! Pulls from honest and misbehaving peers, which are stores in this process.
+//! Tests of pulls from honest and misbehaving peers. A *peer* is another node, which here is an
+//! image store in this process. The node that pulls is named `me`.
+//!
+//! A node *shares* an image with its peers if it got the image without credentials while sharing
+//! was on. It requests a layer by *ticket*: a hash of its own name and the layer's diff ID.
 
 use std::io::Read;
 use std::path::Path;
@@ -18,7 +22,7 @@ use crate::{Credential, Keyring, Owner, PeerUse, PullError, Pulled};
 
 const APP: &str = "a.test/team/app:1";
 const REPOSITORY: &str = "a.test/team/app";
-/// Fails before it opens a connection.
+/// A `registries.yaml` with which a pull from the registry fails before it opens a connection.
 const NO_REGISTRY: &str = "configs: {a.test: {tls: {ca_file: /nonexistent}}}";
 
 #[derive(Clone)]
@@ -54,7 +58,7 @@ impl Node {
         path
     }
 
-    async fn importing(architecture: &str, layer: &[u8]) -> Self {
+    async fn with_image(architecture: &str, layer: &[u8]) -> Self {
         let node = Self::new(None);
         let archive = node.write_archive(architecture, layer);
         node.store.import(&archive).await.unwrap();
@@ -79,35 +83,40 @@ impl Node {
         self.store.respond(node, &request).unwrap()
     }
 
-    fn send(&self, layer: &[u8]) -> Option<Box<dyn Read + Send>> {
+    fn layer_response(&self, layer: &[u8]) -> Option<Box<dyn Read + Send>> {
         self.layer_for("me", REPOSITORY, ticket("me", &digest_of(layer)))
     }
 
-    fn files(&self, directory: &str) -> usize {
+    fn count_files(&self, directory: &str) -> usize {
         let entries = std::fs::read_dir(self.directory.path().join(directory));
         entries.into_iter().flatten().count()
     }
 }
 
-/// Changes a response.
+/// How a peer behaves: it gets the request and the correct response, and returns what it sends.
 type Behaviour = fn(&PeerRequest, Vec<u8>) -> Result<PeerBody, PeerError>;
 
-fn whole(bytes: Vec<u8>) -> Result<PeerBody, PeerError> {
+fn respond_with(bytes: Vec<u8>) -> Result<PeerBody, PeerError> {
     Ok(futures::stream::iter([Ok(bytes)]).boxed())
 }
 
-const HONEST: Behaviour = |_, bytes| whole(bytes);
+const HONEST: Behaviour = |_, bytes| respond_with(bytes);
 
-/// Its nodes are named by their positions. All but the first have failed recently, which fixes the order.
+/// The peers of a pull. Each is named by its index in `nodes`. All but the first are marked as
+/// having failed recently, so the first is always tried first.
 #[derive(Default)]
 struct Cluster {
     nodes: Vec<(Node, Behaviour)>,
+    /// The index of the peer that may not resolve tags.
     untrusted: Option<usize>,
+    /// The reported failures, as `PEER REASON`.
     faults: Mutex<Vec<String>>,
 }
 
 fn cluster(nodes: &[(&Node, Behaviour)]) -> Arc<Cluster> {
-    let nodes = nodes.iter().map(|(node, how)| ((*node).clone(), *how));
+    let nodes = nodes
+        .iter()
+        .map(|(node, behaviour)| ((*node).clone(), *behaviour));
     Arc::new(Cluster {
         nodes: nodes.collect(),
         ..Cluster::default()
@@ -146,18 +155,22 @@ impl Peers for Cluster {
 
     fn failed(&self, peer: &str, error: &PeerError) {
         let secret = digest_of(&layer("hello"));
-        assert!(!error.to_string().contains(&secret), "a diff ID: {error}");
+        assert!(
+            !error.to_string().contains(&secret),
+            "the error reveals a diff ID: {error}"
+        );
         lock(&self.faults).push(format!("{peer} {}", error.fault().unwrap()));
     }
 
     fn received(&self, _: &Origin) {}
 }
 
+/// Builds a layer's tar with one file that contains `text`.
 fn layer(text: &str) -> Vec<u8> {
     tar_of(&[("file", text.as_bytes())])
 }
 
-fn text(pulled: &Pulled) -> String {
+fn file_content(pulled: &Pulled) -> String {
     std::fs::read_to_string(pulled.image.layers[0].join("file")).unwrap()
 }
 
@@ -170,34 +183,34 @@ fn is_layer(request: &PeerRequest) -> bool {
 }
 
 const DAMAGED: Behaviour = |request, bytes| match request {
-    PeerRequest::Layer { .. } => whole(zstd::encode_all(&layer("evil")[..], 1).unwrap()),
-    _ => whole(bytes),
+    PeerRequest::Layer { .. } => respond_with(zstd::encode_all(&layer("evil")[..], 1).unwrap()),
+    _ => respond_with(bytes),
 };
 
 #[tokio::test(start_paused = true)]
-async fn a_bad_peer_is_named_and_the_next_one_is_used() {
+async fn a_bad_peer_is_reported_and_the_next_one_is_used() {
     let truncated: Behaviour = |request, mut bytes| {
         bytes.truncate(bytes.len() - usize::from(is_layer(request)));
-        whole(bytes)
+        respond_with(bytes)
     };
     let endless: Behaviour = |request, bytes| match request {
         PeerRequest::Layer { .. } => Ok(futures::stream::repeat(Ok(vec![0; 4096])).boxed()),
-        _ => whole(bytes),
+        _ => respond_with(bytes),
     };
     let slow: Behaviour = |request, bytes| {
         if !is_layer(request) {
-            return whole(bytes);
+            return respond_with(bytes);
         }
         let byte = |byte| tokio::time::sleep(Duration::from_secs(20)).map(move |()| Ok(vec![byte]));
         Ok(futures::stream::iter(bytes).then(byte).boxed())
     };
     let busy: Behaviour = |request, bytes| match request {
         PeerRequest::Layer { .. } => Err(PeerError::Busy),
-        _ => whole(bytes),
+        _ => respond_with(bytes),
     };
     let silent: Behaviour = |_, _| Ok(futures::stream::pending().boxed());
-    let nonsense: Behaviour = |_, _| whole(b"<html>".into());
-    let source = Node::importing(architecture(), &layer("hello")).await;
+    let nonsense: Behaviour = |_, _| respond_with(b"<html>".into());
+    let source = Node::with_image(architecture(), &layer("hello")).await;
     for (behaviour, faults) in [
         (DAMAGED, &["0 damaged"][..]),
         (truncated, &["0 damaged"]),
@@ -212,11 +225,15 @@ async fn a_bad_peer_is_named_and_the_next_one_is_used() {
         let error = node.pull(APP, &alone).await.unwrap_err().message;
         assert!(error.contains(", node 0 "), "{error}");
         assert_eq!(node.store.list().unwrap(), []);
-        assert_eq!(node.files("layers") + node.files("ingest"), 0, "{error}");
+        assert_eq!(
+            node.count_files("layers") + node.count_files("ingest"),
+            0,
+            "{error}"
+        );
 
         let both = cluster(&[(&source, behaviour), (&source, HONEST)]);
         let pulled = node.pull(APP, &both).await.unwrap();
-        assert_eq!(text(&pulled), "hello");
+        assert_eq!(file_content(&pulled), "hello");
         assert_eq!(pulled.origins, from_peer("1"));
         assert_eq!(*lock(&both.faults), faults);
     }
@@ -224,21 +241,22 @@ async fn a_bad_peer_is_named_and_the_next_one_is_used() {
 
 #[tokio::test]
 async fn a_tag_needs_the_agreement_of_the_trusted_peers() {
-    let good = Node::importing(architecture(), &layer("hello")).await;
-    let evil = Node::importing(architecture(), &layer("evil")).await;
-    let foreign = Node::importing("s390x", &layer("foreign")).await;
+    let good = Node::with_image(architecture(), &layer("hello")).await;
+    let evil = Node::with_image(architecture(), &layer("evil")).await;
+    let foreign = Node::with_image("s390x", &layer("foreign")).await;
     let mislabelled: Behaviour = |request, bytes| match request {
         PeerRequest::Resolve { .. } => {
             let offer = String::from_utf8(bytes).unwrap();
-            whole(offer.replace("s390x", architecture()).into())
+            respond_with(offer.replace("s390x", architecture()).into())
         }
-        _ => whole(bytes),
+        _ => respond_with(bytes),
     };
     let unshared = Node::new(None);
     unshared.store.set_sharing(false).unwrap();
     let archive = unshared.write_archive(architecture(), &layer("hello"));
     unshared.store.import(&archive).await.unwrap();
-    assert_eq!(unshared.files("tar-split"), 0);
+    assert_eq!(unshared.count_files("tar-split"), 0);
+    // `expected` is the content of the pulled image's file, or a part of the error.
     for (nodes, untrusted, expected) in [
         (&[(&good, HONEST), (&good, HONEST)][..], None, "hello"),
         (
@@ -266,24 +284,23 @@ async fn a_tag_needs_the_agreement_of_the_trusted_peers() {
         Arc::get_mut(&mut cluster).unwrap().untrusted = untrusted;
         let node = Node::new(None);
         let outcome = node.pull(APP, &cluster).await;
-        let outcome = outcome.map_or_else(|error| error.message, |pulled| text(&pulled));
+        let outcome = outcome.map_or_else(|error| error.message, |pulled| file_content(&pulled));
         assert!(outcome.contains(expected), "{expected}: {outcome}");
     }
 
     let evil = cluster(&[(&evil, HONEST)]);
     assert!(good.pull(APP, &evil).await.is_err(), "a tag was replaced");
-    let always = Node::new(None);
-    let pulled = always
-        .store
-        .pull_with(APP, &[], PeerUse::Layers(evil))
-        .await;
+    // With `PeerUse::Layers`, as for `imagePullPolicy: Always`, only the registry may resolve a
+    // tag.
+    let node = Node::new(None);
+    let pulled = node.store.pull_with(APP, &[], PeerUse::Layers(evil)).await;
     assert!(pulled.is_err(), "a tag was resolved without its registry");
 }
 
 #[tokio::test]
-async fn a_tag_from_a_peer_is_not_passed_on() {
-    let evil = Node::importing(architecture(), &layer("evil")).await;
-    let good = Node::importing(architecture(), &layer("hello")).await;
+async fn a_tag_from_a_peer_is_not_offered_to_other_nodes() {
+    let evil = Node::with_image(architecture(), &layer("evil")).await;
+    let good = Node::with_image(architecture(), &layer("hello")).await;
     let deceived = Node::new(None);
     let pulled = deceived.pull(APP, &cluster(&[(&evil, HONEST)])).await;
     let names = pulled.unwrap().image.references;
@@ -294,7 +311,7 @@ async fn a_tag_from_a_peer_is_not_passed_on() {
     let outcome = async |name: &str, cluster: &Arc<Cluster>| {
         let node = Node::new(None);
         let pulled = node.pull(name, cluster).await;
-        pulled.map_or_else(|error| error.message, |pulled| text(&pulled))
+        pulled.map_or_else(|error| error.message, |pulled| file_content(&pulled))
     };
     let alone = cluster(&[(&deceived, HONEST)]);
     let error = outcome(APP, &alone).await;
@@ -309,7 +326,7 @@ async fn a_tag_from_a_peer_is_not_passed_on() {
 }
 
 #[tokio::test]
-async fn the_registry_decides_on_tags_and_is_the_last_source_of_layers() {
+async fn the_registry_resolves_tags_and_sends_only_the_layers_that_peers_do_not() {
     let mut content = Content::default();
     let manifest = content.image(architecture(), "hello");
     let index = content.index(&[(&manifest, json!({"architecture": architecture()}))]);
@@ -317,9 +334,9 @@ async fn the_registry_decides_on_tags_and_is_the_last_source_of_layers() {
     let source = Node::new(Some(&registry));
     source.store.pull(APP, &[]).await.unwrap();
     source.store.collect_leftovers().unwrap();
-    let evil = Node::importing(architecture(), &layer("evil")).await;
+    let evil = Node::with_image(architecture(), &layer("evil")).await;
     let from_registry = BTreeSet::from([Origin::Registry(registry.host.clone())]);
-    let limited = Registry::start(content, |request, reply| {
+    let rate_limited = Registry::start(content, |request, reply| {
         if request.0.starts_with("head") {
             return reply;
         }
@@ -347,7 +364,7 @@ async fn the_registry_decides_on_tags_and_is_the_last_source_of_layers() {
             from_registry.clone(),
         ),
         (
-            Some(&limited),
+            Some(&rate_limited),
             APP,
             &[(&evil, HONEST), (&source, HONEST)],
             from_peer("1"),
@@ -361,11 +378,14 @@ async fn the_registry_decides_on_tags_and_is_the_last_source_of_layers() {
     ] {
         let node = Node::new(registry);
         let pulled = node.pull(name, &cluster(nodes)).await.unwrap();
-        assert_eq!((text(&pulled), pulled.origins), ("hello".into(), origins));
+        assert_eq!(
+            (file_content(&pulled), pulled.origins),
+            ("hello".into(), origins)
+        );
         assert!(node.store.get(&by_digest).unwrap().is_some());
-        assert_eq!(node.files("ingest"), 0);
+        assert_eq!(node.count_files("ingest"), 0);
     }
-    let node = Node::new(Some(&limited));
+    let node = Node::new(Some(&rate_limited));
     assert!(node.pull(APP, &cluster(&[(&evil, HONEST)])).await.is_err());
 }
 
@@ -377,7 +397,7 @@ fn login(owner: &Owner) -> Vec<Credential> {
 }
 
 #[tokio::test]
-async fn a_private_layer_is_sent_only_to_a_node_that_its_registry_admitted() {
+async fn a_private_layer_is_sent_only_to_a_node_that_has_logged_in_to_its_registry() {
     let mut content = Content::default();
     let manifest = content.image(architecture(), "secret");
     let manifest = manifest["digest"].as_str().unwrap();
@@ -408,19 +428,23 @@ async fn a_private_layer_is_sent_only_to_a_node_that_its_registry_admitted() {
             };
             assert!(source.store.respond("me", &request).unwrap().is_none());
         }
-        let mine = || ticket("me", &diff);
+        let own_ticket = || ticket("me", &diff);
         assert!(
             source
-                .layer_for("eavesdropper", REPOSITORY, mine())
+                .layer_for("eavesdropper", REPOSITORY, own_ticket())
                 .is_none()
         );
-        assert!(source.layer_for("me", "b.test/tenant", mine()).is_none());
+        assert!(
+            source
+                .layer_for("me", "b.test/tenant", own_ticket())
+                .is_none()
+        );
 
         let usage = PeerUse::Images(cluster);
         let pulled = node.store.pull_with(APP, &login(&owner), usage).await;
         assert_eq!(pulled.unwrap().origins, from_peer("0"));
-        let is_open = node.store.get_for(APP, &[]).unwrap().is_some();
-        assert_eq!(is_open, owner == Owner::Node);
+        let is_usable_without_login = node.store.get_for(APP, &[]).unwrap().is_some();
+        assert_eq!(is_usable_without_login, owner == Owner::Node);
     }
 }
 
@@ -460,8 +484,8 @@ async fn every_layer_is_reproduced_byte_for_byte() {
         }
         let mut layer = builder.into_inner().unwrap();
         layer.extend(b"after the end marker");
-        let node = Node::importing(architecture(), &layer).await;
-        let sent = zstd::decode_all(node.send(&layer).unwrap()).unwrap();
+        let node = Node::with_image(architecture(), &layer).await;
+        let sent = zstd::decode_all(node.layer_response(&layer).unwrap()).unwrap();
         assert!(sent == layer, "seed {seed}");
     }
 }
@@ -469,28 +493,31 @@ async fn every_layer_is_reproduced_byte_for_byte() {
 #[tokio::test]
 async fn a_layer_outlives_garbage_collection_while_it_is_sent() {
     let layer = layer("hello");
-    let node = Node::importing(architecture(), &layer).await;
-    let upload = node.send(&layer).unwrap();
+    let node = Node::with_image(architecture(), &layer).await;
+    let upload = node.layer_response(&layer).unwrap();
     node.store.remove(APP).unwrap();
     node.store.gc(&BTreeSet::new()).unwrap();
-    assert!(node.send(&layer).is_none());
+    assert!(node.layer_response(&layer).is_none());
     assert_eq!(zstd::decode_all(upload).unwrap(), layer);
     node.store.gc(&BTreeSet::new()).unwrap();
-    assert_eq!(node.files("layers") + node.files("tar-split"), 0);
+    assert_eq!(
+        node.count_files("layers") + node.count_files("tar-split"),
+        0
+    );
 }
 
 #[tokio::test]
 async fn a_layer_that_is_damaged_on_disk_is_sent_only_once() {
     let layer = layer("hello");
     for content in ["jello", "hell"] {
-        let node = Node::importing(architecture(), &layer).await;
+        let node = Node::with_image(architecture(), &layer).await;
         let image = node.store.get(APP).unwrap().unwrap();
         std::fs::write(image.layers[0].join("file"), content).unwrap();
         assert_ne!(
-            zstd::decode_all(node.send(&layer).unwrap()).ok(),
+            zstd::decode_all(node.layer_response(&layer).unwrap()).ok(),
             Some(layer.clone())
         );
-        assert!(node.send(&layer).is_none());
+        assert!(node.layer_response(&layer).is_none());
     }
 }
 
@@ -508,14 +535,14 @@ async fn archives_of_a_directory_are_imported_again_when_sharing_starts() {
         node.store.set_sharing(is_on).unwrap();
         let imported = node.store.import_directory(node.directory.path()).await;
         assert_eq!(
-            (imported.len(), node.send(&layer).is_some()),
+            (imported.len(), node.layer_response(&layer).is_some()),
             (imports, can_send)
         );
     }
 }
 
 #[test]
-fn a_stored_record_is_read() {
+fn the_sharing_files_of_an_earlier_release_are_read() {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/upgrade/images/sharing");
     let root = tempfile::tempdir().unwrap();
     std::fs::write(root.path().join("file"), "hello").unwrap();

@@ -1,5 +1,6 @@
-//! Downloads one layer from one peer, with limits on its size and slowness. A failed transfer is
-//! discarded, not resumed.
+//! Downloads one layer from one peer (another node), with a limit on its size and a minimum speed.
+//! A failed transfer is discarded, not resumed. A *diff ID* is the digest of a layer's uncompressed
+//! tar.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -25,55 +26,56 @@ const BATCH: usize = 512 << 10;
 const WINDOW: Duration = Duration::from_secs(30);
 
 /// The most bytes that a peer may send. The manifest has only the size of the registry's blob, and
-/// a peer compresses faster and so less well.
+/// a peer's stream can be larger, because it uses a fast, weak compression level.
 fn max_compressed(blob: &Descriptor) -> u64 {
     blob.size.saturating_mul(4).saturating_add(1 << 20)
 }
 
-/// gzip compresses by at most 1032 to 1.
+/// The most bytes that the layer may decompress to. gzip compresses by at most 1032 to 1.
 fn max_uncompressed(blob: &Descriptor) -> u64 {
     blob.size.saturating_mul(1032).saturating_add(1 << 30)
 }
 
-/// Downloads and stages the layer. The inner error is the peer's fault. The outer one is this
-/// machine's or the image's.
+/// Downloads, verifies and unpacks the layer. The inner error is the peer's fault. The outer one is
+/// this machine's or the image's.
 pub(super) async fn layer(
     swarm: &Swarm<'_>,
     peer: &str,
     request: &PeerRequest,
-    (blob, diff): (&Descriptor, &str),
+    (blob, diff_id): (&Descriptor, &str),
     lease: &Lease,
 ) -> Result<Result<(), PeerError>, Failure> {
     let store = swarm.store;
     let limit = store.inner.settings.limits.bytes;
     let directory = store.inner.blobs.ingest().to_owned();
-    let disk = |source| Failure::Disk {
+    let disk_error = |source| Failure::Disk {
         path: store.inner.blobs.ingest().to_owned(),
         source,
     };
-    // The name ends with the diff ID, so the pull's lease covers it.
-    let suffix = format!("-{}", diff.trim_start_matches("sha256:"));
+    // The name ends with the diff ID, so the pull's `lease` protects the file from garbage
+    // collection.
+    let suffix = format!("-{}", diff_id.trim_start_matches("sha256:"));
     let create = move || NamedTempFile::with_suffix_in(suffix, directory);
-    let file = spawn_blocking(create).await.map_err(disk)?;
+    let file = spawn_blocking(create).await.map_err(disk_error)?;
     let path = file.path().to_owned();
 
     let max = max_compressed(blob).min(limit);
     let received = receive(swarm, peer, request, file.as_file(), max).await;
-    let mut outcome = received.map_err(disk)?;
+    let mut outcome = received.map_err(disk_error)?;
     if outcome.is_ok() {
         let permit = store.inner.unpacks.acquire(&store.namespace).await;
         let max = max_uncompressed(blob).min(limit);
         let path = path.clone();
-        let diff = diff.to_owned();
+        let diff_id = diff_id.to_owned();
         let verify = move || {
             let _permit = permit;
-            verify(&path, &diff, max)
+            verify(&path, &diff_id, max)
         };
-        outcome = spawn_blocking(verify).await.map_err(disk)?;
+        outcome = spawn_blocking(verify).await.map_err(disk_error)?;
     }
     if outcome.is_ok() {
         let blob = blob.digest.clone();
-        store.unpack(path, blob, diff.to_owned(), lease).await?;
+        store.unpack(path, blob, diff_id.to_owned(), lease).await?;
     }
     spawn_blocking(move || drop(file)).await;
     Ok(outcome)
@@ -94,7 +96,7 @@ async fn receive(
     };
     let mut batch = Vec::new();
     let mut received = 0;
-    let mut due = swarm.patience.min_bytes;
+    let mut next_target = swarm.patience.min_bytes;
     loop {
         let next = timeout_at(deadline, body.next()).await;
         let chunk = match next.unwrap_or(Some(Err(PeerError::TooSlow))) {
@@ -108,13 +110,13 @@ async fn receive(
         }
         batch.extend(chunk);
         if batch.len() >= BATCH {
-            // A slow disk is not the peer's fault.
+            // A slow disk is not the peer's fault, so the time of the write extends the deadline.
             let began = Instant::now();
             append(file, std::mem::take(&mut batch)).await?;
             deadline += began.elapsed();
         }
-        if received >= due {
-            due = received + swarm.patience.min_bytes;
+        if received >= next_target {
+            next_target = received + swarm.patience.min_bytes;
             deadline = Instant::now() + WINDOW;
         }
     }
@@ -127,16 +129,16 @@ async fn append(file: &File, bytes: Vec<u8>) -> io::Result<()> {
 
 /// Checks the download against its diff ID. It decompresses as unpacking will, so a later failure
 /// is not the peer's fault.
-fn verify(path: &Path, diff: &str, max: u64) -> io::Result<Result<(), PeerError>> {
+fn verify(path: &Path, diff_id: &str, max: u64) -> io::Result<Result<(), PeerError>> {
     let content = decompressed(File::open(path)?, Window::Usual)?;
     let mut tar = Hashing::new(content.take(max.saturating_add(1)));
-    // The message omits the diff ID: errors become Events, and a diff ID grants access to a private
-    // layer.
+    // The message omits the diff ID: errors become Events, and a node that knows the diff ID of a
+    // private layer can download it from its peers.
     let damaged = |why: &str| Err(PeerError::Damaged(format!("a layer {why}")));
     Ok(match io::copy(&mut tar, &mut io::sink()) {
         Err(error) => damaged(&format!("cannot be decompressed: {error}")),
         Ok(length) if length > max => Err(PeerError::TooLong(max)),
-        Ok(_) => match tar.digest() == diff {
+        Ok(_) => match tar.digest() == diff_id {
             true => Ok(()),
             false => damaged("does not match its digest"),
         },
