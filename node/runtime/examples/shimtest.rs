@@ -1,5 +1,6 @@
-//! Tests the real runtime against the real kernel, with a root file system that contains busybox: `shimtest <rootfs> <scratch directory>`.
-//! It needs root, prints one line for each check, and stops at the first failure. The program also acts as its own shim and exec helper.
+//! Tests the real runtime against the real kernel, with a root file system that contains busybox:
+//! `shimtest <rootfs> <scratch directory>`. It needs root, prints one line for each check, and
+//! stops at the first failure. The runtime also runs this program as each container's shim.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,13 +29,13 @@ fn check(what: &str, ok: bool, seen: impl std::fmt::Debug) {
     assert!(ok, "{what}");
 }
 
-struct World {
+struct Fixture {
     shims: Arc<Shims>,
     rootfs: PathBuf,
     logs: PathBuf,
 }
 
-impl World {
+impl Fixture {
     fn container(&self, id: &str, script: &str) -> ContainerSpec {
         ContainerSpec {
             id: id.into(),
@@ -49,7 +50,7 @@ impl World {
         }
     }
 
-    async fn end(&self, id: &str) -> Exit {
+    async fn wait_for_exit(&self, id: &str) -> Exit {
         let deadline = Instant::now() + Duration::from_secs(30);
         loop {
             match self.shims.state(id).await.expect("state") {
@@ -60,6 +61,7 @@ impl World {
         }
     }
 
+    /// Returns the container's log entries without their timestamps, joined by `|`.
     fn log(&self, id: &str) -> String {
         let text = std::fs::read_to_string(self.logs.join(format!("{id}.log"))).unwrap_or_default();
         text.lines()
@@ -99,12 +101,12 @@ async fn run(rootfs: &Path, scratch: &Path, only: Option<&str>) {
             .await
             .expect("remove");
     }
-    let world = World {
+    let fixture = Fixture {
         shims: shims.clone(),
         rootfs: rootfs.to_owned(),
         logs: scratch.join("logs"),
     };
-    let _ = std::fs::remove_dir_all(&world.logs);
+    let _ = std::fs::remove_dir_all(&fixture.logs);
     let spec = SandboxSpec {
         pod_uid: "pod1".into(),
         hostname: "host-a".into(),
@@ -114,32 +116,32 @@ async fn run(rootfs: &Path, scratch: &Path, only: Option<&str>) {
     let sandbox = shims.create_sandbox(spec.clone()).await.expect("sandbox");
     check("sandbox", sandbox.netns.is_some(), begin.elapsed());
     check(
-        "sandbox again",
+        "creating a sandbox is idempotent",
         shims.create_sandbox(spec).await.expect("sandbox") == sandbox,
         (),
     );
 
     let wanted = |name: &str| only.is_none_or(|only| only == name);
     if wanted("basic") {
-        basic(&world).await;
+        basic(&fixture).await;
     }
     if wanted("errors") {
-        errors(&world).await;
+        errors(&fixture).await;
     }
     if wanted("limits") {
-        limits(&world).await;
+        limits(&fixture).await;
     }
     if wanted("exec") {
-        exec(&world).await;
+        exec(&fixture).await;
     }
     if wanted("attach") {
-        attach(&world).await;
+        attach(&fixture).await;
     }
     if wanted("adopt") {
-        adopt(&world, config).await;
+        adopt(&fixture, config).await;
     }
     if wanted("shared") {
-        shared(&world).await;
+        shared_pid_namespace(&fixture).await;
     }
     for container in shims.list().await.expect("list") {
         shims.remove(container.id()).await.expect("remove");
@@ -152,33 +154,34 @@ async fn run(rootfs: &Path, scratch: &Path, only: Option<&str>) {
         .collect();
     check("no mounts left", left.is_empty(), left);
     let group = Path::new("/sys/fs/cgroup/memory/caravel-shimtest/kubepods/besteffort/podpod1");
-    check("no group left", !group.exists(), ());
+    check("no cgroup left", !group.exists(), ());
 }
 
-async fn basic(world: &World) {
-    let mut exits = world.shims.exits();
-    let mut spec = world.container(
+async fn basic(fixture: &Fixture) {
+    let mut exits = fixture.shims.exits();
+    let mut spec = fixture.container(
         "basic",
         "echo hello; echo oops >&2; hostname; pwd; id; echo $A $HOSTNAME; cat /data/f; echo $0; exit 3",
     );
-    std::fs::create_dir_all(&world.logs).expect("logs");
-    std::fs::write(world.logs.join("f"), "mounted\n").expect("file");
-    spec.mounts = vec![Mount::bind(world.logs.join("f"), "/data/f", true)];
+    std::fs::create_dir_all(&fixture.logs).expect("logs");
+    std::fs::write(fixture.logs.join("f"), "mounted\n").expect("file");
+    spec.mounts = vec![Mount::bind(fixture.logs.join("f"), "/data/f", true)];
     spec.env = vec![("A".into(), "b c".into())];
     spec.cwd = Some("/srv/work".into());
     let begin = Instant::now();
-    let started = world.shims.start(spec).await.expect("start");
+    let started = fixture.shims.start(spec).await.expect("start");
     check("start", started.pid > 0, begin.elapsed());
-    let exit = world.end("basic").await;
+    let exit = fixture.wait_for_exit("basic").await;
     check("exit code", exit.code == 3 && !exit.oom, &exit);
-    let hint = tokio::time::timeout(Duration::from_secs(5), exits.recv()).await;
+    let notification = tokio::time::timeout(Duration::from_secs(5), exits.recv()).await;
     check(
-        "exit hint",
-        hint.as_ref()
-            .is_ok_and(|h| h.as_ref().is_ok_and(|h| h.id == "basic")),
-        hint,
+        "exit notification",
+        notification
+            .as_ref()
+            .is_ok_and(|event| event.as_ref().is_ok_and(|event| event.id == "basic")),
+        notification,
     );
-    let log = world.log("basic");
+    let log = fixture.log("basic");
     for part in [
         "stdout F hello",
         "stderr F oops",
@@ -190,21 +193,21 @@ async fn basic(world: &World) {
     ] {
         check(part, log.contains(part), &log);
     }
-    world.shims.remove("basic").await.expect("remove");
+    fixture.shims.remove("basic").await.expect("remove");
     check(
         "removed",
         matches!(
-            world.shims.state("basic").await,
+            fixture.shims.state("basic").await,
             Err(RuntimeError::NoContainer(_))
         ),
         (),
     );
 }
 
-async fn errors(world: &World) {
-    let mut spec = world.container("bad", "");
+async fn errors(fixture: &Fixture) {
+    let mut spec = fixture.container("bad", "");
     spec.args = vec!["nosuchprogram".into()];
-    let error = world
+    let error = fixture
         .shims
         .start(spec.clone())
         .await
@@ -216,7 +219,7 @@ async fn errors(world: &World) {
         &error,
     );
     spec.user.image = "nobodyknows".into();
-    let error = world
+    let error = fixture
         .shims
         .start(spec.clone())
         .await
@@ -228,20 +231,20 @@ async fn errors(world: &World) {
         &error,
     );
     check(
-        "nothing left",
-        world.shims.list().await.expect("list").is_empty(),
+        "a failed start leaves no container",
+        fixture.shims.list().await.expect("list").is_empty(),
         (),
     );
-    let mut spec = world.container("user", "id; cat /proc/self/status | grep -i -e cap -e nonew; touch /x; echo $HOME; cat /proc/kcore; mount -t tmpfs x /mnt; grep -e SigIgn -e SigBlk /proc/self/status");
+    let mut spec = fixture.container("user", "id; cat /proc/self/status | grep -i -e cap -e nonew; touch /x; echo $HOME; cat /proc/kcore; mount -t tmpfs x /mnt; grep -e SigIgn -e SigBlk /proc/self/status");
     spec.user.uid = Some(1000);
     spec.user.supplemental = vec![2000];
     spec.security.no_new_privileges = true;
     spec.security.seccomp = Seccomp::RuntimeDefault;
     spec.security.read_only_root = true;
     spec.oom_score_adj = Some(1000);
-    world.shims.start(spec).await.expect("start");
-    world.end("user").await;
-    let log = world.log("user");
+    fixture.shims.start(spec).await.expect("start");
+    fixture.wait_for_exit("user").await;
+    let log = fixture.log("user");
     for part in [
         "uid=1000 gid=0(root) groups=0(root),2000",
         "Read-only file system",
@@ -257,43 +260,49 @@ async fn errors(world: &World) {
     // SIGPIPE is signal 13. libc itself ignores two internal signals, and the shell ignores SIGQUIT.
     let clean = ignored.is_some_and(|mask| mask & (1 << 12) == 0)
         && log.contains("SigBlk:\t0000000000000000");
-    check("signals are as new", clean, &log);
-    world.shims.remove("user").await.expect("remove");
+    check("no signal settings are inherited", clean, &log);
+    fixture.shims.remove("user").await.expect("remove");
 }
 
-async fn limits(world: &World) {
-    let mut spec = world.container("limit", "cat /sys/fs/cgroup/memory/memory.limit_in_bytes; cat /sys/fs/cgroup/cpuacct/cpuacct.usage; cat /sys/fs/cgroup/pids/pids.max; echo 1 > /sys/fs/cgroup/memory/memory.limit_in_bytes; tail /dev/zero");
+async fn limits(fixture: &Fixture) {
+    let mut spec = fixture.container("limit", "cat /sys/fs/cgroup/memory/memory.limit_in_bytes; cat /sys/fs/cgroup/cpuacct/cpuacct.usage; cat /sys/fs/cgroup/pids/pids.max; echo 1 > /sys/fs/cgroup/memory/memory.limit_in_bytes; tail /dev/zero");
     spec.resources.memory_limit = Some(32 << 20);
     spec.resources.pids = Some(50);
     spec.resources.cpu_quota = Some(50_000);
-    world.shims.start(spec).await.expect("start");
-    let exit = world.end("limit").await;
-    let log = world.log("limit");
+    fixture.shims.start(spec).await.expect("start");
+    let exit = fixture.wait_for_exit("limit").await;
+    let log = fixture.log("limit");
     check(
-        "own limit",
+        "the container sees its limits, read-only",
         log.contains("F 33554432") && log.contains("F 50") && log.contains("Read-only"),
         &log,
     );
     check("oom", exit.oom && exit.code == 137, exit);
-    let spec = world.container("stat", "exec sleep 1000");
-    world.shims.start(spec).await.expect("start");
-    let stats = world.shims.stats("stat").await.expect("stats");
+    let spec = fixture.container("stat", "exec sleep 1000");
+    fixture.shims.start(spec).await.expect("start");
+    let stats = fixture.shims.stats("stat").await.expect("stats");
     check(
         "stats",
         stats.pids == 1 && stats.memory_usage > 0 && stats.cpu_nanos > 0,
         &stats,
     );
-    world.shims.signal("stat", 9).await.expect("signal");
-    check("killed", world.end("stat").await.code == 137, ());
+    fixture.shims.signal("stat", 9).await.expect("signal");
+    check(
+        "killed",
+        fixture.wait_for_exit("stat").await.code == 137,
+        (),
+    );
 }
 
 #[expect(clippy::too_many_lines, reason = "one test scenario")]
-async fn exec(world: &World) {
-    let mut spec = world.container("exec", "trap 'exit 7' TERM; while true; do sleep 0.1; done");
+async fn exec(fixture: &Fixture) {
+    let mut spec = fixture.container("exec", "trap 'exit 7' TERM; while true; do sleep 0.1; done");
     spec.env = vec![("A".into(), "1".into())];
-    world.shims.start(spec).await.expect("start");
+    fixture.shims.start(spec).await.expect("start");
     let begin = Instant::now();
-    let out = world.sh("exec", "echo out $A; echo err >&2; exit 42").await;
+    let out = fixture
+        .sh("exec", "echo out $A; echo err >&2; exit 42")
+        .await;
     check(
         "exec",
         out == (42, "out 1\nerr".into()),
@@ -305,7 +314,7 @@ async fn exec(world: &World) {
         stdout: true,
         ..ExecSpec::default()
     };
-    let mut session = world.shims.exec("exec", exec).await.expect("exec");
+    let mut session = fixture.shims.exec("exec", exec).await.expect("exec");
     let mut stdin = session.stdin.take().expect("stdin");
     stdin.write_all(b"through").await.expect("write");
     drop(stdin);
@@ -332,7 +341,7 @@ async fn exec(world: &World) {
         }),
         ..ExecSpec::default()
     };
-    let mut session = world.shims.exec("exec", exec).await.expect("exec");
+    let mut session = fixture.shims.exec("exec", exec).await.expect("exec");
     let mut text = String::new();
     session
         .stdout
@@ -347,7 +356,7 @@ async fn exec(world: &World) {
         text.contains("/dev/pts/") && text.contains("33 90") && code == 5,
         (&text, code),
     );
-    let error = world
+    let error = fixture
         .shims
         .exec(
             "exec",
@@ -364,7 +373,7 @@ async fn exec(world: &World) {
             .is_err_and(|e| e.to_string().contains("not found in $PATH")),
         error.err(),
     );
-    let late = world
+    let timed_out = fixture
         .shims
         .exec_sync(
             "exec",
@@ -373,18 +382,22 @@ async fn exec(world: &World) {
             10,
         )
         .await;
-    check("timeout", matches!(late, Err(RuntimeError::Timeout(_))), ());
+    check(
+        "timeout",
+        matches!(timed_out, Err(RuntimeError::Timeout(_))),
+        (),
+    );
     let deadline = Instant::now() + Duration::from_secs(5);
     loop {
-        let (_, ps) = world.sh("exec", "ps").await;
+        let (_, ps) = fixture.sh("exec", "ps").await;
         if !ps.contains("sleep 1000") {
             break;
         }
         assert!(Instant::now() < deadline, "{ps}");
     }
-    world.shims.signal("exec", 15).await.expect("signal");
-    check("TERM", world.end("exec").await.code == 7, ());
-    let error = world
+    fixture.shims.signal("exec", 15).await.expect("signal");
+    check("TERM", fixture.wait_for_exit("exec").await.code == 7, ());
+    let error = fixture
         .shims
         .exec(
             "exec",
@@ -395,20 +408,20 @@ async fn exec(world: &World) {
         )
         .await;
     check(
-        "ended",
+        "exec in an exited container",
         matches!(error, Err(RuntimeError::NotRunning(_))),
         error.err(),
     );
 }
 
-async fn attach(world: &World) {
-    let mut spec = world.container(
+async fn attach(fixture: &Fixture) {
+    let mut spec = fixture.container(
         "attach",
         "while read x; do echo got $x; [ $x = end ] && exit 4; done; echo eof",
     );
     spec.stdin = true;
-    world.shims.start(spec).await.expect("start");
-    let mut session = world.shims.attach("attach", true).await.expect("attach");
+    fixture.shims.start(spec).await.expect("start");
+    let mut session = fixture.shims.attach("attach", true).await.expect("attach");
     let mut stdin = session.stdin.take().expect("stdin");
     stdin.write_all(b"one\nend\n").await.expect("write");
     let mut text = String::new();
@@ -421,10 +434,10 @@ async fn attach(world: &World) {
         .expect("read");
     check("attach", text == "got one\ngot end\n", &text);
     check("attach's exit", session.exit.await.expect("exit") == 4, ());
-    let mut spec = world.container("tty", "exec sh");
+    let mut spec = fixture.container("tty", "exec sh");
     (spec.stdin, spec.tty) = (true, true);
-    world.shims.start(spec).await.expect("start");
-    let mut session = world.shims.attach("tty", true).await.expect("attach");
+    fixture.shims.start(spec).await.expect("start");
+    let mut session = fixture.shims.attach("tty", true).await.expect("attach");
     session
         .resize
         .as_ref()
@@ -457,10 +470,10 @@ async fn attach(world: &World) {
     );
 }
 
-async fn adopt(world: &World, config: ShimsConfig) {
-    let mut spec = world.container("adopt", "while true; do echo tick; sleep 0.05; done");
+async fn adopt(fixture: &Fixture, config: ShimsConfig) {
+    let mut spec = fixture.container("adopt", "while true; do echo tick; sleep 0.05; done");
     spec.labels.insert("name".into(), "x".into());
-    let started = world.shims.start(spec.clone()).await.expect("start");
+    let started = fixture.shims.start(spec.clone()).await.expect("start");
     // A second daemon over the same directories, as after a restart.
     let second = Shims::open(config).await.expect("open");
     let mut exits = second.exits();
@@ -485,11 +498,15 @@ async fn adopt(world: &World, config: ShimsConfig) {
         .collect();
     check("shim is small", status.contains("Threads:\t1"), memory);
     second.signal("adopt", 9).await.expect("signal");
-    let hint = tokio::time::timeout(Duration::from_secs(5), exits.recv()).await;
-    check("hint after adoption", hint.is_ok(), hint);
-    check("exit", world.end("adopt").await.code == 137, ());
+    let notification = tokio::time::timeout(Duration::from_secs(5), exits.recv()).await;
+    check(
+        "exit notification after adoption",
+        notification.is_ok(),
+        notification,
+    );
+    check("exit", fixture.wait_for_exit("adopt").await.code == 137, ());
     // When a shim is killed, its container is killed too, and is no longer reported as running.
-    let spec = world.container("lost", "exec sleep 1000");
+    let spec = fixture.container("lost", "exec sleep 1000");
     let started = second.start(spec).await.expect("start");
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", started.pid)).expect("stat");
     let shim: i32 = stat
@@ -506,7 +523,7 @@ async fn adopt(world: &World, config: ShimsConfig) {
     while second.state("lost").await.expect("state") != ContainerState::Lost {
         assert!(
             Instant::now() < deadline,
-            "a container without its shim is lost"
+            "a container whose shim was killed must reach the state Lost"
         );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -523,7 +540,7 @@ async fn adopt(world: &World, config: ShimsConfig) {
     second.remove("lost").await.expect("remove");
 }
 
-async fn shared(world: &World) {
+async fn shared_pid_namespace(fixture: &Fixture) {
     let spec = SandboxSpec {
         pod_uid: "pod2".into(),
         hostname: "b".into(),
@@ -536,48 +553,48 @@ async fn shared(world: &World) {
         .into(),
         ..SandboxSpec::default()
     };
-    let sandbox = world.shims.create_sandbox(spec).await.expect("sandbox");
+    let sandbox = fixture.shims.create_sandbox(spec).await.expect("sandbox");
     check("pause", sandbox.pause.is_some(), sandbox.pause);
-    let mut spec = world.container("a", "sleep 1000 & exec sleep 2000");
+    let mut spec = fixture.container("a", "sleep 1000 & exec sleep 2000");
     spec.pod_uid = "pod2".into();
-    world.shims.start(spec.clone()).await.expect("start");
+    fixture.shims.start(spec.clone()).await.expect("start");
     (spec.id, spec.args) = ("b".into(), vec!["sleep".into(), "3000".into()]);
-    world.shims.start(spec).await.expect("start");
-    let (_, ps) = world.sh("b", "ps; cat /proc/1/cmdline; cat /proc/sys/net/ipv4/ip_unprivileged_port_start; cat /sys/fs/cgroup/pids/cgroup.procs").await;
+    fixture.shims.start(spec).await.expect("start");
+    let (_, ps) = fixture.sh("b", "ps; cat /proc/1/cmdline; cat /proc/sys/net/ipv4/ip_unprivileged_port_start; cat /sys/fs/cgroup/pids/cgroup.procs").await;
     check(
         "shared processes",
         ps.contains("sleep 2000") && ps.contains("pause") && ps.contains("80"),
         &ps,
     );
-    world.shims.signal("a", 9).await.expect("signal");
-    world.end("a").await;
-    let (_, ps) = world.sh("b", "ps").await;
+    fixture.shims.signal("a", 9).await.expect("signal");
+    fixture.wait_for_exit("a").await;
+    let (_, ps) = fixture.sh("b", "ps").await;
     check(
-        "all of a container ends",
+        "all processes of a killed container exit",
         !ps.contains("sleep 1000") && ps.contains("sleep 3000"),
         &ps,
     );
-    let was = sandbox.pause.expect("pause").pid;
+    let pause_pid = sandbox.pause.expect("pause").pid;
     let _ = std::process::Command::new("kill")
-        .args(["-9", &was.to_string()])
+        .args(["-9", &pause_pid.to_string()])
         .status();
-    world.end("b").await;
-    world.shims.remove("b").await.expect("remove");
-    let mut spec = world.container("b", "exec sleep 3000");
+    fixture.wait_for_exit("b").await;
+    fixture.shims.remove("b").await.expect("remove");
+    let mut spec = fixture.container("b", "exec sleep 3000");
     spec.pod_uid = "pod2".into();
-    world
+    fixture
         .shims
         .start(spec)
         .await
         .expect("start after the pause process died");
-    let (_, ps) = world.sh("b", "ps").await;
+    let (_, ps) = fixture.sh("b", "ps").await;
     check(
         "a new pause process",
         ps.contains("pause") && ps.contains("sleep 3000"),
         &ps,
     );
     for id in ["a", "b"] {
-        world.shims.remove(id).await.expect("remove");
+        fixture.shims.remove(id).await.expect("remove");
     }
-    world.shims.remove_sandbox("pod2").await.expect("remove");
+    fixture.shims.remove_sandbox("pod2").await.expect("remove");
 }

@@ -72,7 +72,9 @@ impl Hierarchy {
                 _ => {}
             }
         }
-        // The top mount decides, as for libcontainer: some VPN clients mount one version 1 controller below a version 2 root.
+        // The topmost mount at `/sys/fs/cgroup` decides the version, as it does for libcontainer.
+        // The presence of a version 1 controller does not, because some VPN clients mount one below
+        // a version 2 root.
         match unified {
             Some(root) => Hierarchy::V2 { root },
             None => Hierarchy::V1 { controllers },
@@ -105,26 +107,27 @@ impl Hierarchy {
     pub fn create(&self, group: &str) -> io::Result<()> {
         self.create_leaf(group)?;
         if let Hierarchy::V2 { root } = self {
-            delegate(&root.join(group.trim_start_matches('/')));
+            enable_controllers(&root.join(group.trim_start_matches('/')));
         }
         Ok(())
     }
 
-    /// Creates a group that can hold processes. In version 2, a group that enables controllers for its children cannot.
+    /// Creates a group that can hold processes. It enables no controllers for its children, because
+    /// in version 2 such a group cannot hold processes.
     pub fn create_leaf(&self, group: &str) -> io::Result<()> {
         let parts: Vec<&str> = group.split('/').filter(|part| !part.is_empty()).collect();
         for depth in 1..=parts.len() {
             let group = parts[..depth].join("/");
             for directory in self.directories(&group) {
                 match fs::create_dir(&directory) {
-                    Ok(()) => self.prepare(&directory)?,
+                    Ok(()) => self.inherit_cpuset(&directory)?,
                     Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                     Err(error) => return Err(with_path(&directory, error)),
                 }
                 if matches!(self, Hierarchy::V2 { .. })
                     && let Some(parent) = directory.parent()
                 {
-                    delegate(parent);
+                    enable_controllers(parent);
                 }
             }
         }
@@ -144,7 +147,7 @@ impl Hierarchy {
     }
 
     /// Copies the parent's cpuset. A new version 1 cpuset is empty, and refuses processes until it has CPUs and memory nodes.
-    fn prepare(&self, directory: &Path) -> io::Result<()> {
+    fn inherit_cpuset(&self, directory: &Path) -> io::Result<()> {
         for file in ["cpuset.cpus", "cpuset.mems"] {
             let (own, above) = (directory.join(file), directory.join("..").join(file));
             if matches!(self, Hierarchy::V1 { .. }) && own.exists() {
@@ -156,7 +159,8 @@ impl Hierarchy {
     }
 
     pub fn limit(&self, group: &str, limits: &Resources) -> io::Result<()> {
-        for (controller, file, value) in assignments(matches!(self, Hierarchy::V2 { .. }), limits) {
+        for (controller, file, value) in limit_writes(matches!(self, Hierarchy::V2 { .. }), limits)
+        {
             let Some(directory) = self.directory(controller, group) else {
                 continue;
             };
@@ -241,7 +245,8 @@ impl Hierarchy {
             }
         }
         if let Hierarchy::V1 { .. } = self {
-            // An external runtime creates the group in the hierarchies without controllers too.
+            // An external OCI runtime, such as crun, also creates the group in the hierarchies that
+            // have no controllers.
             for name in ["systemd", "unified"] {
                 let _ = remove_tree(
                     &Path::new(ROOT)
@@ -288,7 +293,7 @@ fn remove_tree(directory: &Path) -> io::Result<()> {
 
 /// Enables the controllers for a version 2 group's children. Controllers that the kernel or an outer container manager withholds are
 /// skipped individually.
-fn delegate(directory: &Path) {
+fn enable_controllers(directory: &Path) {
     let available = fs::read_to_string(directory.join("cgroup.controllers")).unwrap_or_default();
     for controller in available.split_whitespace() {
         if ["cpu", "cpuset", "io", "memory", "pids", "hugetlb"].contains(&controller) {
@@ -316,12 +321,12 @@ fn with_path(path: &Path, error: io::Error) -> io::Error {
 }
 
 /// Translates limits into cgroup writes, each as (version 1 controller, file, value).
-fn assignments(unified: bool, limits: &Resources) -> Vec<(&'static str, String, String)> {
+fn limit_writes(is_v2: bool, limits: &Resources) -> Vec<(&'static str, String, String)> {
     let mut list = Vec::new();
     let mut set =
         |controller, file: &str, value: String| list.push((controller, file.to_owned(), value));
     if let Some(shares) = limits.cpu_shares.map(|shares| shares.clamp(2, 262_144)) {
-        if unified {
+        if is_v2 {
             set("cpu", "cpu.weight", weight(shares).to_string());
         } else {
             set("cpu", "cpu.shares", shares.to_string());
@@ -329,7 +334,7 @@ fn assignments(unified: bool, limits: &Resources) -> Vec<(&'static str, String, 
     }
     if let Some(quota) = limits.cpu_quota {
         let period = limits.cpu_period.unwrap_or(100_000);
-        if unified {
+        if is_v2 {
             let quota = if quota > 0 {
                 quota.to_string()
             } else {
@@ -346,7 +351,7 @@ fn assignments(unified: bool, limits: &Resources) -> Vec<(&'static str, String, 
         }
     }
     if let Some(limit) = limits.memory_limit {
-        let (file, none) = if unified {
+        let (file, unlimited) = if is_v2 {
             ("memory.max", "max")
         } else {
             ("memory.limit_in_bytes", "-1")
@@ -357,7 +362,7 @@ fn assignments(unified: bool, limits: &Resources) -> Vec<(&'static str, String, 
             if limit > 0 {
                 limit.to_string()
             } else {
-                none.to_owned()
+                unlimited.to_owned()
             },
         );
     }
@@ -376,7 +381,7 @@ fn assignments(unified: bool, limits: &Resources) -> Vec<(&'static str, String, 
         set("cpuset", "cpuset.cpus", cpus.clone());
     }
     for (size, bytes) in &limits.hugepages {
-        let file = if unified { "max" } else { "limit_in_bytes" };
+        let file = if is_v2 { "max" } else { "limit_in_bytes" };
         // With the `rsvd.` limit, a process that maps too many pages gets an error rather than SIGBUS.
         for kind in ["", "rsvd."] {
             set(
@@ -413,7 +418,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions() {
+    fn both_versions_are_detected_from_the_mount_table() {
         let v1 = "32 31 0:29 / /sys/fs/cgroup/cpu,cpuacct rw - cgroup cgroup rw,cpu\n\
                   35 31 0:32 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n\
                   40 31 0:37 / /sys/fs/cgroup/systemd rw - cgroup cgroup rw,name=systemd\n\
@@ -430,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn files() {
+    fn limits_are_translated_for_both_versions() {
         let limits = Resources {
             cpu_shares: Some(1024),
             cpu_quota: Some(10_000),
@@ -438,8 +443,8 @@ mod tests {
             pids: Some(5),
             ..Resources::default()
         };
-        let text = |unified| {
-            assignments(unified, &limits)
+        let text = |is_v2| {
+            limit_writes(is_v2, &limits)
                 .iter()
                 .map(|(_, f, v)| format!("{f}={v}"))
                 .collect::<Vec<_>>()
@@ -461,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn the_top_mount_decides_the_version() {
+    fn the_topmost_mount_decides_the_version() {
         let v2 = "1 0 0:1 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n";
         let tmpfs = "2 0 0:2 / /sys/fs/cgroup rw - tmpfs tmpfs rw\n";
         let v1 = "3 0 0:3 / /sys/fs/cgroup/net_cls rw - cgroup net_cls rw,net_cls\n";
@@ -479,6 +484,7 @@ mod tests {
     fn a_refused_swap_limit_is_an_error_and_a_missing_file_is_not() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path().to_owned();
+        // A directory in place of the file makes the write fail.
         fs::create_dir_all(root.join("refusing/memory.swap.max")).unwrap();
         let hierarchy = Hierarchy::V2 { root };
         assert!(hierarchy.confine_memory("missing", None).is_ok());

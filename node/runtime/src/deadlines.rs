@@ -1,7 +1,9 @@
-//! The deadlines until which fenced pods may run (ADR 90). The daemon writes them as files, which shims and enforcers read.
+//! The deadlines until which fenced pods may run (ADR 90). The daemon writes them as files, which
+//! each container's shim (its supervising process) and the enforcers read.
 //!
-//! A *fenced* pod may run only while its node renews its Lease, and each renewal moves its deadline. An *enforcer* is a process outside the
-//! daemon that stops the pod at its deadline and records that it has. A *term* is the pod's state under its deadline:
+//! A *fenced* pod may run only while its node renews its Lease, and each renewal moves its
+//! deadline. An *enforcer* is a process outside the daemon that stops the pod at its deadline and
+//! records that it has. A [`Term`] says where the pod stands relative to its deadline:
 //!
 //! ```text
 //! deadline 40, now 25                    Valid
@@ -38,8 +40,9 @@ pub enum Term {
 }
 
 impl Term {
-    /// A stop that was confirmed for a different deadline counts as `Expired`: the pod was extended, or even restarted, while the enforcer
-    /// was stopping it.
+    /// `stopped_for` is the deadline for which an enforcer has confirmed a stop. If that is a
+    /// different deadline, the term is `Expired`: the deadline was moved while the enforcer was
+    /// stopping the pod, so the pod may be partly stopped, or may even have restarted.
     fn at(now: Duration, deadline: Duration, stopped_for: Option<Duration>) -> Self {
         match stopped_for {
             None if now < deadline => Self::Valid(deadline),
@@ -74,7 +77,7 @@ impl Deadlines {
         matches!(self.term(uid), None | Some(Term::Valid(_)))
     }
 
-    /// The terms by pod UID.
+    /// Lists the UID and the term of every fenced pod.
     pub fn all(&self) -> io::Result<Vec<(String, Term)>> {
         let entries = match std::fs::read_dir(&self.deadlines) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -91,14 +94,16 @@ impl Deadlines {
         Ok(terms)
     }
 
-    /// Moves the deadline. That does not revive a pod that was stopped.
+    /// Moves the deadline. A pod that was stopped still may not run again; see [`Self::grant`].
     pub fn set(&self, uid: &str, deadline: Duration) -> io::Result<()> {
         write(&self.deadlines, uid, deadline)
     }
 
-    /// Begins a new term, which also lets a stopped pod run again.
+    /// Sets a deadline and forgets any confirmed stop, so that a stopped pod may run again.
     pub fn grant(&self, uid: &str, deadline: Duration) -> io::Result<()> {
-        // In the other order, an enforcer could confirm a stop for the new deadline after the pod has started.
+        // Remove the confirmation first. If the deadline were set first, an enforcer could see it
+        // with the old confirmation, take the pod as expired, and confirm a stop for the new
+        // deadline after the pod has started.
         remove(&self.stopped.join(uid))?;
         self.set(uid, deadline)
     }

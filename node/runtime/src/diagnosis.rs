@@ -33,7 +33,7 @@ impl Diagnosis {
     /// Formats the error, followed by the logged cause if that adds anything.
     pub fn explain(&self, error: &(dyn std::error::Error + 'static)) -> String {
         compose(
-            &nested(error),
+            &error_chain(error),
             &std::fs::read_to_string(&self.path).unwrap_or_default(),
         )
     }
@@ -69,10 +69,10 @@ fn failed_mount(line: &str) -> Option<String> {
         .strip_prefix("failed to mount Mount { destination: ")?
         .split_once(", typ: ")?;
     let cause = rest.rsplit_once(" }: ")?.1;
-    let kernel = ["\"/proc/", "\"/sys/"]
+    let is_in_kernel_fs = ["\"/proc/", "\"/sys/"]
         .iter()
         .any(|top| target.starts_with(top));
-    let hint = if kernel {
+    let hint = if is_in_kernel_fs {
         " (below /proc and /sys only existing paths can be mounted over)"
     } else {
         ""
@@ -97,7 +97,7 @@ pub fn blame_memory(message: String, limit: Option<i64>) -> String {
     }
 }
 
-fn nested(error: &(dyn std::error::Error + 'static)) -> String {
+fn error_chain(error: &(dyn std::error::Error + 'static)) -> String {
     let mut parts: Vec<String> = Vec::new();
     let mut next = Some(error);
     while let Some(error) = next {
@@ -163,7 +163,8 @@ mod tests {
     }
 
     #[test]
-    fn sentences() {
+    fn messages_name_the_logged_cause() {
+        // Each row has libcontainer's error, the lines that it logged, and the resulting message.
         for (error, lines, want) in [
             (
                 "failed to create container: exec: \"x\": no",

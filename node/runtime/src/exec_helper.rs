@@ -1,4 +1,5 @@
-//! `caravel exec-helper`: runs one process in a running container, with libcontainer's tenant builder.
+//! `caravel exec-helper`: runs one process in a running container, which libcontainer calls a
+//! *tenant*.
 //!
 //! The helper is single-threaded, and lives as long as that process. Its stdin is a message socket to the daemon. It receives the process's
 //! streams over the socket, and sends back the terminal, the exit code or an error. If the daemon closes the socket, the process is killed.
@@ -91,10 +92,12 @@ fn report(control: &OwnedFd, message: &Message, terminal: Option<&OwnedFd>) {
     let _ = fds::send(control, &bytes, &fds);
 }
 
-/// Rewrites the process file. Settings that libcontainer cannot apply in the right order move to the returned payload, and the container's
-/// OOM score is added.
+/// Rewrites `file`, which describes the OCI process to run, and adds the container's OOM score to
+/// it. Settings that libcontainer would apply in the wrong order are moved to the returned
+/// [`Payload`], which applies them in the new process just before the command.
 ///
-/// libcontainer can allocate a terminal only from the container's own `/dev`. If a volume hides that, a terminal of the node is returned.
+/// libcontainer can allocate a terminal only from the container's own `/dev`. If a volume hides
+/// that, this function allocates one from the node's `/dev`, and returns it too.
 fn payload(
     dir: &Path,
     sandbox: &Sandbox,
@@ -154,7 +157,8 @@ fn payload(
     Ok((payload, terminal))
 }
 
-/// libcontainer leaves a socket for each exec in its state directory, which is in memory.
+/// Removes old sockets. libcontainer leaves one for each exec in its state directory, which is in
+/// memory.
 fn remove_stale_sockets(dir: &Path) {
     for entry in std::fs::read_dir(dir.join(LIBCONTAINER_ID))
         .into_iter()
@@ -180,7 +184,8 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
         .map_err(|error| format!("mount table: {error}"))?;
     remove_stale_sockets(dir);
     nix::sys::prctl::set_child_subreaper(true).map_err(|errno| errno.to_string())?;
-    // The payload's letters `i`, `o` and `e` say which of stdin, stdout and stderr come with the message, in that order.
+    // The daemon's message has the letters `i`, `o` and `e` for those of stdin, stdout and stderr
+    // whose descriptors come with it, in that order.
     let (wanted, mut streams) = fds::receive(control).map_err(|error| error.to_string())?;
     streams.reverse();
     let mut stream = |letter: u8| -> Result<OwnedFd, String> {
@@ -192,18 +197,21 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
         let null = OpenOptions::new().read(true).write(true).open("/dev/null");
         null.map(OwnedFd::from).map_err(|error| error.to_string())
     };
-    let starting = crate::removal::postpone(dir).ok_or("the container is gone")?;
-    let order: Option<Order> = read_json(&dir.join(paths::SANDBOX)).unwrap_or(None);
-    let order = order.ok_or("the container is gone")?;
-    let external = External::of(&order.sandbox, dir);
-    let own = external
+    let removal_lock = crate::removal::postpone(dir).ok_or("the container is gone")?;
+    let shim_inputs: Option<Order> = read_json(&dir.join(paths::SANDBOX)).unwrap_or(None);
+    let shim_inputs = shim_inputs.ok_or("the container is gone")?;
+    let external = External::of(&shim_inputs.sandbox, dir);
+    let prepared = external
         .is_none()
-        .then(|| payload(dir, &order.sandbox, process, probe));
-    let (payload, of_node) = own.transpose().map_err(|error| error.to_string())?.unzip();
+        .then(|| payload(dir, &shim_inputs.sandbox, process, probe));
+    let (payload, node_terminal) = prepared
+        .transpose()
+        .map_err(|error| error.to_string())?
+        .unzip();
     let console_path = SocketPath::of(&process.with_extension("sock"))
         .map_err(|error| format!("console socket: {error}"))?;
     let (mut console, mut master, mut outputs) = (None, None, Vec::new());
-    let streams = if let Some(terminal) = of_node.flatten() {
+    let streams = if let Some(terminal) = node_terminal.flatten() {
         let slave = || {
             terminal
                 .slave
@@ -236,7 +244,7 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
         ),
     };
     let _ = std::fs::remove_file(&console_path);
-    drop(starting);
+    drop(removal_lock);
     let pid = started?;
     let terminal = match console {
         Some(listener) => {
@@ -248,7 +256,7 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
     // Only the daemon may hold the master, so that it sees the terminal close.
     drop(terminal);
     if probe && !wait_until_finished(pid, &outputs, control) {
-        children::kill(pid.as_raw(), &order.group);
+        children::kill(pid.as_raw(), &shim_inputs.group);
     }
     wait(pid, control)
 }

@@ -22,11 +22,15 @@ use crate::security::confinement::Confinement;
 pub struct Payload {
     /// The variables whose values are not UTF-8, which the OCI specification cannot hold.
     pub binary_env: Vec<(String, Vec<u8>)>,
-    /// The container's working directory. If the OCI specification has a different one, only the container's user may enter this one.
+    /// The container's working directory. libcontainer changes directory as root, which cannot
+    /// enter some volumes, such as NFS with `root_squash`. The OCI specification then has `/`, and
+    /// this executor enters the directory as the container's user.
     pub working_directory: Option<PathBuf>,
-    /// The confinement to apply, which is set only for an exec'd process.
+    /// The capabilities and seccomp filter to apply. They are set only for an exec, where
+    /// libcontainer does not apply them.
     pub confinement: Option<Confinement>,
-    /// See [`crate::trial`].
+    /// Whether this is a *trial*: a container that only writes a few files, to check that this
+    /// machine can run containers.
     pub is_trial: bool,
 }
 
@@ -227,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sentences() {
+    fn lookup_errors_match_those_of_go() {
         for (name, path, want) in [
             (
                 "nosuch",

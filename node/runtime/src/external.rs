@@ -35,7 +35,8 @@ impl<'a> External<'a> {
         Some(Self { program, dir })
     }
 
-    /// Creates the container, and returns the PID of its process. The caller adopts that process, because it is a subreaper.
+    /// Creates the container, and returns the PID of its process. That process becomes the caller's
+    /// child, because the caller is a subreaper.
     pub fn create(&self, streams: Streams) -> Result<i32, String> {
         let options = ["--bundle".as_ref(), self.dir.as_os_str()];
         self.spawn("create", &options, &self.dir.join("init"), streams)
@@ -48,24 +49,26 @@ impl<'a> External<'a> {
     }
 
     pub fn start(&self) -> Result<(), String> {
-        self.simple(&["start"], &[])
+        self.run_subcommand(&["start"], &[])
     }
 
     pub fn kill(&self, signal: i32) -> Result<(), String> {
-        self.simple(&["kill"], &[&signal.to_string()])
+        self.run_subcommand(&["kill"], &[&signal.to_string()])
     }
 
     pub fn delete(&self) -> Result<(), String> {
-        self.simple(&["delete", "--force"], &[])
+        self.run_subcommand(&["delete", "--force"], &[])
     }
 
-    fn simple(&self, before: &[&str], after: &[&str]) -> Result<(), String> {
+    fn run_subcommand(&self, before: &[&str], after: &[&str]) -> Result<(), String> {
         let log = self.dir.join(format!("{}.log", before[0]));
         let mut command = self.command(&log);
         command.args(before).arg(self.id()).args(after);
         self.run(command, &log)
     }
 
+    /// Runs a subcommand that starts a process, and returns that process's PID. The log and the PID
+    /// file are named after `stem`.
     fn spawn(
         &self,
         verb: &str,
@@ -107,7 +110,8 @@ impl<'a> External<'a> {
             .arg("--log")
             .arg(log);
         command.args(["--log-format", "json"]);
-        // With these, runc would wait for the container on behalf of the node's systemd unit.
+        // With these variables of the node's systemd unit, runc would wait for the container to
+        // report that it is ready.
         command.env_remove("NOTIFY_SOCKET").env_remove("LISTEN_FDS");
         command
             .stdin(Stdio::null())
@@ -121,7 +125,7 @@ impl<'a> External<'a> {
             |why: &dyn std::fmt::Display| format!("OCI runtime {}: {why}", self.program.display());
         let mut child = command.spawn().map_err(|error| failed(&error))?;
         drop(command);
-        let has_ended = pidfd_open(child.id().cast_signed()).is_ok_and(|process| {
+        let has_exited = pidfd_open(child.id().cast_signed()).is_ok_and(|process| {
             let mut watched = [PollFd::new(
                 std::os::fd::AsFd::as_fd(&process),
                 PollFlags::POLLIN,
@@ -130,14 +134,14 @@ impl<'a> External<'a> {
             while poll(&mut watched, limit) == Err(nix::errno::Errno::EINTR) {}
             watched[0].any() == Some(true)
         });
-        if !has_ended {
+        if !has_exited {
             let _ = child.kill();
         }
         let status = child.wait().map_err(|error| failed(&error))?;
         let why = last_error(&std::fs::read_to_string(log).unwrap_or_default());
         let _ = std::fs::remove_file(log);
         match why {
-            _ if !has_ended => Err(failed(&format!(
+            _ if !has_exited => Err(failed(&format!(
                 "no response within {} s",
                 TIMEOUT.as_secs()
             ))),

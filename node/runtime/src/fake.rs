@@ -16,7 +16,8 @@ use crate::state::{
     Container, ContainerExit, ContainerState, Exit, Sandbox, Started, Stats, Written,
 };
 
-/// The processes in a [`Fake`]'s containers. By default they run until they are killed, and every command succeeds.
+/// Simulates the processes in a [`Fake`]'s containers. By default they run until they are killed,
+/// and every command succeeds.
 #[async_trait]
 pub trait Programs: Send + Sync {
     async fn start(&self, _spec: &ContainerSpec) -> Result<(), RuntimeError> {
@@ -76,10 +77,12 @@ impl Fake {
 
     /// Records that a container's process has exited.
     pub fn finish(&self, id: &str, code: i32) {
-        self.end(id, code, None);
+        self.record_exit(id, code, None);
     }
 
-    /// From now on, a start fails if its pod's deadline has passed, as in a shim.
+    /// Makes later starts fail if their pod's fencing deadline has passed, as in the real runtime.
+    /// A fenced pod may run only until its deadline, which moves each time the node renews its
+    /// Lease.
     pub fn obey(&self, deadlines: Deadlines) {
         self.state.lock().deadlines = Some(deadlines);
     }
@@ -90,7 +93,7 @@ impl Fake {
         for (id, container) in containers {
             if container.spec.pod_uid == uid && container.state.is_running() {
                 self.programs.signal(&id, libc::SIGKILL);
-                self.end(&id, 128 + libc::SIGKILL, Some(libc::SIGKILL));
+                self.record_exit(&id, 128 + libc::SIGKILL, Some(libc::SIGKILL));
             }
         }
     }
@@ -138,7 +141,7 @@ impl Fake {
         Ok(container.state.clone())
     }
 
-    fn end(&self, id: &str, code: i32, signal: Option<i32>) {
+    fn record_exit(&self, id: &str, code: i32, signal: Option<i32>) {
         let mut state = self.state.lock();
         let Some(container) = state.containers.get_mut(id) else {
             return;
@@ -256,7 +259,7 @@ impl Runtime for Fake {
             self.programs.signal(id, signal);
         }
         if signal == libc::SIGKILL {
-            self.end(id, 128 + signal, Some(signal));
+            self.record_exit(id, 128 + signal, Some(signal));
         }
         Ok(())
     }

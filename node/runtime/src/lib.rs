@@ -1,4 +1,5 @@
-//! The container runtime: pod sandboxes, one shim process per container, exec, logs and statistics.
+//! The container runtime: pod sandboxes, containers, exec, logs and statistics. Each container has
+//! a *shim*: a small process that starts it, holds its streams and records its exit.
 //!
 //! The daemon uses only the [`Runtime`] trait. Its real implementation, [`Shims`], never calls
 //! libcontainer itself: it re-executes this binary as `caravel shim`, which forks the shims, and as

@@ -1,6 +1,7 @@
 //! Reads a container's CRI log, with tail, since, timestamps, a byte limit, and following across rotation.
 //!
-//! As upstream, only the current file is read, except that a follower finishes a file that is rotated while it reads. Upstream:
+//! As upstream, only the current file is read. If it is rotated while a *follower* (`kubectl logs
+//! -f`) reads it, the follower finishes it and continues with the new file. Upstream:
 //! `pkg/kubelet/kuberuntime/logs/logs.go`.
 
 use std::io;
@@ -20,7 +21,7 @@ pub mod line;
 /// How often a follower polls for more output at the end of the file.
 const POLL: Duration = Duration::from_millis(100);
 const BLOCK: usize = 32 * 1024;
-/// A shim never writes a raw line longer than this, so a longer one is dropped.
+/// The runtime never writes a line this long to a log file, so a longer one is dropped.
 const MAX_LINE: usize = 256 * 1024;
 
 #[derive(Clone, Default)]
@@ -47,7 +48,8 @@ struct Reader {
     /// The next entry continues the previous line, so it gets no timestamp.
     in_partial_line: bool,
     bytes_left: Option<u64>,
-    /// The bytes up to where the file ended at the time of the request. A follower has no such limit.
+    /// The bytes that remain before the point where the file ended at the time of the request. A
+    /// follower has no such limit.
     unread: u64,
     done: bool,
 }
@@ -110,7 +112,7 @@ impl Reader {
             if !self.options.follow {
                 return Ok(None);
             }
-            if self.was_rotated().await? {
+            if self.follow_rotation().await? {
                 continue;
             }
             if !may_grow {
@@ -121,10 +123,10 @@ impl Reader {
     }
 
     /// Handles a rotation at the end of the open file. Returns true if there is more to read, in the old file or in the new one.
-    async fn was_rotated(&mut self) -> io::Result<bool> {
-        let own = self.file.metadata().await?;
+    async fn follow_rotation(&mut self) -> io::Result<bool> {
+        let open_file = self.file.metadata().await?;
         match tokio::fs::metadata(&self.path).await {
-            Ok(current) if current.ino() != own.ino() || current.dev() != own.dev() => {
+            Ok(current) if current.ino() != open_file.ino() || current.dev() != open_file.dev() => {
                 // Lines may have been written between our last read and the rename.
                 let mut rest = Vec::new();
                 (&mut self.file)
@@ -238,7 +240,7 @@ mod tests {
                        2026-01-01T00:00:03Z stdout P tw\n2026-01-01T00:00:04Z stdout F o\ngarbage\n\
                        2026-01-01T00:00:05Z stdout F three\n";
 
-    async fn all(path: &std::path::Path, options: LogOptions) -> String {
+    async fn read_all(path: &std::path::Path, options: LogOptions) -> String {
         let stream = read(path.to_owned(), options, Arc::new(|| false))
             .await
             .unwrap();
@@ -247,7 +249,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn options() {
+    async fn each_option_filters_the_output() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("0.log");
         std::fs::write(&path, LOG).unwrap();
@@ -305,12 +307,12 @@ mod tests {
                 "2026-01-01T00:00:03Z two\n2026-01-01T00:00:05Z three\n",
             ),
         ] {
-            assert_eq!(all(&path, options).await, want);
+            assert_eq!(read_all(&path, options).await, want);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn follows_across_rotation_until_the_end() {
+    async fn a_follower_reads_across_rotation_until_the_container_exits() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("0.log");
         std::fs::write(&path, "T stdout F one\n").unwrap();

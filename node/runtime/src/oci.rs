@@ -1,5 +1,5 @@
-//! Converts a `ContainerSpec` to the OCI runtime specification that libcontainer reads. Pure: everything about the machine and the image
-//! comes from [`Context`].
+//! Converts a `ContainerSpec` to the OCI runtime specification that libcontainer reads. It does no
+//! I/O: everything about the machine and the image comes from [`Context`].
 //!
 //! Upstream: containerd `pkg/cri` container_create_linux (defaults, order of mounts).
 
@@ -29,7 +29,7 @@ pub use mounts::{is_covered, is_default_device, is_late};
 
 const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// The paths that containerd masks.
+/// The paths that are masked in a container. They are the same as in containerd.
 const MASKED: &[&str] = &[
     "/proc/acpi",
     "/proc/asound",
@@ -145,7 +145,8 @@ fn process(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Proce
         .capabilities(kept)
         .rlimits(rlimits)
         .build()?;
-    // Set it only if true. After a rollback, earlier releases read the bundle and test for the field's presence, not its value.
+    // Omit the field instead of writing false. After a rollback, an earlier release reads this
+    // specification, and treats any value of the field as true.
     process.set_no_new_privileges(spec.security.no_new_privileges.then_some(true));
     process.set_apparmor_profile(spec.security.apparmor.clone());
     process.set_oom_score_adj(context.oom_score_adj);
@@ -225,6 +226,7 @@ fn linux(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Linux, 
         .mounts
         .iter()
         .any(|mount| mount.propagation == Propagation::Bidirectional);
+    // `runtime` is set if an external OCI runtime, such as crun, runs the container.
     let propagation = match context.sandbox.spec.runtime {
         Some(_) => Some(if bidirectional { "rshared" } else { "rslave" }),
         None => bidirectional.then_some("shared"),
@@ -252,8 +254,9 @@ fn namespaces(context: &Context<'_>) -> Result<Vec<LinuxNamespace>, OciSpecError
     let new = |typ| LinuxNamespaceBuilder::default().typ(typ).build();
     let join = |typ, path: &Path| LinuxNamespaceBuilder::default().typ(typ).path(path).build();
     let mut list = vec![new(LinuxNamespaceType::Mount)?];
-    // Privileged containers keep the host's cgroup namespace, because node agents look up other processes' cgroups by path. A user
-    // namespace, however, can mount cgroups only in a cgroup namespace of its own.
+    // Privileged containers keep the host's cgroup namespace, because monitoring and network agents
+    // look up other processes' cgroups by path. A user namespace, however, can mount cgroups only
+    // in a cgroup namespace of its own.
     if !context.spec.security.privileged || sandbox.users.is_some() {
         list.push(new(LinuxNamespaceType::Cgroup)?);
     }
@@ -333,7 +336,8 @@ fn resources(context: &Context<'_>) -> Result<LinuxResources, OciSpecError> {
     Ok(resources)
 }
 
-/// Converts the CPU, memory and PID limits. The shim limits huge pages itself, because libcontainer fails if their controller is missing.
+/// Converts the CPU, memory and PID limits. Huge pages are limited separately after the container
+/// is created, because libcontainer fails if their controller is missing.
 pub fn limits(wanted: &Resources) -> Result<LinuxResources, OciSpecError> {
     let mut cpu = LinuxCpuBuilder::default().build()?;
     cpu.set_shares(wanted.cpu_shares.map(|shares| shares.clamp(2, 262_144)));

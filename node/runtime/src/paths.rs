@@ -1,25 +1,33 @@
-//! The runtime's files. The run directory (`/run/caravel`) is cleared by a reboot, like the processes that it describes. The data directory
-//! (`/var/lib/caravel/node`) holds writable layers and run records.
+//! The runtime's files. The run directory (`/run/caravel`) is cleared by a reboot, like the
+//! processes that it describes. The data directory (`/var/lib/caravel/node`) holds each container's
+//! writable layer, and its *run record*, which says that it started and how it exited. A *shim* is
+//! the process that supervises one container.
 
 use std::path::{Path, PathBuf};
 
-/// The `ContainerSpec`. This and the next names are files in a container's run directory, which the shim and the daemon share.
+/// The `ContainerSpec`. The names from here to `ROOTFS` are in a container's run directory, which
+/// the shim and the daemon share.
 pub const SPEC: &str = "spec.json";
+/// The shim's other inputs: the sandbox, the container's cgroup, and the path of its writable
+/// layer.
 pub const SANDBOX: &str = "sandbox.json";
 /// The shim's own PID and start time, which it writes first.
 pub const SHIM: &str = "shim.json";
-/// Written once the container's process runs.
+/// The container's PID and start time, which the shim writes once the process runs.
 pub const STARTED: &str = "started.json";
 /// The container's exit status, which the shim writes last.
 pub const EXIT: &str = "exit.json";
 pub const SOCKET: &str = "shim.sock";
 pub const ROOTFS: &str = "rootfs";
-/// In the data directory: a directory for each container's writable layer.
+/// The subdirectory of the data directory that has a directory for each container.
 pub const LAYERS: &str = "containers";
-/// Beside a writable layer: the image's `VOLUME`s, and the bytes and inodes that were copied into them from the image.
+/// The directory beside a writable layer that holds the image's `VOLUME`s.
 pub const VOLUMES: &str = "volumes";
+/// The file beside a writable layer that counts the bytes and inodes that were copied from the
+/// image into `VOLUMES`.
 pub const COPIED: &str = "copied.json";
-/// libcontainer keeps its own state in `<dir>/<LIBCONTAINER_ID>`. The name is short, because the directory contains sockets.
+/// libcontainer keeps its own state in `<dir>/<LIBCONTAINER_ID>`. The name is short, because the
+/// directory contains sockets, whose paths are limited to 107 bytes.
 pub const LIBCONTAINER_ID: &str = "c";
 
 #[derive(Clone, Debug)]
@@ -83,7 +91,7 @@ pub fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> std::io::Result
 #[cfg(test)]
 mod tests {
     #[test]
-    fn names() {
+    fn only_plain_file_names_are_safe() {
         for (name, safe) in [
             ("abc-1", true),
             ("", false),

@@ -1,5 +1,6 @@
-//! The protocol between the daemon and a shim, over the shim's socket. Version 1 must stay readable forever, because old shims keep running
-//! under a new daemon.
+//! The protocol between the daemon and a shim (the process that supervises one container), over the
+//! shim's socket. Version 1 must stay readable forever, because old shims keep running under a new
+//! daemon.
 //!
 //! ```text
 //! version (1 byte) | kind (1 byte) | length (4 bytes, big-endian) | payload
@@ -19,7 +20,7 @@ pub const CLOSE_STDIN: u8 = 3;
 pub const RESIZE: u8 = 4;
 pub const STATE: u8 = 5;
 pub const SIGNAL: u8 = 6;
-/// The frame kinds from the shim to a client.
+/// The frame kinds from the shim to a client. `ANSWER` and `ERROR` respond to `STATE` and `SIGNAL`.
 pub const STDOUT: u8 = 16;
 pub const STDERR: u8 = 17;
 pub const EXIT: u8 = 18;

@@ -19,7 +19,8 @@ const FILE: &str = "run.json";
 /// The exit code that containerd reports for a container whose exit was not observed.
 const UNKNOWN_EXIT: i32 = 255;
 
-/// For compatibility, fields may only be added, and need a default. The environment and arguments are left out, since they may be secret.
+/// The stored record. For compatibility, fields may only be added, and need a default. The
+/// container's environment and arguments are left out, since they may be secret.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub id: String,
@@ -56,7 +57,8 @@ impl Record {
         layer.parent().map_or(Ok(()), files::flush_directory)
     }
 
-    /// Describes the container after a reboot. `found_at` replaces an interruption time that could not be saved.
+    /// Describes the container after a reboot. If it has no recorded exit and `interrupted_at`
+    /// could not be saved, `found_at` is reported as its finish time.
     pub fn into_container(self, layer: &Path, found_at: Timestamp) -> Container {
         let state = match load_exit(layer) {
             Some(exit) => ContainerState::Exited(exit),

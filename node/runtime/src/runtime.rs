@@ -47,7 +47,7 @@ pub enum RuntimeError {
     Exec { id: String, message: String },
     #[error("command timed out after {0:?}")]
     Timeout(Duration),
-    /// The container's process has not run, so the start can be repeated.
+    /// Creating the container timed out. Its process has not run, so the start can be repeated.
     #[error(
         "the container was not created within {0:?}: the node is overloaded, or a disk or hook does not respond"
     )]
@@ -76,7 +76,7 @@ pub type ExitCode = Pin<Box<dyn Future<Output = Result<i32, RuntimeError>> + Sen
 /// The streams of an exec or an attach. With a terminal, all output comes on `stdout`. Dropping `exit` kills an exec'd process with
 /// SIGKILL, but does not affect an attached container.
 pub struct Session {
-    /// Dropping it closes the process's stdin.
+    /// The process's stdin. Dropping it closes the stream.
     pub stdin: Option<Input>,
     pub stdout: Option<Output>,
     pub stderr: Option<Output>,
@@ -128,7 +128,8 @@ pub trait Runtime: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Runs a container without an image, to see whether a pod's would start. See [`crate::trial::Trial`] for `root_only`.
+    /// Runs a throwaway container without an image, to check that this machine can start
+    /// containers. With `root_only`, it only mounts a root file system and writes to it.
     async fn trial(&self, _root_only: bool) -> Result<(), TrialError> {
         Ok(())
     }
@@ -148,6 +149,7 @@ pub trait Runtime: Send + Sync + 'static {
     async fn attach(&self, id: &str, stdin: bool) -> Result<Session, RuntimeError>;
 
     async fn stats(&self, id: &str) -> Result<Stats, RuntimeError>;
+    /// Measures the disk usage of the container's writable layer.
     async fn written(&self, id: &str) -> Result<Written, RuntimeError>;
     async fn pod_stats(&self, pod_uid: &str) -> Result<Stats, RuntimeError>;
     /// Changes limits of a running container in place.
@@ -199,7 +201,9 @@ pub trait Runtime: Send + Sync + 'static {
             () = run => {}
             () = expired => {}
         }
-        // The command may have exited in time, and left a child that holds its output open. As in the kubelet, its exit code counts.
+        // There is no exit code yet, so kill the command and its children. The command itself may
+        // have exited in time, and only left a child that holds its output open. As in the kubelet,
+        // its own exit code then counts, whereas death by this SIGKILL is a timeout.
         if let (true, Some(kill)) = (code.is_none(), session.kill) {
             kill();
             let late = tokio::time::timeout(KILL_TIMEOUT, exit).await;

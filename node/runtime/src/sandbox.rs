@@ -86,14 +86,15 @@ pub fn create(
             .map_err(with_context("host name"))?;
         loopback_up().map_err(with_context("loopback"))?;
         for (name, value) in NETWORK_SYSCTLS {
-            // This may fail in a user namespace, which does not have all those groups.
+            // Errors are ignored, because a user namespace does not map all the groups of
+            // `ping_group_range`.
             let _ = pod_sysctl(users.as_ref(), name, value);
         }
     }
     for (name, value) in &spec.sysctls {
         pod_sysctl(users.as_ref(), name, value).map_err(with_context(format!("sysctl {name}")))?;
     }
-    let kept = |name: &str, wanted: bool| -> io::Result<Option<PathBuf>> {
+    let keep_if_wanted = |name: &str, wanted: bool| -> io::Result<Option<PathBuf>> {
         if !wanted {
             return Ok(None);
         }
@@ -102,9 +103,9 @@ pub fn create(
         Ok(Some(target))
     };
     Ok(Sandbox {
-        netns: kept("net", net)?,
-        uts: kept("uts", net)?,
-        ipc: kept("ipc", !spec.host_ipc)?,
+        netns: keep_if_wanted("net", net)?,
+        uts: keep_if_wanted("uts", net)?,
+        ipc: keep_if_wanted("ipc", !spec.host_ipc)?,
         pid: None,
         users,
         pause: None,

@@ -41,9 +41,10 @@ mod volumes;
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Report {
     Started(Started),
+    /// A pod's pause process has started.
     Paused(Process),
     Failed(String),
-    /// The failure came before the container was created.
+    /// The launch failed before the container was created, so it has not run.
     NotCreated(String),
 }
 
@@ -59,7 +60,9 @@ pub struct Order {
 
 /// The shim's entry point. Call it before the program starts any thread.
 ///
-/// `args` follow the word `shim`: `parent <padding for the process title>`, `pause <directory>` or `trial <JSON>`.
+/// `args` follow the word `shim`: `parent <padding for the process title>` starts the process that
+/// forks all shims, `pause <directory>` starts a pod's pause process, and `trial <JSON>` runs a
+/// throwaway container to check that this machine can run containers.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     let args: Vec<OsString> = args.into_iter().collect();
     let [verb, dir] = args.as_slice() else {
@@ -72,7 +75,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     let stdout = || fds::own(std::io::stdout()).map(File::from);
     let code = match verb.to_str() {
         Some("parent") => parent::run(run),
-        // The daemon of an earlier release uses this verb, between the replacement of its executable and its restart.
+        // An earlier release's daemon starts shims with this verb. During an upgrade, it still runs
+        // for a moment after its executable has been replaced by this one.
         Some("run") => stdout().map_or(1, |report| run(&dir, report)),
         Some("pause") => stdout().map_or(1, |report| pause::run(&dir, report)),
         Some("trial") => trial::run(dir.as_os_str().as_encoded_bytes()),
@@ -112,12 +116,14 @@ fn redirect_streams(dir: &Path) -> std::io::Result<()> {
 fn send(report: &mut File, message: &Report) {
     if let Ok(mut line) = serde_json::to_vec(message) {
         line.push(b'\n');
-        // The daemon may have died in the meantime. Its successor will find the files.
+        // The daemon may have died in the meantime. When it restarts, it reads the container's
+        // state from the files.
         let _ = report.write_all(&line);
     }
 }
 
-/// Makes the exit status survive a reboot. If this fails, the daemon tries again.
+/// Saves the exit status beside the writable layer, where it survives a reboot. If this fails, the
+/// daemon saves it later.
 fn record_exit(dir: &Path, exit: &crate::state::Exit) {
     if let Ok(Some(order)) = read_json::<Order>(&dir.join(paths::SANDBOX)) {
         let _ = crate::record::save_exit(&order.layer, exit);
@@ -150,7 +156,8 @@ fn run(dir: &Path, mut report: File) -> i32 {
     }
 }
 
-/// Reads the inputs in `dir`, launches the container, and returns the relay that serves it.
+/// Reads the inputs in `dir`, launches the container, and returns the relay, which copies its
+/// output to the log and to attached clients.
 fn begin(dir: &Path) -> Result<(relay::Relay, Started), launch::Failure> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
     let me = Process::of(std::process::id() as i32).ok_or("/proc is not mounted")?;
@@ -184,10 +191,10 @@ fn begin(dir: &Path) -> Result<(relay::Relay, Started), launch::Failure> {
     )
     .map_err(|error| text(&error))?;
     // SIGCHLD is blocked only now, because a signal that is blocked before the fork stays blocked in the container.
-    let mut child = SigSet::empty();
-    child.add(Signal::SIGCHLD);
-    child.thread_block().map_err(|error| text(&error))?;
-    let alone = oci::owns_pid_namespace(&spec, &order.sandbox);
+    let mut sigchld = SigSet::empty();
+    sigchld.add(Signal::SIGCHLD);
+    sigchld.thread_block().map_err(|error| text(&error))?;
+    let has_own_pid_namespace = oci::owns_pid_namespace(&spec, &order.sandbox);
     let relay = relay::Relay::new(
         dir.to_owned(),
         spec,
@@ -196,7 +203,7 @@ fn begin(dir: &Path) -> Result<(relay::Relay, Started), launch::Failure> {
         started,
         listener,
         log,
-        alone,
+        has_own_pid_namespace,
     )
     .map_err(|error| text(&error))?;
     Ok((relay, started))

@@ -1,5 +1,7 @@
-//! The real runtime. Each container is a shim process and a directory, and those directories are the only state. A restarted daemon finds
-//! everything again by scanning them.
+//! The real runtime. Each container has a *shim*, a small process that starts and supervises it,
+//! and a directory in the run directory. Those directories are the only state, so a restarted
+//! daemon finds everything again by scanning them. A *run record* in the data directory remembers
+//! each container across a reboot.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -46,7 +48,7 @@ const START: Duration = Duration::from_secs(120);
 /// How long a killed container may take to be reaped before `remove` gives up (and is called again).
 const REMOVE: Duration = Duration::from_secs(10);
 /// The exit notifications that are buffered for a slow receiver.
-const HINTS: usize = 1024;
+const EXIT_BUFFER: usize = 1024;
 
 #[derive(Clone, Debug)]
 pub struct ShimsConfig {
@@ -64,6 +66,7 @@ pub struct Shims {
     config: ShimsConfig,
     paths: Paths,
     hierarchy: Hierarchy,
+    /// The connection to the process that forks the shims.
     parent: parent::Parent,
     boot_id: String,
     opened_at: Timestamp,
@@ -73,7 +76,7 @@ pub struct Shims {
     /// The containers and sandboxes that are being created, whose directories are incomplete.
     starting: Mutex<BTreeSet<String>>,
     /// Allows only one pause process to be restarted at a time.
-    reviving: tokio::sync::Mutex<()>,
+    pause_restart: tokio::sync::Mutex<()>,
     exec_number: std::sync::atomic::AtomicU64,
 }
 
@@ -86,9 +89,9 @@ impl Shims {
                 .map_err(RuntimeError::io(format!("creating {}", dir.display())))?;
         }
         let (boot_id, opened_at) = (record::boot_id(), caravel_host::clock::machine_now());
-        let of_thread = (paths.clone(), boot_id.clone());
+        let for_thread = (paths.clone(), boot_id.clone());
         background::on_own_thread(move || {
-            recovery::recover(&of_thread.0, &of_thread.1, opened_at);
+            recovery::recover(&for_thread.0, &for_thread.1, opened_at);
             Ok(())
         })
         .await
@@ -100,10 +103,10 @@ impl Shims {
             parent: parent::Parent::default(),
             paths,
             config,
-            exits: broadcast::channel(HINTS).0,
+            exits: broadcast::channel(EXIT_BUFFER).0,
             watched: Mutex::default(),
             starting: Mutex::default(),
-            reviving: tokio::sync::Mutex::default(),
+            pause_restart: tokio::sync::Mutex::default(),
             exec_number: std::sync::atomic::AtomicU64::new(0),
         });
         for group in [
@@ -124,12 +127,13 @@ impl Shims {
             }
         }
         for container in shims.list().await? {
-            shims.follow(&container.spec);
+            shims.watch_shim(&container.spec);
         }
-        shims.weigh_classes().await;
+        shims.update_qos_weights().await;
         Ok(shims)
     }
 
+    /// Reads a container that was created since the last reboot.
     fn of_this_boot(&self, id: &str) -> Result<Option<Container>, RuntimeError> {
         let path = self.directory(id)?.join(paths::SPEC);
         let spec: Option<ContainerSpec> =
@@ -236,8 +240,8 @@ impl Shims {
 
     /// Restarts a pause process that was killed, which also killed every process in its namespace. The next container joins the new
     /// namespace, and the pod keeps its IP address.
-    async fn revive(&self, pod_uid: &str) -> Result<(), RuntimeError> {
-        let _one = self.reviving.lock().await;
+    async fn restart_pause_if_dead(&self, pod_uid: &str) -> Result<(), RuntimeError> {
+        let _guard = self.pause_restart.lock().await;
         let mut sandbox = self.sandbox(pod_uid)?;
         if sandbox.pause.is_none_or(|pause| pause.is_alive()) {
             return Ok(());
@@ -251,6 +255,7 @@ impl Shims {
         )))
     }
 
+    /// Creates the container's directory, with the inputs for its shim.
     fn prepare(&self, dir: &Path, spec: &ContainerSpec) -> Result<(), RuntimeError> {
         let sandbox = self.sandbox(&spec.pod_uid)?;
         let order = Order {
@@ -272,7 +277,7 @@ impl Shims {
     }
 
     /// Watches the container's shim, and sends one notification when it exits.
-    fn follow(&self, spec: &ContainerSpec) {
+    fn watch_shim(&self, spec: &ContainerSpec) {
         let Ok(dir) = self.directory(&spec.id) else {
             return;
         };
@@ -280,7 +285,7 @@ impl Shims {
             return;
         };
         if self.watched.lock().insert(spec.id.clone()) {
-            let hint = ContainerExit {
+            let notification = ContainerExit {
                 id: spec.id.clone(),
                 pod_uid: spec.pod_uid.clone(),
             };
@@ -295,7 +300,7 @@ impl Shims {
                     hierarchy.kill(&order.group);
                 }
             };
-            background::hint_at_end(shim, check, hint, self.exits.clone());
+            background::notify_on_exit(shim, check, notification, self.exits.clone());
         }
     }
 }
@@ -325,18 +330,18 @@ impl Runtime for Shims {
         let dir = self.sandbox_directory(&spec.pod_uid)?;
         let pod_uid = spec.pod_uid.clone();
         let what = format!("creating sandbox of pod {pod_uid}");
-        let Some(_making) = Starting::begin(self, &format!("sandbox {pod_uid}")) else {
+        let Some(_starting) = Starting::begin(self, &format!("sandbox {pod_uid}")) else {
             return Err(RuntimeError::Exists(format!("sandbox {pod_uid}")));
         };
         match self.sandbox(&pod_uid) {
             Ok(_) => {
-                self.revive(&pod_uid).await?;
+                self.restart_pause_if_dead(&pod_uid).await?;
                 return self.sandbox(&pod_uid);
             }
             Err(_) if dir.exists() => self.remove_sandbox(&pod_uid).await?,
             Err(_) => {}
         }
-        let (share, hierarchy, parent) = (
+        let (shares_pid_namespace, hierarchy, parent) = (
             spec.share_pid,
             self.hierarchy.clone(),
             self.config.cgroup_parent.clone(),
@@ -352,7 +357,7 @@ impl Runtime for Shims {
                 return Err(RuntimeError::io(what)(error));
             }
         };
-        if share
+        if shares_pid_namespace
             && !sandbox.spec.host_pid
             && let Err(error) = self.pause(&dir, &mut sandbox).await
         {
@@ -361,7 +366,7 @@ impl Runtime for Shims {
         }
         sandbox::save(&dir, &sandbox).map_err(RuntimeError::io(what))?;
         if sandbox.spec.qos == crate::spec::Qos::Burstable {
-            self.weigh_classes().await;
+            self.update_qos_weights().await;
         }
         Ok(sandbox)
     }
@@ -381,7 +386,7 @@ impl Runtime for Shims {
             .map_err(RuntimeError::io(format!(
                 "removing sandbox of pod {pod_uid}"
             )))?;
-        self.weigh_classes().await;
+        self.update_qos_weights().await;
         Ok(())
     }
 
@@ -411,7 +416,7 @@ impl Runtime for Shims {
         let Some(_starting) = Starting::begin(self, &id) else {
             return Err(RuntimeError::Exists(id));
         };
-        self.revive(&spec.pod_uid).await?;
+        self.restart_pause_if_dead(&spec.pod_uid).await?;
         self.prepare(&dir, &spec)?;
         let failed = |message| RuntimeError::Start {
             id: id.clone(),
@@ -427,7 +432,7 @@ impl Runtime for Shims {
         };
         let result = match report {
             Ok(Report::Started(started)) => {
-                self.follow(&spec);
+                self.watch_shim(&spec);
                 return Ok(started);
             }
             Ok(Report::Failed(message)) => Err(failed(message)),
@@ -471,7 +476,7 @@ impl Runtime for Shims {
             self.signal(id, libc::SIGKILL).await?;
             let shim: Option<Process> = read_json(&dir.join(paths::SHIM)).unwrap_or(None);
             if let Some(shim) = shim {
-                let _ = tokio::time::timeout(REMOVE, background::end_of(shim)).await;
+                let _ = tokio::time::timeout(REMOVE, background::wait_for_exit(shim)).await;
             }
         }
         let (paths, hierarchy, name) = (self.paths.clone(), self.hierarchy.clone(), id.to_owned());

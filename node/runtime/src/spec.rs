@@ -24,7 +24,7 @@ pub enum Qos {
 #[serde(default)]
 pub struct SandboxSpec {
     pub pod_uid: String,
-    /// Opaque to the runtime; handed back by `sandboxes()`.
+    /// The caller's own data. The runtime only stores it, and returns it from `sandboxes()`.
     pub labels: BTreeMap<String, String>,
     pub hostname: String,
     pub host_network: bool,
@@ -36,7 +36,7 @@ pub struct SandboxSpec {
     pub qos: Qos,
     /// The limits of the pod's cgroup, which cover all its containers. Fields that are `None` are left unchanged.
     pub resources: Resources,
-    /// Bytes of `/dev/shm`; 64 MiB when absent.
+    /// The size of `/dev/shm` in bytes; 64 MiB when absent.
     pub shm_size: Option<u64>,
     /// A user namespace for the pod (`hostUsers: false`).
     pub own_users: bool,
@@ -50,12 +50,12 @@ pub struct SandboxSpec {
 pub struct Resources {
     /// cgroup v1 `cpu.shares` (2..=262144); converted to `cpu.weight` on v2.
     pub cpu_shares: Option<u64>,
-    /// Microseconds per `cpu_period`; None or <= 0 means no limit.
+    /// The CPU time per `cpu_period`, in microseconds. `None` or a value <= 0 means no limit.
     pub cpu_quota: Option<i64>,
-    /// Microseconds; 100000 when absent.
+    /// The CFS period in microseconds; 100000 when absent.
     pub cpu_period: Option<u64>,
     pub cpuset: Option<String>,
-    /// Bytes.
+    /// The memory limit in bytes.
     pub memory_limit: Option<i64>,
     pub pids: Option<i64>,
     /// The limit in bytes for each page size, named as the kernel does (`2MB`).
@@ -93,7 +93,7 @@ pub struct Mount {
     pub source: PathBuf,
     pub target: PathBuf,
     pub read_only: bool,
-    /// Also submounts are read-only (`recursiveReadOnly`).
+    /// Whether submounts are read-only too (`recursiveReadOnly`).
     pub recursive_read_only: bool,
     pub propagation: Propagation,
     /// The source does not belong to the pod, as with a `hostPath`. If such a mount is read-only, no mount point is created in it.
@@ -147,7 +147,8 @@ pub enum PidMode {
     /// As the sandbox specifies: the host's, the pod's shared one, or a new one.
     #[default]
     Sandbox,
-    /// That of another running container (`targetContainerName` of an ephemeral container).
+    /// The PID namespace of another running container (`targetContainerName` of an ephemeral
+    /// container).
     Container(String),
 }
 
@@ -177,15 +178,16 @@ pub struct Hook {
     pub timeout_seconds: Option<i64>,
 }
 
-/// The location and rotation of the CRI log. The shim rotates `path` to `path.<timestamp>`.
+/// The location and rotation of the CRI log. A full log is renamed from `path` to
+/// `path.<timestamp>`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LogSpec {
     /// If absent, no log is written, but attached clients still get the output.
     pub path: Option<PathBuf>,
-    /// Bytes after which the file is rotated.
+    /// The size in bytes at which the file is rotated.
     pub max_size: u64,
-    /// Files kept, the current one included; at least 2.
+    /// The number of files that are kept, including the current one. It is at least 2.
     pub max_files: u32,
 }
 
@@ -203,10 +205,10 @@ impl Default for LogSpec {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerSpec {
-    /// Unique on the node, `[a-z0-9-]`, at most 64 characters.
+    /// An ID that is unique on the node, of at most 64 characters from `[a-z0-9-]`.
     pub id: String,
     pub pod_uid: String,
-    /// Opaque to the runtime; handed back by `list()`.
+    /// The caller's own data. The runtime only stores it, and returns it from `list()`.
     pub labels: BTreeMap<String, String>,
     /// Unpacked image layers, topmost first; never written to.
     pub lower: Vec<PathBuf>,
@@ -214,14 +216,14 @@ pub struct ContainerSpec {
     pub env: Vec<(String, String)>,
     /// Variables whose values are not UTF-8.
     pub binary_env: Vec<(String, Vec<u8>)>,
-    /// `/` when absent. Created when the image lacks it.
+    /// The working directory; `/` when absent. It is created if the image lacks it.
     pub cwd: Option<PathBuf>,
     pub user: UserSpec,
     pub mounts: Vec<Mount>,
     /// The image's `VOLUME`s: directories on the node's disk, writable also under a read-only root.
     pub writable: Vec<PathBuf>,
     pub resources: Resources,
-    /// It is ignored if this machine does not let the daemon set it.
+    /// The OOM score adjustment. It is ignored if this machine does not let the daemon set it.
     pub oom_score_adj: Option<i32>,
     pub security: Security,
     pub pid: PidMode,
@@ -233,7 +235,8 @@ pub struct ContainerSpec {
     /// The container's stdin closes when the first attached client disconnects.
     pub stdin_once: bool,
     pub log: LogSpec,
-    /// The process writes a few files and exits, instead of executing `args`. See [`crate::trial`].
+    /// Whether this is a *trial* container, which checks that the machine can run containers. Its
+    /// process writes a few files and exits, instead of executing `args`.
     #[serde(skip)]
     pub is_trial: bool,
 }
@@ -250,6 +253,7 @@ pub struct ExecSpec {
     /// Added to the container's environment.
     pub env: Vec<(String, String)>,
     pub size: Option<Size>,
-    /// For probes and hooks. If the session is dropped before the output has ended, every process that the command started is killed too.
+    /// Whether every process that the command started is killed too, if the session is dropped
+    /// before the output has ended. Probes and lifecycle hooks set this.
     pub kill_children: bool,
 }

@@ -1,4 +1,6 @@
 //! The runtime's outputs: the state and statistics of sandboxes and containers.
+//!
+//! A *shim* is the process that starts and supervises one container.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -55,6 +57,7 @@ impl Sandbox {
     }
 }
 
+/// A container's running process. `pid` and `start_time` identify it, as in [`Process`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Started {
     pub pid: i32,
@@ -129,7 +132,7 @@ pub struct User {
 /// Counters of one cgroup, at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stats {
-    /// The path below each controller's mount point.
+    /// The cgroup's path below each controller's mount point.
     pub cgroup: String,
     /// Nanoseconds of CPU used since the cgroup was created.
     pub cpu_nanos: u64,
@@ -139,8 +142,9 @@ pub struct Stats {
     pub memory_rss: u64,
     pub memory_cache: u64,
     pub memory_swap: u64,
-    /// The number of CFS periods. The next two fields count the throttled periods and the throttled time.
+    /// The number of CFS periods that have elapsed.
     pub cpu_periods: u64,
+    /// The number of those periods in which the cgroup was throttled.
     pub throttled_periods: u64,
     pub throttled_nanos: u64,
     pub memory_limit: Option<u64>,

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-/// libcontainer calls `mount_setattr` for every mount.
+/// The oldest supported Linux version. It added `mount_setattr`, which libcontainer calls for every
+/// mount.
 pub const MINIMUM_KERNEL: (u32, u32) = (5, 12);
 
 /// The inputs of a trial.
@@ -17,7 +18,8 @@ pub struct Trial {
     pub data: PathBuf,
     /// The trial's cgroup is created below this one, which must exist, and is removed again.
     pub cgroup_parent: String,
-    /// Only test mounting a root file system, because an external runtime does the rest on this node.
+    /// Whether to test only that a root file system can be mounted. It is set if an external OCI
+    /// runtime, such as crun, creates this node's containers.
     pub root_only: bool,
 }
 
@@ -61,7 +63,7 @@ impl TrialError {
     }
 }
 
-/// The directory of the image that the container replaces.
+/// A directory in the trial's only lower layer, which the container deletes and creates again.
 pub(crate) const REPLACED: &str = "replaced";
 
 /// Runs in the trial container instead of a program. It makes overlayfs create a whiteout, an opaque directory and a new file.

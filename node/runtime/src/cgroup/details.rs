@@ -11,7 +11,7 @@ pub struct Details {
     pub system_nanos: u64,
     /// The CPU shares on the scale of version 1, from 2 to 262144.
     pub cpu_shares: u64,
-    /// Microseconds in each `cpu_period`.
+    /// The CPU time that the cgroup may use in each `cpu_period`. Both are in microseconds.
     pub cpu_quota: Option<u64>,
     pub cpu_period: u64,
     pub memory_peak: u64,
@@ -28,7 +28,7 @@ pub struct Details {
     pub swap_limit: Option<u64>,
     pub oom_kills: u64,
     pub pids_limit: Option<u64>,
-    /// The processes in this group itself.
+    /// The PIDs in this cgroup itself, without those in its children.
     pub processes: Vec<i32>,
     /// I/O counters by the block device's `MAJOR:MINOR`.
     pub io: BTreeMap<String, DeviceIo>,
@@ -55,7 +55,7 @@ pub struct Pressure {
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Stall {
     pub total_micros: u64,
-    /// Percent of the last 10, 60 and 300 seconds.
+    /// The stalled time as a percentage of the last 10, 60 and 300 seconds.
     pub averages: [f64; 3],
 }
 
@@ -64,9 +64,9 @@ impl Pressure {
     pub fn parse(text: &str) -> Option<Self> {
         let stall = |kind: &str| {
             let line = text.lines().find_map(|line| line.strip_prefix(kind))?;
-            let average = |key| assigned(line, key).unwrap_or(0.0);
+            let average = |key| value_of(line, key).unwrap_or(0.0);
             Some(Stall {
-                total_micros: assigned(line, "total=")?,
+                total_micros: value_of(line, "total=")?,
                 averages: ["avg10=", "avg60=", "avg300="].map(average),
             })
         };
@@ -148,7 +148,7 @@ fn version_2(file: &dyn Fn(&str) -> String) -> Details {
     let bandwidth = file("cpu.max");
     let (quota, period) = bandwidth.split_once(' ').unwrap_or_default();
     let device = |line: &str| {
-        let counter = |key| assigned(line, key).unwrap_or(0);
+        let counter = |key| value_of(line, key).unwrap_or(0);
         let io = DeviceIo {
             reads: counter("rios="),
             read_bytes: counter("rbytes="),
@@ -183,13 +183,13 @@ fn version_2(file: &dyn Fn(&str) -> String) -> Details {
     }
 }
 
-/// Parses a limit. Returns `None` for every spelling of "no limit".
+/// Parses a limit or another number. Returns `None` for every spelling of "no limit".
 fn limit(text: &str) -> Option<u64> {
     text.trim().parse().ok().filter(|value| *value < UNLIMITED)
 }
 
 /// The value after `key`, which ends with `=`.
-fn assigned<T: std::str::FromStr>(line: &str, key: &str) -> Option<T> {
+fn value_of<T: std::str::FromStr>(line: &str, key: &str) -> Option<T> {
     line.split(' ')
         .find_map(|word| word.strip_prefix(key)?.parse().ok())
 }
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn both_versions_give_the_same_values() {
-        let one = version_1(&|_, name| {
+        let v1 = version_1(&|_, name| {
             match name {
                 "cpuacct.stat" => "user 3\nsystem 1\n",
                 "cpu.shares" => "2\n",
@@ -216,7 +216,7 @@ mod tests {
             }
             .into()
         });
-        let two = version_2(&|name| {
+        let v2 = version_2(&|name| {
             match name {
                 "cpu.stat" => "usage_usec 40000\nuser_usec 30000\nsystem_usec 10000\n",
                 "cpu.weight" => "1\n",
@@ -228,9 +228,9 @@ mod tests {
             }
             .into()
         });
-        assert_eq!(one, two);
+        assert_eq!(v1, v2);
         assert_eq!(
-            (one.cpu_quota, one.io["8:0"].written_bytes),
+            (v1.cpu_quota, v1.io["8:0"].written_bytes),
             (Some(50_000), 1024)
         );
     }

@@ -72,6 +72,7 @@ pub fn read(hierarchy: &Hierarchy, group: &str) -> Stats {
     }
 }
 
+/// Returns the number on the line `KEY NUMBER` of a cgroup file, or 0 if there is no such line.
 pub(super) fn keyed(text: &str, key: &str) -> u64 {
     text.lines()
         .find_map(|line| {

@@ -18,7 +18,8 @@ struct Relations {
     session: i32,
 }
 
-/// Kills the session of `leader` in the cgroup `group`. `leader` must not have been reaped yet.
+/// Kills the session of `leader` in the cgroup `group`, with all descendants. `leader` must not
+/// have been reaped yet, or its PID could be reused.
 pub fn kill(leader: i32, group: &str) {
     let hierarchy = Hierarchy::detect();
     let mut stopped = BTreeMap::new();
@@ -29,7 +30,7 @@ pub fn kill(leader: i32, group: &str) {
             .filter_map(relations)
             .collect();
         let before = stopped.len();
-        for pid in family(leader, &all) {
+        for pid in session_and_descendants(leader, &all) {
             if let (false, Some(process)) = (stopped.contains_key(&pid), Process::of(pid)) {
                 let _ = process.signal(libc::SIGSTOP);
                 stopped.insert(pid, process);
@@ -58,19 +59,25 @@ fn relations(pid: i32) -> Option<Relations> {
     })
 }
 
-fn family(leader: i32, all: &[Relations]) -> BTreeSet<i32> {
-    let mut below: BTreeMap<i32, Vec<i32>> = BTreeMap::new();
+fn session_and_descendants(leader: i32, all: &[Relations]) -> BTreeSet<i32> {
+    let mut children: BTreeMap<i32, Vec<i32>> = BTreeMap::new();
     for process in all {
-        below.entry(process.parent).or_default().push(process.pid);
-        below.entry(process.session).or_default().push(process.pid);
+        children
+            .entry(process.parent)
+            .or_default()
+            .push(process.pid);
+        children
+            .entry(process.session)
+            .or_default()
+            .push(process.pid);
     }
-    let (mut family, mut pending) = (BTreeSet::new(), vec![leader]);
+    let (mut session_and_descendants, mut pending) = (BTreeSet::new(), vec![leader]);
     while let Some(pid) = pending.pop() {
-        if family.insert(pid) {
-            pending.extend(below.get(&pid).into_iter().flatten());
+        if session_and_descendants.insert(pid) {
+            pending.extend(children.get(&pid).into_iter().flatten());
         }
     }
-    family
+    session_and_descendants
 }
 
 #[cfg(test)]
@@ -78,7 +85,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_session_and_its_descendants_and_nobody_else() {
+    fn only_the_session_and_its_descendants_are_selected() {
+        // Each row has a PID, its parent and its session.
         let all = [
             (10, 5, 10),  // the container's first process
             (11, 10, 10), // its child
@@ -94,6 +102,9 @@ mod tests {
             parent,
             session,
         });
-        assert_eq!(Vec::from_iter(family(20, &all)), [20, 21, 22, 23, 24]);
+        assert_eq!(
+            Vec::from_iter(session_and_descendants(20, &all)),
+            [20, 21, 22, 23, 24]
+        );
     }
 }

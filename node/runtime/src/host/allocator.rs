@@ -1,4 +1,6 @@
-//! jemalloc's settings in a shim, which must be small, and in its launcher, which must be fast.
+//! jemalloc's settings for a container's shim (its long-lived supervising process), which must be
+//! small, and for the launcher (the shim's short-lived child that creates the container), which
+//! must be fast.
 #![allow(unsafe_code)]
 
 use std::ptr::null_mut;
@@ -8,7 +10,8 @@ pub const SHIM_SETTINGS: &str = "tcache:false,narenas:1,dirty_decay_ms:0";
 
 /// Makes this process and its forks keep freed pages for reuse. Returns whether jemalloc accepted the setting.
 ///
-/// With a shim's settings, each line of the mount table that libcontainer parses costs an `madvise` and a page fault.
+/// The launcher needs this: with a shim's settings, each line of the mount table that libcontainer
+/// parses costs an `madvise` and a page fault.
 pub fn keep_freed_pages() -> bool {
     let name = c"arena.0.dirty_decay_ms";
     let mut never: libc::ssize_t = -1;
@@ -21,7 +24,7 @@ pub fn keep_freed_pages() -> bool {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn jemalloc_has_the_control() {
+    fn jemalloc_accepts_the_setting() {
         assert!(super::keep_freed_pages());
     }
 }

@@ -1,4 +1,4 @@
-//! File descriptors across unix sockets (SCM_RIGHTS), and small helpers on descriptors.
+//! Passes file descriptors over Unix sockets (`SCM_RIGHTS`), and has small helpers for descriptors.
 #![allow(unsafe_code)]
 
 use std::io::{self, IoSlice, IoSliceMut};

@@ -15,6 +15,6 @@ pub(crate) fn reset_affinity() {
     for cpu in 0..CpuSet::count() {
         let _ = all.set(cpu);
     }
-    // Where this is forbidden, the container runs on the daemon's CPUs.
+    // If the call is not permitted, the container runs on the daemon's CPUs.
     let _ = sched_setaffinity(Pid::from_raw(0), &all);
 }

@@ -85,18 +85,18 @@ pub fn read(root: &Path, path: &str) -> io::Result<String> {
 /// `mkdir -p` below `root`.
 pub fn make_directory(root: &Path, path: &Path) -> io::Result<()> {
     let top = open_root(root)?;
-    let mut done = std::path::PathBuf::from("/");
+    let mut current = std::path::PathBuf::from("/");
     for component in path.components() {
         let name = match component {
             Component::Normal(name) => name,
             Component::ParentDir => {
-                done.pop();
+                current.pop();
                 continue;
             }
             _ => continue,
         };
-        let parent = open(&top, &done, libc::O_PATH | libc::O_DIRECTORY)?;
-        done.push(name);
+        let parent = open(&top, &current, libc::O_PATH | libc::O_DIRECTORY)?;
+        current.push(name);
         let name = CString::new(name.as_bytes())?;
         // SAFETY: the pointer is valid for the call.
         if unsafe { libc::mkdirat(parent.as_raw_fd(), name.as_ptr(), 0o755) } < 0 {
@@ -106,7 +106,7 @@ pub fn make_directory(root: &Path, path: &Path) -> io::Result<()> {
             }
         }
     }
-    open(&top, &done, libc::O_PATH | libc::O_DIRECTORY).map(drop)
+    open(&top, &current, libc::O_PATH | libc::O_DIRECTORY).map(drop)
 }
 
 /// Opens `path` below `root` with `O_PATH`. If it is a symbolic link, the link itself is opened.
@@ -134,7 +134,7 @@ pub fn make_file(root: &Path, path: &Path, mode: u32) -> io::Result<()> {
         0,
     ) {
         Err(rustix::io::Errno::EXIST) => Ok(()),
-        made => Ok(made?),
+        result => Ok(result?),
     }
 }
 
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_do_not_lead_out() {
+    fn symlinks_cannot_escape_the_root() {
         let outside = tempfile::tempdir().unwrap();
         let root = tempfile::tempdir().unwrap();
         std::fs::write(outside.path().join("passwd"), "secret").unwrap();

@@ -40,6 +40,8 @@ impl DeviceNode {
         }))
     }
 
+    /// Returns the node for a container's device, with the mode and owner that the container asks
+    /// for.
     pub fn of(device: &crate::spec::Device) -> std::io::Result<Option<DeviceNode>> {
         let [mode, uid, gid] = device.access;
         Ok(Self::on_machine(device)?.map(|node| DeviceNode {
@@ -69,11 +71,13 @@ impl DeviceNode {
 #[derive(Clone, Debug)]
 pub struct Machine {
     pub hierarchy: Hierarchy,
+    /// The capabilities in this process's bounding set.
     pub bounding: BTreeSet<&'static str>,
     /// This process's soft and hard RLIMIT_NOFILE, which bound what a container can get.
     pub open_files: (u64, u64),
-    /// This process's hard RLIMIT_NPROC, followed by its hard RLIMIT_CORE.
+    /// This process's hard RLIMIT_NPROC.
     pub most_processes: u64,
+    /// This process's hard RLIMIT_CORE.
     pub largest_core: u64,
     /// The CPUs' `thermal_throttle` directories: a side channel, which the kubelet masks.
     pub thermal_paths: Vec<String>,
@@ -108,8 +112,9 @@ impl Machine {
     }
 }
 
-/// The entries of `/dev` that are not passed to privileged containers, because each container has its own. Upstream skips the same.
-const OWN: &[&str] = &[
+/// The entries of `/dev` that are not passed to privileged containers, because each container has
+/// its own. containerd skips the same entries.
+const PER_CONTAINER: &[&str] = &[
     "pts",
     "shm",
     "fd",
@@ -125,7 +130,7 @@ fn collect(directory: &Path, depth: u32, into: &mut Vec<DeviceNode>) {
         return;
     };
     for entry in entries.flatten() {
-        if OWN.iter().any(|own| entry.file_name() == *own) {
+        if PER_CONTAINER.iter().any(|name| entry.file_name() == *name) {
             continue;
         }
         let Ok(kind) = entry.file_type() else {

@@ -1,4 +1,6 @@
-//! This process's own OOM score. libcontainer sets a container's score on its caller, for the child to inherit.
+//! Reads and sets this process's own OOM score adjustment. libcontainer gives a container its score
+//! by setting it on the calling process, whose child inherits it. The caller must then restore its
+//! own.
 
 const FILE: &str = "/proc/self/oom_score_adj";
 
@@ -13,8 +15,8 @@ pub fn set_own(score: i32) -> bool {
     std::fs::write(FILE, score.to_string()).is_ok()
 }
 
-/// Returns `wanted` if this process may set that score. Lowering it needs a privilege, without which the container inherits the current
-/// one.
+/// Returns `wanted` if this process may set that score. Lowering a score needs a privilege. Without
+/// it, this returns `None`, and the container inherits the current score.
 pub fn attainable(wanted: i32) -> Option<i32> {
     let before = own();
     let attainable = set_own(wanted.clamp(-1000, 1000));

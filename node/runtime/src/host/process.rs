@@ -85,7 +85,7 @@ pub(crate) fn pidfd_open(pid: i32) -> io::Result<OwnedFd> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn stat_fields() {
+    fn the_start_time_is_parsed_despite_parentheses_in_the_name() {
         let tail = "S 1 1 1 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 4242 1 2";
         assert_eq!(super::parse_stat(&format!("7 (a b) c) {tail}")), Some(4242));
         assert_eq!(
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_is_alive() {
+    fn a_process_is_identified_by_its_pid_and_start_time() {
         let me = super::Process::of(std::process::id() as i32).unwrap();
         assert!(me.is_alive() && me.signal(0).unwrap());
         let other = super::Process {

@@ -1,4 +1,5 @@
-//! Makes the node's mounts shared, so that mounts propagate between it and containers.
+//! Makes the node's mounts shared, so that new mounts propagate between the node and its
+//! containers.
 //!
 //! systemd shares all mounts at boot; OpenRC, runit and container engines leave them private. A CSI driver's mount would then never
 //! reach the node, and pods would write to the empty directory below it.

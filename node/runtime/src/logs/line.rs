@@ -1,4 +1,6 @@
-//! One line of a CRI log. Upstream: `pkg/kubelet/kuberuntime/logs/logs.go` parseCRILog.
+//! Parses one line of a CRI log: `<timestamp> <stdout|stderr> <F|P> <content>`, where `F` marks a
+//! full line and `P` a partial one. Upstream: `parseCRILog` in
+//! `pkg/kubelet/kuberuntime/logs/logs.go`.
 
 use jiff::Timestamp;
 
@@ -53,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cases() {
+    fn valid_lines_are_parsed_and_malformed_ones_are_not() {
         let line = parse(b"2026-01-02T03:04:05.6Z stderr P:x a b").unwrap();
         assert_eq!(
             line,

@@ -1,4 +1,4 @@
-//! Converts a container's hooks to OCI hooks. Pure.
+//! Converts a container's hooks, which are programs on the host, to OCI hooks. It does no I/O.
 
 use std::collections::BTreeMap;
 

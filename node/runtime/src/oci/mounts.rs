@@ -1,5 +1,5 @@
-//! Builds the container's mounts: the kernel's file systems, the pod's `/dev/shm`, the container's cgroups, and then the caller's mounts,
-//! which are already in mount order.
+//! Builds the container's mounts: the kernel's file systems, the pod's `/dev/shm`, the container's
+//! cgroups, and then the volumes of its `ContainerSpec`, which are already in mount order.
 
 use std::path::{Path, PathBuf};
 
@@ -18,14 +18,16 @@ const CREATED: &[&str] = &[
     "stderr",
 ];
 
-/// Whether one of the caller's mounts hides `path`.
+/// Whether one of the container's volumes hides `path`.
 pub fn is_covered(spec: &spec::ContainerSpec, path: &Path) -> bool {
     spec.mounts
         .iter()
         .any(|mount| path.starts_with(&mount.target))
 }
 
-/// Whether this is a *late* mount, which must wait until libcontainer has populated the container's own `/dev`.
+/// Whether this is a *late* mount, which must wait until libcontainer has populated the container's
+/// own `/dev`. That applies to a volume at one of the `CREATED` entries, and, if a volume replaces
+/// `/dev`, to every volume at or below it.
 pub fn is_late(spec: &spec::ContainerSpec, mount: &spec::Mount) -> bool {
     let in_own_dev = mount.target.starts_with("/dev") && is_covered(spec, Path::new("/dev"));
     in_own_dev || is_default_device(&mount.target)
@@ -38,6 +40,7 @@ pub fn is_default_device(path: &Path) -> bool {
 }
 
 pub fn build(context: &Context<'_>) -> Result<Vec<Mount>, OciSpecError> {
+    // A default mount is omitted if a volume has taken its path, except for `/dev`.
     let taken = |target: &str| target != "/dev" && is_covered(context.spec, Path::new(target));
     let mut list = Vec::new();
     let mut add =
@@ -55,6 +58,8 @@ pub fn build(context: &Context<'_>) -> Result<Vec<Mount>, OciSpecError> {
         };
     add_system_mounts(context, &mut add)?;
     add_cgroups(context, &mut add)?;
+    // With libcontainer, late mounts are added after the container is created. An external OCI
+    // runtime (`spec.runtime`) gets all mounts here.
     for bind in context
         .spec
         .mounts
@@ -147,8 +152,9 @@ fn add_cgroups(context: &Context<'_>, add: &mut AddMount<'_>) -> Result<(), OciS
                 &["nosuid", "noexec", "nodev", "relatime", writable],
             )?;
         }
-        // Bind mounts of the container's own directories rather than libcontainer's emulation, which
-        // cannot mount them read-only and needs a PID namespace of its own.
+        // Bind-mount the container's own cgroup directories. libcontainer's emulation of a `cgroup`
+        // mount cannot make them read-only, and works only if the container has its own PID
+        // namespace.
         Hierarchy::V1 { controllers } => {
             add(
                 CGROUPS,
@@ -177,9 +183,9 @@ fn add_cgroups(context: &Context<'_>, add: &mut AddMount<'_>) -> Result<(), OciS
 
 /// The paths to make read-only once everything below them is mounted.
 pub fn read_only_after(context: &Context<'_>) -> Vec<String> {
-    let own = !is_covered(context.spec, Path::new(CGROUPS));
+    let has_default_mount = !is_covered(context.spec, Path::new(CGROUPS));
     match context.machine.hierarchy {
-        Hierarchy::V1 { .. } if own && !context.spec.security.privileged => {
+        Hierarchy::V1 { .. } if has_default_mount && !context.spec.security.privileged => {
             vec![CGROUPS.to_owned()]
         }
         _ => Vec::new(),

@@ -1,7 +1,8 @@
 //! Assigns each pod with a user namespace its own range of host UIDs and GIDs.
 //!
-//! A range is claimed by a symlink from its first ID to the pod's UID. A reboot clears the claims. That is harmless, because volumes are
-//! ID-mapped, so no file on disk has an ID from a range.
+//! A range is reserved by a symlink that is named after its first ID and points to the pod's UID. A
+//! reboot deletes these symlinks, so a pod may then get another range. That is harmless, because
+//! volumes use ID-mapped mounts, so no file on disk has an ID from a range.
 
 use std::fs;
 use std::io;
@@ -13,7 +14,7 @@ use crate::state::Users;
 /// The default range is above what `useradd` and systemd assign, and below 2^31, where some programs fail.
 const DEFAULT: Range<u32> = 0x7000_0000..0x7FFE_0000;
 
-/// The directory of the claims, which is beside the directory of the sandboxes.
+/// The directory of the symlinks, which is beside the directory of the sandboxes.
 fn directory(sandbox: &Path) -> PathBuf {
     sandbox
         .parent()
@@ -21,9 +22,9 @@ fn directory(sandbox: &Path) -> PathBuf {
         .with_file_name("id-ranges")
 }
 
-/// Claims a free range, and returns its first ID.
+/// Reserves a free range, and returns its first ID.
 pub fn take(sandbox: &Path, pod_uid: &str) -> io::Result<u32> {
-    let read = |path| of_kubelet(&fs::read_to_string(path).unwrap_or_default());
+    let read = |path| kubelet_range(&fs::read_to_string(path).unwrap_or_default());
     let ids = match (read("/etc/subuid"), read("/etc/subgid")) {
         (Ok(users), Ok(groups)) if users == groups => users.unwrap_or(DEFAULT),
         _ => {
@@ -57,8 +58,9 @@ pub fn release(sandbox: &Path, pod_uid: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// The range that a subordinate ID file reserves for pods, as the kubelet reads it.
-fn of_kubelet(text: &str) -> Result<Option<Range<u32>>, ()> {
+/// Parses `/etc/subuid` or `/etc/subgid`, and returns the range of the user `kubelet`, which the
+/// kubelet uses for pods. Fails if it is invalid, or if there are several.
+fn kubelet_range(text: &str) -> Result<Option<Range<u32>>, ()> {
     let mut lines = text
         .lines()
         .filter_map(|line| line.trim().strip_prefix("kubelet:"));
@@ -92,12 +94,12 @@ mod tests {
             ("kubelet:4294901760:131072", Err(())),
             ("kubelet:65536:65536\nkubelet:131072:65536", Err(())),
         ] {
-            assert_eq!(of_kubelet(text), range, "{text}");
+            assert_eq!(kubelet_range(text), range, "{text}");
         }
     }
 
     #[test]
-    fn a_range_has_one_pod_until_it_is_released() {
+    fn a_range_belongs_to_one_pod_until_it_is_released() {
         let run = tempfile::tempdir().unwrap();
         let sandbox = run.path().join("sandboxes/any");
         let first = take(&sandbox, "a").unwrap();

@@ -15,13 +15,14 @@ use nix::unistd::{ForkResult, Pid, fork};
 
 use crate::state::Users;
 
-/// Moves this thread into new namespaces of the `owned` kinds, and bind-mounts the user namespace that owns them at `target`.
+/// Moves this thread into new namespaces of the `owned` kinds, and bind-mounts the user namespace
+/// that owns them at `target`. `first` is the host ID of the pod's root user.
 pub fn enter(target: &Path, first: u32, owned: CloneFlags) -> io::Result<Users> {
     let (mut ours, theirs) = UnixStream::pair()?;
     // SAFETY: the child makes only system calls, and ends without running a destructor.
     let child = match unsafe { fork() }? {
-        ForkResult::Child => hold(theirs.as_raw_fd(), [CloneFlags::CLONE_NEWUSER, owned]),
-        ForkResult::Parent { child } => Holder(child),
+        ForkResult::Child => run_child(theirs.as_raw_fd(), [CloneFlags::CLONE_NEWUSER, owned]),
+        ForkResult::Parent { child } => ChildGuard(child),
     };
     drop(theirs);
     let proc = Path::new("/proc").join(child.0.to_string());
@@ -58,17 +59,19 @@ pub fn enter(target: &Path, first: u32, owned: CloneFlags) -> io::Result<Users> 
     Ok(Users { namespace, first })
 }
 
-struct Holder(Pid);
+/// The child that creates the namespaces. It is killed when this is dropped.
+struct ChildGuard(Pid);
 
-impl Drop for Holder {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = kill(self.0, Signal::SIGKILL);
         let _ = nix::sys::wait::waitpid(self.0, None);
     }
 }
 
-/// The child's body. It unshares each step when the parent sends a byte, and responds with the error number. It exits if the daemon does.
-fn hold(socket: i32, steps: [CloneFlags; 2]) -> ! {
+/// Runs in the child. For each of `steps`, it waits for a byte from the parent, calls `unshare`
+/// with those flags, and responds with the error number. It exits if the parent closes the socket.
+fn run_child(socket: i32, steps: [CloneFlags; 2]) -> ! {
     let mut byte = 0u8;
     // SAFETY: these calls are async-signal-safe, and the one byte that they point to outlives them.
     unsafe {
@@ -98,7 +101,9 @@ pub fn as_root_of<T>(users: &Users, work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Translates a value of `net.ipv4.ping_group_range` to host GIDs, because the kernel interprets the daemon's write that way.
+/// Translates a value of `net.ipv4.ping_group_range` from the pod's GIDs to the host's. The daemon
+/// writes the value from outside the pod's user namespace, so the kernel reads it as host GIDs. `1
+/// 0` is the empty range.
 pub fn host_groups(users: &Users, range: &str) -> Option<String> {
     let numbers = range
         .split_whitespace()

@@ -1,8 +1,8 @@
 //! Computes a container's capabilities: the default set of Docker and containerd, plus those added,
 //! minus those dropped, within the host's bounding set.
 //!
-//! Upstream: containerd `pkg/cri` container_create, in the order of `oci.WithCapabilities`: drop
-//! ALL, add, drop.
+//! As in containerd, `ALL` is applied first, then the added capabilities, and then the dropped
+//! ones. Upstream: containerd `pkg/cri` container_create and `oci.WithCapabilities`.
 
 use std::collections::BTreeSet;
 
@@ -119,40 +119,52 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cases() {
+    fn capabilities_are_added_and_dropped_as_in_containerd() {
         let all: BTreeSet<&str> = ALL.iter().copied().collect();
-        let s = |list: &[&str]| list.iter().map(|x| x.to_string()).collect::<Vec<_>>();
+        let strings = |list: &[&str]| list.iter().map(|x| x.to_string()).collect::<Vec<_>>();
         for (privileged, add, drop, has, has_not) in [
             (
                 false,
-                s(&[]),
-                s(&[]),
+                strings(&[]),
+                strings(&[]),
                 vec!["CHOWN", "NET_RAW"],
                 vec!["SYS_ADMIN"],
             ),
             (
                 false,
-                s(&["cap_sys_admin"]),
-                s(&[]),
+                strings(&["cap_sys_admin"]),
+                strings(&[]),
                 vec!["SYS_ADMIN", "CHOWN"],
                 vec!["BPF"],
             ),
             (
                 false,
-                s(&["NET_BIND_SERVICE"]),
-                s(&["ALL"]),
+                strings(&["NET_BIND_SERVICE"]),
+                strings(&["ALL"]),
                 vec!["NET_BIND_SERVICE"],
                 vec!["CHOWN"],
             ),
             (
                 false,
-                s(&["ALL"]),
-                s(&["SYS_TIME"]),
+                strings(&["ALL"]),
+                strings(&["SYS_TIME"]),
                 vec!["SYS_ADMIN"],
                 vec!["SYS_TIME"],
             ),
-            (false, s(&["ALL"]), s(&["ALL"]), vec![], vec!["CHOWN"]),
-            (true, s(&[]), s(&["ALL"]), vec!["SYS_ADMIN"], vec![]),
+            (
+                false,
+                strings(&["ALL"]),
+                strings(&["ALL"]),
+                vec![],
+                vec!["CHOWN"],
+            ),
+            (
+                true,
+                strings(&[]),
+                strings(&["ALL"]),
+                vec!["SYS_ADMIN"],
+                vec![],
+            ),
         ] {
             let got = choose(
                 &Request {
@@ -174,17 +186,17 @@ mod tests {
     }
 
     #[test]
-    fn bounding_set_limits() {
-        let here = bounding("CapBnd:\t0000000000000001\n");
-        assert_eq!(here.iter().copied().collect::<Vec<_>>(), ["CHOWN"]);
+    fn a_privileged_container_gets_only_the_bounding_set() {
+        let bounding_set = bounding("CapBnd:\t0000000000000001\n");
+        assert_eq!(bounding_set.iter().copied().collect::<Vec<_>>(), ["CHOWN"]);
         let got = choose(
             &Request {
                 privileged: true,
                 add: &[],
                 drop: &[],
             },
-            &here,
+            &bounding_set,
         );
-        assert_eq!(got, here);
+        assert_eq!(got, bounding_set);
     }
 }

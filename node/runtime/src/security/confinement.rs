@@ -1,8 +1,9 @@
 //! Process confinement that runc applies and libcontainer omits.
 //!
 //! libcontainer gives an exec'd process no seccomp filter, and without `no_new_privs` a filter can
-//! only be loaded before capabilities are dropped. So libcontainer is told to keep them, and
-//! [`Confinement::apply`] takes both steps before any of the container's code runs.
+//! only be loaded before capabilities are dropped. So libcontainer is told to keep the
+//! capabilities, and [`Confinement::apply`] loads the filter and drops them before any of the
+//! container's code runs.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -24,7 +25,8 @@ pub struct Confinement {
     pub subreaper: bool,
     /// Whether the process makes its stdin its controlling terminal.
     pub take_terminal: bool,
-    /// The pod's user namespace. libcontainer does not join it for an exec, and is therefore given the user's host IDs.
+    /// The pod's user namespace. libcontainer does not join it for an exec, so it switches to the
+    /// user's IDs on the host, and `apply` joins the namespace afterwards.
     pub users: Option<std::rc::Rc<std::fs::File>>,
 }
 
@@ -54,13 +56,13 @@ impl Confinement {
             nix::sys::prctl::set_child_subreaper(true).map_err(|errno| errno.to_string())?;
         }
         // Load the filter as late as possible, because the profile may deny the calls that drop capabilities.
-        let late = process.no_new_privileges() == Some(true);
-        if !late {
+        let has_no_new_privs = process.no_new_privileges() == Some(true);
+        if !has_no_new_privs {
             self.load_filter()?;
         }
         libcontainer::capabilities::drop_privileges(&self.capabilities, &*create_syscall())
             .map_err(|error| format!("failed to drop capabilities: {error}"))?;
-        if late {
+        if has_no_new_privs {
             self.load_filter()?;
         }
         Ok(())

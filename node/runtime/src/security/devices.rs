@@ -48,7 +48,8 @@ const fn mknod_any(kind: u32) -> Rule {
     }
 }
 
-/// The rules that every container gets, as under runc. Any device node may be created, but not opened.
+/// The rules that every container gets, as under runc. A container may create any device node, but
+/// may open only the devices that are listed here.
 const DEFAULT_RULES: &[Rule] = &[
     mknod_any(CHARACTER),
     mknod_any(BLOCK),
@@ -86,7 +87,7 @@ pub fn rules(oci: &Spec) -> Option<Vec<Rule>> {
                 is_restricted = !rule.allow();
                 allowed.clear();
             }
-            kind if rule.allow() => allowed.push(of(kind, rule)),
+            kind if rule.allow() => allowed.push(convert_rule(kind, rule)),
             _ => {}
         }
     }
@@ -94,7 +95,7 @@ pub fn rules(oci: &Spec) -> Option<Vec<Rule>> {
     is_restricted.then_some(allowed)
 }
 
-fn of(kind: LinuxDeviceType, rule: &LinuxDeviceCgroup) -> Rule {
+fn convert_rule(kind: LinuxDeviceType, rule: &LinuxDeviceCgroup) -> Rule {
     let number = |number: Option<i64>| number.and_then(|number| u32::try_from(number).ok());
     let access = rule.access().as_deref().unwrap_or_default();
     let letters = [('m', MKNOD), ('r', READ), ('w', WRITE)];
@@ -226,7 +227,7 @@ fn bpf<T>(command: libc::c_long, attributes: &T) -> io::Result<i32> {
 }
 
 /// Attaches a device filter to the cgroup at `directory`, which denies everything that `rules` do not allow.
-pub fn fence(directory: &Path, rules: &[Rule]) -> io::Result<()> {
+pub fn attach_filter(directory: &Path, rules: &[Rule]) -> io::Result<()> {
     let program = program(rules);
     let load = Load {
         kind: CGROUP_DEVICE_PROGRAM,
@@ -240,7 +241,7 @@ pub fn fence(directory: &Path, rules: &[Rule]) -> io::Result<()> {
         interface: 0,
         attached_as: 0,
     };
-    // Kernels before 5.11 count programs against this limit.
+    // Kernels before 5.11 count eBPF programs against `RLIMIT_MEMLOCK`, so lift it while loading.
     let limit = getrlimit(Resource::RLIMIT_MEMLOCK)?;
     let _ = setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY);
     let loaded = bpf(PROG_LOAD, &load);
@@ -301,7 +302,8 @@ mod tests {
         }
     }
 
-    /// Allowed or not, type, major and minor number, access.
+    /// A device rule: whether it allows or denies, the type, the major and minor number, and the
+    /// access.
     type Rule<'a> = (bool, LinuxDeviceType, Option<i64>, Option<i64>, &'a str);
 
     fn spec(rules: &[Rule<'_>]) -> Spec {
@@ -329,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_a_container_was_given() {
+    fn only_assigned_and_default_devices_can_be_opened() {
         use LinuxDeviceType::{A, B};
         assert_eq!(rules(&spec(&[(true, A, None, None, "rwm")])), None);
         let given = spec(&[
@@ -338,17 +340,24 @@ mod tests {
         ]);
         let program = program(&rules(&given).unwrap());
         for (what, kind, access, major, minor, allowed) in [
+            ("read the assigned disk", BLOCK, READ, 8, 16, true),
             (
-                "a disk that it was given, to read",
+                "write to the assigned disk",
                 BLOCK,
-                READ,
+                READ | WRITE,
                 8,
                 16,
+                false,
+            ),
+            (
+                "create a device node for another disk",
+                BLOCK,
+                MKNOD,
+                8,
+                0,
                 true,
             ),
-            ("to write", BLOCK, READ | WRITE, 8, 16, false),
-            ("a node of another disk", BLOCK, MKNOD, 8, 0, true),
-            ("that disk", BLOCK, READ, 8, 0, false),
+            ("read another disk", BLOCK, READ, 8, 0, false),
             ("/dev/null", CHARACTER, READ | WRITE, 1, 3, true),
             ("/dev/mem", CHARACTER, READ, 1, 1, false),
             ("a terminal", CHARACTER, READ | WRITE, 136, 7, true),
@@ -374,7 +383,7 @@ mod tests {
         if std::fs::create_dir(&group).is_err() {
             return caravel_support::skip::report("needs a writable cgroup v2 hierarchy");
         }
-        fence(&group, &[character(1, Some(3))]).unwrap();
+        attach_filter(&group, &[character(1, Some(3))]).unwrap();
         let opens = |device: &str| {
             let enter = format!(
                 "echo $$ > {}/cgroup.procs && exec < {device}",
@@ -392,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn user_namespaces() {
+    fn the_initial_user_namespace_is_recognized() {
         assert!(has_all_users("         0          0 4294967295\n"));
         assert!(!has_all_users("         0     100000      65536\n"));
     }

@@ -1,9 +1,10 @@
 //! Seccomp profiles. `RuntimeDefault` denies what the default profile of Docker and containerd
 //! denies, but as a denylist where theirs is an allowlist.
 //!
-//! It covers system calls that affect the whole host or other containers, or have a history of
-//! escapes. The capability that governs a call allows it again. System calls that newer kernels add
-//! are therefore allowed here and denied there.
+//! The list has the system calls that affect the whole host or other containers, or that have been
+//! used to escape from containers. A container that has the capability for such a call may make it.
+//! Because this is a denylist, system calls that newer kernels add are allowed here, whereas Docker
+//! and containerd deny them.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,8 @@ use oci_spec::runtime::{
     LinuxSeccompBuilder, LinuxSeccompOperator, LinuxSyscall, LinuxSyscallBuilder, Spec,
 };
 
-/// Each entry has the capabilities of which any one permits the calls, and then the calls. With `""`, they are never permitted.
+/// The denied system calls. Each entry starts with capabilities, separated by spaces. A container
+/// with any one of them may make the entry's calls. With `""`, the calls are always denied.
 const REFUSED: &[(&str, &[&str])] = &[
     (
         "",
@@ -120,7 +122,9 @@ pub fn runtime_default(capabilities: &BTreeSet<&str>) -> Result<LinuxSeccomp, Oc
     for family in [libc::AF_ALG, libc::AF_VSOCK] {
         calls.push(refuse_where("socket", u32::MAX.into(), family as u64)?);
     }
-    // Only PER_LINUX32 and UNAME26 may be set; all 32 bits together are a query.
+    // `personality` may set only PER_LINUX32 and UNAME26. The argument 0xffffffff only queries, and
+    // is allowed too. So a value with bit 31 is denied if any other bit is clear, and a value
+    // without it is denied if a forbidden bit is set.
     let (permitted, query) = (0x2_0008, 1 << 31);
     for bit in (0..31).map(|bit| 1u64 << bit) {
         calls.push(refuse_where("personality", query | bit, query)?);
@@ -243,7 +247,8 @@ mod tests {
     }
 
     #[test]
-    fn the_default_profile_looks_at_arguments() {
+    fn the_default_profile_filters_by_argument() {
+        // Each row has a system call with its first argument, and whether it is denied.
         let (calls, want): (Vec<_>, Vec<_>) = [
             ((libc::SYS_socket, libc::AF_INET as u64), false),
             ((libc::SYS_socket, libc::AF_VSOCK as u64), true),
@@ -285,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_localhost_profile_masks_as_under_runc() {
+    fn masked_comparisons_in_a_localhost_profile_work_as_in_runc() {
         let profile = br#"{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["socket"], "action": "SCMP_ACT_ERRNO",
             "args": [{"index": 0, "value": 2, "valueTwo": 0, "op": "SCMP_CMP_MASKED_EQ"}]}]}"#;
         let calls = vec![(libc::SYS_socket, 1), (libc::SYS_socket, 2)];

@@ -66,6 +66,7 @@ pub fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, U
         "" => Some(0),
         user => user.parse().ok(),
     };
+    // `Err` holds a UID that has no entry in `/etc/passwd`.
     let account = match spec.uid.or(numeric_uid) {
         Some(uid) => accounts(passwd)
             .find(|account| account.uid == uid)
@@ -85,7 +86,7 @@ pub fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, U
     };
     let gid = match (spec.gid, image_group) {
         (Some(gid), _) => gid,
-        // The image's group belongs to the image's user only.
+        // The image's group applies only if the pod does not override the image's user.
         (None, Some(wanted)) if spec.uid.is_none() => {
             let by_name = || Some(groups(group).find(|(name, ..)| *name == wanted)?.1);
             let gid = wanted.parse().ok().or_else(by_name);
@@ -120,7 +121,7 @@ mod tests {
     const GROUP: &str = "root:x:0:\nnginx:x:102:\ntape:x:26:nginx,root\nweb:x:33:\n1001:x:0:\n";
 
     #[test]
-    fn cases() {
+    fn users_and_groups_are_resolved_as_in_containerd() {
         let spec = |image: &str, uid, gid| UserSpec {
             image: image.into(),
             uid,

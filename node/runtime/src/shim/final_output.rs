@@ -1,4 +1,6 @@
-//! Delivers the last output to attached clients that read slowly, without holding up the report of the container's exit.
+//! Delivers a container's last output to attached clients that read slowly. A child process does
+//! this, so that the shim (the container's supervising process) can exit, which tells the daemon
+//! that the container has exited.
 #![allow(unsafe_code)]
 
 use std::io::Write;

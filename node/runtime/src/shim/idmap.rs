@@ -1,7 +1,10 @@
-//! Mounts for a container in a user namespace. ID-mapped mounts show it the image and the volumes with the owners that they have on disk.
+//! Prepares the mounts of a container in a user namespace. With ID-mapped mounts, the container
+//! sees the files of its image and volumes with the same owners that they have on disk.
 //!
-//! The container sets up its own mounts as a user without privileges on the host, who cannot reach the node's directories. So the shim
-//! *stages* every source: it mounts it at a world-accessible path, in a temporary mount namespace of its own.
+//! The container sets up its own mounts as a user without privileges on the host, who cannot reach
+//! the node's directories. So the shim (the container's supervising process) *stages* the source of
+//! every mount: it mounts the source at a world-accessible path, in a temporary mount namespace of
+//! its own.
 //!
 //! ```text
 //! /var/lib/kubelet/pods/UID/volumes/...   ID-mapped, staged at /dev/shm/0
@@ -27,22 +30,25 @@ use crate::state::{Sandbox, Users};
 
 /// Where sources are staged. Every machine has this directory, and any user can reach it. It is mounted over only in the shim's namespace.
 const STAGE: &str = "/dev/shm";
-/// Where the root is staged. For an exec, runc needs this path to exist outside the shim's namespace too. It must not be a prefix of a
-/// mount's target, such as `/dev/pts`, or runc would treat that target as a path in the root.
+/// Where the container's root is staged. It is a directory that every machine has, because for an
+/// exec, runc needs the path to exist outside the shim's namespace too. It must not be a prefix of
+/// a mount's target, such as `/dev/pts`, or runc would treat that target as a path in the root.
 const ROOT: &str = "/sys/block";
 const NONE: Option<&str> = None;
 
-/// The shim is in its own mount namespace until this is dropped.
+/// Makes ID-mapped mounts for one pod's user namespace. The shim is in its own mount namespace
+/// until this is dropped.
 pub struct Mapper {
-    home: File,
+    original_mount_namespace: File,
     users: File,
+    /// The host UID and GID of the pod's root user.
     first: u32,
 }
 
 impl Mapper {
     pub fn enter(users: &Users) -> io::Result<Self> {
         let mapper = Self {
-            home: File::open("/proc/self/ns/mnt")?,
+            original_mount_namespace: File::open("/proc/self/ns/mnt")?,
             users: File::open(&users.namespace)?,
             first: users.first,
         };
@@ -59,7 +65,7 @@ impl Mapper {
     }
 
     /// Gives the pod's root user the files that the shim has created in the container's root, such as the working directory.
-    fn adopt(&self, upper: &Path, rootfs: &Path) -> io::Result<()> {
+    fn chown_to_pod_root(&self, upper: &Path, rootfs: &Path) -> io::Result<()> {
         let found = upper.symlink_metadata()?;
         if found.uid() == 0 {
             lchown(rootfs, Some(self.first), Some(self.first))?;
@@ -67,7 +73,7 @@ impl Mapper {
         if found.is_dir() {
             for entry in fs::read_dir(upper)? {
                 let name = entry?.file_name();
-                self.adopt(&upper.join(&name), &rootfs.join(&name))?;
+                self.chown_to_pod_root(&upper.join(&name), &rootfs.join(&name))?;
             }
         }
         Ok(())
@@ -81,7 +87,7 @@ impl Mapper {
         rootfs: &Path,
         upper: &Path,
     ) -> io::Result<Spec> {
-        self.adopt(upper, rootfs)?;
+        self.chown_to_pod_root(upper, rootfs)?;
         let mut oci = oci.clone();
         let mut trees = Vec::new();
         let mut staged = |tree: OwnedFd| {
@@ -115,7 +121,7 @@ impl Mapper {
                 } else {
                     0
                 };
-                set(&tree, restriction(&option).unwrap_or(0), 0, depth)?;
+                set_attributes(&tree, restriction(&option).unwrap_or(0), 0, depth)?;
             }
             options.retain(|option| option != "rw");
             bind.set_options(Some(options));
@@ -148,14 +154,17 @@ impl Mapper {
             .filter(|device| !is_default_device(device.path()));
         for (index, device) in devices.enumerate() {
             let source = Path::new(STAGE).join(format!("device-{index}"));
-            // A privileged container sees the machine's devices, and must not own them.
-            let is_given = spec
+            // The container owns only the devices that were assigned to it. A privileged container
+            // also sees the machine's other devices, and must not own those.
+            let is_assigned = spec
                 .devices
                 .iter()
-                .any(|given| given.target == *device.path());
-            mounts.push(self.device(device, source, is_given)?);
+                .any(|assigned| assigned.target == *device.path());
+            mounts.push(self.device(device, source, is_assigned)?);
         }
-        // A user namespace may mount these two only if a fully visible instance exists, and parts of the host's may be mounted over.
+        // The kernel lets a user namespace mount `proc` or `sysfs` only if its mount namespace
+        // already has one with nothing mounted over it. The host's may have such mounts, so add
+        // clean ones.
         for kind in ["proc", "sysfs"] {
             let target = Path::new(STAGE).join(kind);
             fs::create_dir(&target)?;
@@ -166,7 +175,12 @@ impl Mapper {
     }
 
     /// Creates a device node at `source` and returns a bind mount of it, because a user namespace cannot create devices.
-    fn device(&self, device: &LinuxDevice, source: PathBuf, is_given: bool) -> io::Result<Mount> {
+    fn device(
+        &self,
+        device: &LinuxDevice,
+        source: PathBuf,
+        is_assigned: bool,
+    ) -> io::Result<Mount> {
         let kind = match device.typ() {
             LinuxDeviceType::B => SFlag::S_IFBLK,
             _ => SFlag::S_IFCHR,
@@ -176,7 +190,7 @@ impl Mapper {
         let id = |id: Option<u32>| {
             Some(self.first + id.filter(|number| *number < Users::COUNT).unwrap_or(0))
         };
-        if is_given {
+        if is_assigned {
             lchown(&source, id(device.uid()), id(device.gid()))?;
         }
         let mode = device.file_mode().unwrap_or(0o666) & 0o777;
@@ -190,7 +204,7 @@ impl Mapper {
     }
 
     fn map(&self, tree: &OwnedFd, source: &Path) -> io::Result<()> {
-        set(tree, libc::MOUNT_ATTR_IDMAP, self.users.as_raw_fd(), 0).map_err(|error| {
+        set_attributes(tree, libc::MOUNT_ATTR_IDMAP, self.users.as_raw_fd(), 0).map_err(|error| {
             io::Error::other(format!(
                 "cannot make an ID-mapped mount of {}: {error}; hostUsers: false needs Linux 6.3, \
                 and file systems with ID-mapped mounts, which NFS, /proc and /sys lack",
@@ -202,12 +216,12 @@ impl Mapper {
 
 impl Drop for Mapper {
     fn drop(&mut self) {
-        let _ = setns(&self.home, CloneFlags::CLONE_NEWNS);
+        let _ = setns(&self.original_mount_namespace, CloneFlags::CLONE_NEWNS);
     }
 }
 
-/// Whether the mount is a character device or an image volume. These cannot be ID-mapped, and any user may read them. In the pod, their
-/// files belong to `nobody`.
+/// Whether the mount is a character device or an overlay, which is what an `image` volume is. These
+/// cannot be ID-mapped, and any user may read them. In the pod, their files belong to `nobody`.
 fn is_exempt(tree: &OwnedFd) -> bool {
     let is_device =
         rustix::fs::fstat(tree).is_ok_and(|stat| stat.st_mode & libc::S_IFMT == libc::S_IFCHR);
@@ -233,7 +247,7 @@ fn clone(source: &Path) -> io::Result<OwnedFd> {
     tree.map_err(|error| io::Error::other(format!("{}: {error}", source.display())))
 }
 
-fn set(tree: &OwnedFd, attr_set: u64, users: i32, depth: u32) -> io::Result<()> {
+fn set_attributes(tree: &OwnedFd, attr_set: u64, users: i32, depth: u32) -> io::Result<()> {
     let attributes = MountAttr {
         attr_set,
         attr_clr: 0,

@@ -21,7 +21,9 @@ use crate::spec::{ContainerSpec, Mount, Propagation};
 const MAX_VOLUMES: usize = 128;
 /// A volume with directories deeper than this also stays in the writable layer.
 const MAX_DEPTH: usize = 256;
-/// So does a volume that would take the container's copies over these limits. Copies are not charged to the pod, and delay its start.
+/// The limits on the bytes, entries and time of all of a container's copies. A volume that would
+/// exceed them also stays in the writable layer. They exist because the copies do not count against
+/// the pod's ephemeral storage, and delay its start.
 const MAX_BYTES: u64 = 512 << 20;
 const MAX_ENTRIES: u32 = 100_000;
 const MAX_TIME: Duration = Duration::from_secs(30);
@@ -48,13 +50,13 @@ pub fn mount(
         let in_image = rootfs.join(target.strip_prefix("/").unwrap_or(&target));
         let on_disk = volumes.join(index.to_string());
         fs::create_dir_all(&volumes)?;
-        let mut copy = Copy {
+        let mut copy = Copier {
             first_id,
             budget,
             links: HashMap::new(),
             buffer: vec![0; XATTR_BYTES],
         };
-        if index < MAX_VOLUMES && copy.entry(&in_image, &on_disk, 0).is_ok() {
+        if index < MAX_VOLUMES && copy.copy_entry(&in_image, &on_disk, 0).is_ok() {
             budget = copy.budget;
             mounts.push(Mount::bind(on_disk, target, false));
             continue;
@@ -78,9 +80,9 @@ pub fn mount(
             make_private(&volumes)?;
         }
     }
-    let mut whole = spec.clone();
-    whole.mounts.splice(..0, mounts);
-    Ok(whole)
+    let mut with_volumes = spec.clone();
+    with_volumes.mounts.splice(..0, mounts);
+    Ok(with_volumes)
 }
 
 /// Stops mounts within the volumes from propagating to the node. A container with a `Bidirectional` mount starts with all mounts shared.
@@ -129,7 +131,7 @@ fn targets(spec: &ContainerSpec, rootfs: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(targets)
 }
 
-/// What a container may still copy.
+/// How much may still be copied for a container, and until when.
 #[derive(Clone, Copy)]
 struct Budget {
     bytes: u64,
@@ -151,7 +153,7 @@ impl Budget {
 }
 
 /// Copies a tree that nothing else uses yet, with owners, modes, times, extended attributes and hard links. Follows no symlink.
-struct Copy {
+struct Copier {
     first_id: u32,
     budget: Budget,
     /// The first copy of each file with several hard links, by device and inode.
@@ -159,8 +161,8 @@ struct Copy {
     buffer: Vec<u8>,
 }
 
-impl Copy {
-    fn entry(&mut self, from: &Path, to: &Path, depth: usize) -> io::Result<()> {
+impl Copier {
+    fn copy_entry(&mut self, from: &Path, to: &Path, depth: usize) -> io::Result<()> {
         if depth > MAX_DEPTH {
             return Err(ErrorKind::InvalidFilename.into());
         }
@@ -178,7 +180,7 @@ impl Copy {
                 fs::create_dir(to)?;
                 let names = fs::read_dir(from)?.map(|entry| Ok(entry?.file_name()));
                 for name in names.collect::<io::Result<Vec<_>>>()? {
-                    self.entry(&from.join(&name), &to.join(&name), depth + 1)?;
+                    self.copy_entry(&from.join(&name), &to.join(&name), depth + 1)?;
                 }
             }
             FileType::RegularFile => {
@@ -188,11 +190,13 @@ impl Copy {
             FileType::Symlink => symlink(fs::read_link(from)?, to)?,
             special => rustix::fs::mknodat(CWD, to, special, Mode::empty(), found.rdev())?,
         }
-        self.attributes(from, to, &found)
+        self.copy_attributes(from, to, &found)
     }
 
-    fn attributes(&mut self, from: &Path, to: &Path, found: &Metadata) -> io::Result<()> {
-        // The volume gets an ID-mapped mount like any other, so it has the image's own IDs on disk.
+    fn copy_attributes(&mut self, from: &Path, to: &Path, found: &Metadata) -> io::Result<()> {
+        // In a pod with a user namespace, the root file system shows IDs shifted by `first_id`. The
+        // copy will get an ID-mapped mount that shifts them too, so it must have the unshifted IDs
+        // on disk.
         let unmapped = |id: u32| Some(id.checked_sub(self.first_id).unwrap_or(id));
         lchown(to, unmapped(found.uid()), unmapped(found.gid()))?;
         if !found.is_symlink() {
@@ -285,7 +289,7 @@ mod tests {
             .set_len(MAX_BYTES + 1)
             .unwrap();
 
-        let whole = mount(
+        let with_volumes = mount(
             &spec(&["/big", "/data", "/d"], &[]),
             root.path(),
             layer.path(),
@@ -293,8 +297,8 @@ mod tests {
         )
         .unwrap();
         assert_eq!(fs::read_dir(layer.path().join(VOLUMES)).unwrap().count(), 1);
-        let [Mount { source, .. }] = &whole.mounts[..] else {
-            panic!("{:?}", whole.mounts)
+        let [Mount { source, .. }] = &with_volumes.mounts[..] else {
+            panic!("{:?}", with_volumes.mounts)
         };
         assert!(source.starts_with(layer.path()));
         assert_eq!(fs::read_to_string(source.join("second")).unwrap(), "text");

@@ -1,5 +1,6 @@
-//! Launches a container from its stored specification: mounts the root, resolves the user, writes the OCI bundle, and calls libcontainer or
-//! an external runtime. This runs only in the single-threaded shim.
+//! Launches a container from its stored specification: mounts the root, resolves the user, writes
+//! the OCI bundle, and calls libcontainer or an external runtime. This runs only in the
+//! single-threaded shim, the process that supervises the container.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -53,7 +54,8 @@ pub struct Launched {
 /// Why a launch failed, as a message for the pod's status.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// The container cannot be specified, for example without its seccomp profile. As under containerd, it has not run.
+    /// The OCI specification cannot be built, for example because its seccomp profile is missing.
+    /// As under containerd, this does not count as a run of the container.
     #[error("{0}")]
     Create(String),
     #[error("{0}")]
@@ -143,7 +145,9 @@ pub fn launch(
     // Identify the process before it starts, when it cannot have been reaped yet.
     let process = Process::of(pid).ok_or("the container's process exited before it was started")?;
     limit_memory(group, &spec.resources)?;
-    // The process is in the pod's cgroup by now, so an enforcer kills it if the deadline passes after this check.
+    // A fenced pod may run only until a deadline, which moves each time the node renews its Lease.
+    // If the deadline passes after this check, the process is killed with the rest of the pod's
+    // cgroup, which it is in by now. A trial container, which only tests the machine, has no pod.
     if let Some(run_dir) = dir.ancestors().nth(2)
         && !spec.is_trial
         && !Deadlines::new(run_dir).allows(&spec.pod_uid)
@@ -161,7 +165,8 @@ pub fn launch(
             (container.start()).map_err(|error| diagnosis.explain(&error))?;
         }
     }
-    // Save the bundle again with the original paths, because an exec reads it too and cannot see the staged mounts.
+    // For a user namespace, the bundle was saved with temporary mount sources that exist only in
+    // this mount namespace. Save it again with the original paths, because an exec reads it too.
     if mapper.is_some() {
         save(&oci)?;
     }
@@ -180,7 +185,9 @@ fn prepare_mount_namespace(mounts: &[Mount]) -> Result<(), Failure> {
             })?;
         }
     }
-    // Hiding mounts needs a new mount namespace, from which `Bidirectional` mounts would not propagate to the node.
+    // libcontainer fails on mounts whose paths are not UTF-8, so hide them. That needs a new mount
+    // namespace, from which `Bidirectional` mounts would not propagate to the node, so it is
+    // skipped for a container that has one.
     if mounts
         .iter()
         .all(|mount| mount.propagation != Propagation::Bidirectional)
@@ -194,7 +201,8 @@ fn prepare_mount_namespace(mounts: &[Mount]) -> Result<(), Failure> {
 /// Limits the swap and the huge pages of the container's cgroup.
 fn limit_memory(group: &str, resources: &Resources) -> Result<(), Failure> {
     if let Err(error) = Hierarchy::detect().confine_memory(group, resources.memory_limit) {
-        // The shim's standard error is shim.log. A full disk must not fail the start either.
+        // This is only a warning, which goes to `shim.log`. A failure to write it, as on a full
+        // disk, must not fail the start either.
         _ = writeln!(io::stderr(), "warning: failed to limit swap: {error}");
     }
     let hugepages = resources.hugepages.clone();
@@ -210,15 +218,19 @@ fn limit_memory(group: &str, resources: &Resources) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A container that was created but not started, by libcontainer (`Here`) or by an external runtime (`By`).
+/// A container that was created but not started.
 enum Created<'a> {
+    /// It was created in this process, by libcontainer.
     Here(Box<Container>, Diagnosis),
+    /// It was created by an external OCI runtime.
     By(External<'a>),
 }
 
 /// Rejects settings that a user namespace or an external runtime cannot support.
 fn check(spec: &ContainerSpec, sandbox: &Sandbox) -> Result<(), String> {
     let is_external = sandbox.spec.runtime.is_some();
+    // A *late* mount is one in `/dev` that can only be made after libcontainer has created the
+    // container.
     let late = spec.mounts.iter().find(|mount| oci::is_late(spec, mount));
     match (late, spec.binary_env.first()) {
         (Some(mount), _) if sandbox.users.is_some() && !is_external => Err(format!(
@@ -287,7 +299,8 @@ fn create(
     Ok((pid.as_raw(), Created::Here(Box::new(container), diagnosis)))
 }
 
-/// Attaches the device filter on cgroup version 2. On version 1, libcontainer has already applied the rules, and one more.
+/// Attaches the device filter on cgroup version 2. On version 1, libcontainer has already applied
+/// the rules, but has also allowed the console, which this denies.
 fn restrict_devices(oci: &oci_spec::runtime::Spec, group: &str) -> io::Result<()> {
     let hierarchy = Hierarchy::detect();
     let Some(rules) = devices::rules(oci) else {
@@ -298,7 +311,7 @@ fn restrict_devices(oci: &oci_spec::runtime::Spec, group: &str) -> io::Result<()
     }
     match hierarchy.directory("devices", group) {
         Some(directory) if matches!(hierarchy, Hierarchy::V2 { .. }) => {
-            devices::fence(&directory, &rules)
+            devices::attach_filter(&directory, &rules)
         }
         Some(directory) => devices::deny_console(&directory, &rules),
         None => Ok(()),

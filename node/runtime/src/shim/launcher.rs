@@ -1,4 +1,5 @@
-//! Launches the container in a short-lived child, so that the shim keeps none of the memory or namespaces that a launch needs.
+//! Launches the container in a short-lived child, the *launcher*, so that the long-lived shim that
+//! supervises the container keeps none of the memory or namespaces that a launch needs.
 //!
 //! The shim is a subreaper, so the container becomes its child when the launcher exits.
 #![allow(unsafe_code)]
@@ -53,8 +54,9 @@ fn send(socket: &OwnedFd, result: &Result<Launched, Failure>) -> io::Result<()> 
                 &streams.stderr,
                 &streams.stdin,
             ];
-            let open: Vec<RawFd> = all.into_iter().flatten().map(|fd| fd.as_raw_fd()).collect();
-            fds::send(socket, &serde_json::to_vec(process)?, &open)
+            let descriptors: Vec<RawFd> =
+                all.into_iter().flatten().map(|fd| fd.as_raw_fd()).collect();
+            fds::send(socket, &serde_json::to_vec(process)?, &descriptors)
         }
         Err(failure) => {
             let text = match failure {
@@ -70,9 +72,9 @@ fn send(socket: &OwnedFd, result: &Result<Launched, Failure>) -> io::Result<()> 
     }
 }
 
-fn decode(payload: &[u8], open: Vec<OwnedFd>) -> Result<Launched, Failure> {
-    let mut open = open.into_iter();
-    let streams = match open.len() {
+fn decode(payload: &[u8], descriptors: Vec<OwnedFd>) -> Result<Launched, Failure> {
+    let mut descriptors = descriptors.into_iter();
+    let streams = match descriptors.len() {
         0 => {
             let text = String::from_utf8_lossy(payload);
             return Err(match text.strip_prefix(CREATE) {
@@ -81,13 +83,13 @@ fn decode(payload: &[u8], open: Vec<OwnedFd>) -> Result<Launched, Failure> {
             });
         }
         1 => Streams {
-            terminal: open.next(),
+            terminal: descriptors.next(),
             ..Streams::default()
         },
         _ => Streams {
-            stdout: open.next(),
-            stderr: open.next(),
-            stdin: open.next(),
+            stdout: descriptors.next(),
+            stderr: descriptors.next(),
+            stdin: descriptors.next(),
             terminal: None,
         },
     };

@@ -20,6 +20,7 @@ pub enum Source {
     Stderr,
 }
 
+/// The output after the last newline of each stream.
 #[derive(Default)]
 struct Unfinished {
     stdout: Vec<u8>,
@@ -31,6 +32,7 @@ pub struct Log {
     file: Option<File>,
     size: u64,
     unfinished: Unfinished,
+    /// The formatted entries that are not in the file yet.
     batch: Vec<u8>,
     now: fn() -> String,
 }
@@ -49,12 +51,12 @@ impl Log {
             if let Some(parent) = path.parent() {
                 fs::create_dir_all(parent)?;
             }
-            log.attach(path)?;
+            log.open_file(path)?;
         }
         Ok(log)
     }
 
-    fn attach(&mut self, path: &Path) -> io::Result<()> {
+    fn open_file(&mut self, path: &Path) -> io::Result<()> {
         let file = OpenOptions::new()
             .create(true)
             .append(true)
@@ -72,11 +74,11 @@ impl Log {
         }
         let mut rest = bytes;
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
-            self.part(source, &rest[..end]);
-            self.line(source, b'F');
+            self.append_to_line(source, &rest[..end]);
+            self.write_entry(source, b'F');
             rest = &rest[end + 1..];
         }
-        self.part(source, rest);
+        self.append_to_line(source, rest);
         self.flush();
     }
 
@@ -84,7 +86,7 @@ impl Log {
     pub fn finish(&mut self) {
         for source in [Source::Stdout, Source::Stderr] {
             if !self.unfinished(source).is_empty() {
-                self.line(source, b'P');
+                self.write_entry(source, b'P');
             }
         }
         self.flush();
@@ -97,7 +99,7 @@ impl Log {
         }
     }
 
-    fn part(&mut self, source: Source, mut bytes: &[u8]) {
+    fn append_to_line(&mut self, source: Source, mut bytes: &[u8]) {
         loop {
             let room = MAX_LINE - self.unfinished(source).len();
             if bytes.len() <= room {
@@ -105,12 +107,12 @@ impl Log {
                 return;
             }
             self.unfinished(source).extend_from_slice(&bytes[..room]);
-            self.line(source, b'P');
+            self.write_entry(source, b'P');
             bytes = &bytes[room..];
         }
     }
 
-    fn line(&mut self, source: Source, tag: u8) {
+    fn write_entry(&mut self, source: Source, tag: u8) {
         let line = std::mem::take(self.unfinished(source));
         self.batch.extend_from_slice((self.now)().as_bytes());
         self.batch.extend_from_slice(match source {
@@ -153,7 +155,7 @@ impl Log {
         old.push(".");
         old.push(stamp);
         caravel_host::files::rename(&path, PathBuf::from(old))?;
-        self.attach(&path)?;
+        self.open_file(&path)?;
         let rotated = rotated(&path)?;
         let keep = self.spec.max_files.max(2) as usize - 1;
         for surplus in rotated.iter().rev().skip(keep) {
@@ -204,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_and_parts() {
+    fn long_and_unterminated_lines_become_partial_entries() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/0.log");
         let mut log = log(&path, 0);
@@ -223,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn rotation_keeps_two() {
+    fn rotation_keeps_only_max_files() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("0.log");
         let mut log = log(&path, 20);

@@ -43,14 +43,14 @@ pub fn prepare(rootfs: &Path, wanted: &[Mount]) -> Result<Vec<Mount>, String> {
     let depth = |mount: &Mount| mount.target.components().count();
     let mut order: Vec<(usize, &Mount)> =
         wanted.iter().map(|mount| (depth(mount), mount)).collect();
-    let mut placed = Vec::new();
+    let mut resolved_mounts = Vec::new();
     for _ in 0..ROUNDS {
         order.sort_by_key(|(depth, _)| *depth);
-        placed.clear();
-        for (known, mount) in &mut order {
+        resolved_mounts.clear();
+        for (target_depth, mount) in &mut order {
             let view = View {
                 rootfs,
-                mounts: &placed,
+                mounts: &resolved_mounts,
             };
             let target = view
                 .resolve(&mount.target)
@@ -59,22 +59,22 @@ pub fn prepare(rootfs: &Path, wanted: &[Mount]) -> Result<Vec<Mount>, String> {
                 target,
                 ..mount.clone()
             };
-            *known = depth(&resolved);
-            placed.push(resolved);
+            *target_depth = depth(&resolved);
+            resolved_mounts.push(resolved);
         }
         if order.is_sorted_by_key(|(depth, _)| *depth) {
             break;
         }
     }
-    for (index, (mount, (_, asked))) in placed.iter().zip(order).enumerate() {
+    for (index, (mount, (_, original))) in resolved_mounts.iter().zip(order).enumerate() {
         let view = View {
             rootfs,
-            mounts: &placed[..index],
+            mounts: &resolved_mounts[..index],
         };
         view.make_mount_point(mount)
-            .map_err(|error| failed(asked, error))?;
+            .map_err(|error| failed(original, error))?;
     }
-    Ok(placed)
+    Ok(resolved_mounts)
 }
 
 /// Creates the working directory, which may be in a volume. Fails with `PermissionDenied` if root may not enter it, as on NFS with
@@ -194,7 +194,9 @@ impl<'a> View<'a> {
             Err(error) => return Err(error),
         }
         let read_only = mount.filter(|mount| mount.read_only);
-        // runc writes to `/dev` before it makes that read-only, and the termination log needs it.
+        // No mount point is created in a read-only volume that belongs to the node (`foreign`),
+        // such as a `hostPath`. `/dev` is an exception: runc also writes to it before making it
+        // read-only, and `/dev/termination-log` needs a mount point there.
         if let Some(outer) =
             read_only.filter(|outer| outer.foreign && outer.target != Path::new("/dev"))
         {
@@ -220,8 +222,10 @@ mod tests {
 
     use super::*;
 
-    /// Mounts as `source:target`. All are read-only; `host` is foreign, `file` is a file.
-    fn place(top: &Path, mounts: &[&str]) -> Result<String, String> {
+    /// Prepares read-only `mounts`, given as `SOURCE:TARGET`, and returns their resolved targets in
+    /// order. The sources `a` and `b` are directories of the pod, `host` is a `hostPath`, and
+    /// `file` is a file.
+    fn prepare_in(top: &Path, mounts: &[&str]) -> Result<String, String> {
         for directory in [
             "root/run",
             "root/var",
@@ -250,8 +254,8 @@ mod tests {
                 ..Mount::bind(top.join(source), target, true)
             })
             .collect();
-        let placed = prepare(&top.join("root"), &mounts)?;
-        let targets: Vec<_> = placed
+        let resolved_mounts = prepare(&top.join("root"), &mounts)?;
+        let targets: Vec<_> = resolved_mounts
             .iter()
             .map(|mount| mount.target.to_string_lossy())
             .collect();
@@ -259,8 +263,8 @@ mod tests {
     }
 
     #[test]
-    fn mounts_land_where_the_container_sees_their_paths() {
-        for (mounts, targets, made) in [
+    fn targets_are_resolved_as_the_container_sees_them() {
+        for (mounts, targets, created_path) in [
             (&["b:/x/y/z", "a:/x"][..], "/x /x/y/z", "a/y/z"),
             (&["a:/x", "file:/x/sub/f"], "/x /x/sub/f", "a/sub/f"),
             (&["b:/run/x", "a:/var/run"], "/run /run/x", "a/x"),
@@ -274,13 +278,13 @@ mod tests {
             (&["a:/a b,c\n\\"], "/a b,c\n\\", "root/a b,c\n\\"),
         ] {
             let top = tempfile::tempdir().unwrap();
-            assert_eq!(place(top.path(), mounts).as_deref(), Ok(targets));
-            assert!(top.path().join(made).exists(), "{mounts:?}");
+            assert_eq!(prepare_in(top.path(), mounts).as_deref(), Ok(targets));
+            assert!(top.path().join(created_path).exists(), "{mounts:?}");
         }
     }
 
     #[test]
-    fn what_cannot_be_mounted_says_why() {
+    fn an_impossible_mount_fails_with_its_reason() {
         for (mounts, why) in [
             (&["a:/"][..], "the container's root"),
             (&["a:/proc"], "only a proc file system"),
@@ -295,7 +299,7 @@ mod tests {
             ),
         ] {
             let top = tempfile::tempdir().unwrap();
-            let error = place(top.path(), mounts).unwrap_err();
+            let error = prepare_in(top.path(), mounts).unwrap_err();
             assert!(error.contains(why), "{error}");
             assert!(!top.path().join("host/missing").exists());
         }

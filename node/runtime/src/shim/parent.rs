@@ -1,4 +1,5 @@
-//! `caravel shim parent`: forks a shim for each request of the daemon, so that all shims share one copy of the program's data (ADR 26).
+//! `caravel shim parent`: forks a shim (the process that supervises one container) for each request
+//! of the daemon, so that all shims share one copy of the program's data (ADR 26).
 //!
 //! It holds no state, and exits when the daemon closes its socket. Shims do not depend on it.
 #![allow(unsafe_code)]

@@ -30,7 +30,8 @@ pub fn run(dir: &Path, mut report: File) -> i32 {
 /// The UID and GID of upstream's pause image.
 const USER: u32 = 65535;
 
-/// Starts the pause process from a child, which must enter the pod's user namespace to create the PID namespace.
+/// Starts the pause process through an intermediate child. The PID namespace must be created from
+/// inside the pod's user namespace, whereas this process must stay outside to bind-mount it.
 fn begin(dir: &Path) -> std::io::Result<Process> {
     let (mut reader, mut writer) = std::io::pipe()?;
     // SAFETY: this process has one thread.
@@ -50,7 +51,8 @@ fn begin(dir: &Path) -> std::io::Result<Process> {
     Ok(process)
 }
 
-/// The pod's containers can see this process and may be allowed to trace it, so it has no privileges and an empty root.
+/// Joins the pod's namespaces and forks the pause process. The pod's containers can see that
+/// process and may be allowed to trace it, so it gets no privileges and an empty root directory.
 fn start(dir: &Path) -> std::io::Result<Pid> {
     // Join the user namespace last, because that gives up the privilege to join the others.
     let [net, ipc, uts, users] =

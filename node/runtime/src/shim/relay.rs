@@ -1,5 +1,5 @@
-//! The shim's main loop after the start. One `poll` loop relays between the container's streams, its log and attached clients, until the
-//! container exits.
+//! The main loop of a shim, the process that supervises one container. One `poll` loop relays
+//! between the container's streams, its log and attached clients, until the container exits.
 //!
 //! Nothing in the loop blocks, and every buffer has a limit. A slow client applies backpressure to the container for a while, and is then
 //! disconnected.
@@ -28,7 +28,8 @@ use crate::state::{Exit, Started};
 
 /// The bytes that are buffered for one client before the container's output is no longer read.
 const CLIENT_BUFFER: usize = 256 * 1024;
-/// The extra buffer after the container's exit, so that its pipes are drained whatever the clients do. They hold less than this.
+/// The extra buffer after the container's exit, so that its pipes are drained whatever the clients
+/// do. The pipes hold less than this.
 const LAST_OUTPUT: usize = 4 * 1024 * 1024;
 /// How long a client may read nothing before it is disconnected. With large socket buffers, even a slow reader can appear stalled for
 /// minutes.
@@ -45,10 +46,11 @@ struct Client {
     input: Vec<u8>,
     output: Vec<u8>,
     attached: bool,
+    /// Whether the client may write to the container's stdin.
     stdin: bool,
     /// Since when the client has had a full buffer without reading.
     stalled: Option<Instant>,
-    gone: bool,
+    is_disconnected: bool,
 }
 
 pub struct Relay {
@@ -67,7 +69,7 @@ pub struct Relay {
     /// The container has its own PID namespace, so all its processes have exited once the first one has.
     has_own_pid_namespace: bool,
     /// The exit code and the signal of the container's first process, once it has exited.
-    ended: Option<(i32, Option<i32>)>,
+    exit_status: Option<(i32, Option<i32>)>,
 }
 
 impl Relay {
@@ -82,9 +84,10 @@ impl Relay {
         log: Log,
         has_own_pid_namespace: bool,
     ) -> io::Result<Relay> {
-        let mut child = SigSet::empty();
-        child.add(Signal::SIGCHLD);
-        let signals = SignalFd::with_flags(&child, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
+        let mut sigchld = SigSet::empty();
+        sigchld.add(Signal::SIGCHLD);
+        let signals =
+            SignalFd::with_flags(&sigchld, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
         listener.set_nonblocking(true)?;
         let streams = launched.streams;
         for fd in [
@@ -112,17 +115,17 @@ impl Relay {
             pending_stdin: Vec::new(),
             close_stdin: false,
             has_own_pid_namespace,
-            ended: None,
+            exit_status: None,
         })
     }
 
     pub fn run(mut self) {
         // Reap first, because a child that exited before SIGCHLD was blocked sends no second signal.
         self.reap();
-        while self.ended.is_none() {
+        while self.exit_status.is_none() {
             self.poll_once(None);
         }
-        let kills = stats::oom_kills(&self.hierarchy, &self.group);
+        let oom_kills = stats::oom_kills(&self.hierarchy, &self.group);
         if !self.has_own_pid_namespace {
             self.hierarchy.kill(&self.group);
         }
@@ -134,17 +137,17 @@ impl Relay {
         {
             self.poll_once(Some(deadline));
         }
-        self.finish(kills);
+        self.finish(oom_kills);
     }
 
-    /// Records the exit status, reports it to attached clients, and cleans up. `kills` is the number of OOM kills.
-    fn finish(mut self, kills: u64) {
+    /// Records the exit status, reports it to attached clients, and cleans up. `oom_kills` is the number of OOM kills.
+    fn finish(mut self, oom_kills: u64) {
         self.log.finish();
-        let (code, signal) = self.ended.unwrap_or((255, None));
+        let (code, signal) = self.exit_status.unwrap_or((255, None));
         let exit = Exit {
             code,
             signal,
-            oom: kills > 0 && code != 0,
+            oom: oom_kills > 0 && code != 0,
             started_at: self.started.started_at,
             finished_at: caravel_host::clock::machine_now(),
         };
@@ -169,8 +172,11 @@ impl Relay {
 
     /// Waits for events, until `deadline` if there is one, and handles them.
     fn poll_once(&mut self, deadline: Option<Instant>) {
-        let room = CLIENT_BUFFER + self.ended.map_or(0, |_| LAST_OUTPUT);
-        let congested = self.clients.iter().any(|client| client.output.len() > room);
+        let buffer_limit = CLIENT_BUFFER + self.exit_status.map_or(0, |_| LAST_OUTPUT);
+        let congested = self
+            .clients
+            .iter()
+            .any(|client| client.output.len() > buffer_limit);
         let stdin_full = self.pending_stdin.len() > STDIN_BUFFER;
         let mut watched: Vec<(Watch, BorrowedFd<'_>, PollFlags)> = vec![
             (Watch::Signals, self.signals.as_fd(), PollFlags::POLLIN),
@@ -252,7 +258,7 @@ impl Relay {
         for (watch, events) in ready {
             self.handle_event(watch, events);
         }
-        self.expire();
+        self.drop_lost_clients();
     }
 
     fn handle_event(&mut self, watch: Watch, events: PollFlags) {
@@ -262,14 +268,14 @@ impl Relay {
                 self.reap();
             }
             Watch::Listener => self.accept(),
-            Watch::Stdout => self.output(Source::Stdout),
-            Watch::Stderr => self.output(Source::Stderr),
+            Watch::Stdout => self.read_output(Source::Stdout),
+            Watch::Stderr => self.read_output(Source::Stderr),
             Watch::Terminal => {
                 if events.intersects(PollFlags::POLLOUT) {
                     self.write_stdin();
                 }
                 if events.intersects(PollFlags::POLLIN | PollFlags::POLLHUP | PollFlags::POLLERR) {
-                    self.output(Source::Stdout);
+                    self.read_output(Source::Stdout);
                 }
             }
             Watch::Stdin => self.write_stdin(),
@@ -295,7 +301,7 @@ impl Relay {
                 Ok(_) => continue,
             };
             if pid.as_raw() == self.started.pid {
-                self.ended = Some(end);
+                self.exit_status = Some(end);
             }
         }
     }
@@ -312,24 +318,24 @@ impl Relay {
                 attached: false,
                 stdin: false,
                 stalled: None,
-                gone: false,
+                is_disconnected: false,
             });
         }
     }
 
     /// Reads once from the container's output, and copies the bytes to the log and to every attached client.
-    fn output(&mut self, source: Source) {
-        let slot = match (&self.streams.terminal, source) {
+    fn read_output(&mut self, source: Source) {
+        let stream = match (&self.streams.terminal, source) {
             (Some(_), _) => &mut self.streams.terminal,
             (None, Source::Stdout) => &mut self.streams.stdout,
             (None, Source::Stderr) => &mut self.streams.stderr,
         };
-        let Some(fd) = slot.as_ref() else { return };
+        let Some(fd) = stream.as_ref() else { return };
         let mut buffer = [0u8; 32 * 1024];
         match nix::unistd::read(fd, &mut buffer) {
             Err(Errno::EAGAIN | Errno::EINTR) => {}
             // EIO: the last process has closed the terminal.
-            Ok(0) | Err(_) => *slot = None,
+            Ok(0) | Err(_) => *stream = None,
             Ok(length) => {
                 let bytes = &buffer[..length];
                 self.log.write(source, bytes);
@@ -375,7 +381,7 @@ impl Relay {
         let mut buffer = [0u8; 16 * 1024];
         let client = &mut self.clients[index];
         match client.stream.read(&mut buffer) {
-            Ok(0) => client.gone = true,
+            Ok(0) => client.is_disconnected = true,
             Ok(length) => client.input.extend_from_slice(&buffer[..length]),
             Err(error)
                 if matches!(
@@ -385,14 +391,14 @@ impl Relay {
             {
                 return;
             }
-            Err(_) => client.gone = true,
+            Err(_) => client.is_disconnected = true,
         }
         loop {
             match protocol::take(&mut self.clients[index].input) {
                 Ok(Some((kind, payload))) => self.handle_frame(index, kind, &payload),
                 Ok(None) => return,
                 Err(_) => {
-                    self.clients[index].gone = true;
+                    self.clients[index].is_disconnected = true;
                     return;
                 }
             }
@@ -422,8 +428,8 @@ impl Relay {
                 }
             }
             protocol::STATE => {
-                let answer = serde_json::to_vec(&self.started).unwrap_or_default();
-                protocol::encode(protocol::ANSWER, &answer, &mut client.output);
+                let response = serde_json::to_vec(&self.started).unwrap_or_default();
+                protocol::encode(protocol::ANSWER, &response, &mut client.output);
                 client.flush();
             }
             protocol::SIGNAL => {
@@ -452,23 +458,24 @@ impl Relay {
     }
 
     /// Drops the clients that have disconnected or have stalled for too long.
-    fn expire(&mut self) {
-        let mut left = false;
+    fn drop_lost_clients(&mut self) {
+        let mut has_lost_stdin_client = false;
         for client in &mut self.clients {
             if client.output.len() <= CLIENT_BUFFER {
                 client.stalled = None;
             } else if client.stalled.get_or_insert_with(Instant::now).elapsed() > STALL_TIMEOUT {
-                client.gone = true;
+                client.is_disconnected = true;
             }
-            left |= client.gone && client.stdin;
+            has_lost_stdin_client |= client.is_disconnected && client.stdin;
         }
-        self.clients.retain(|client| !client.gone);
-        if left {
+        self.clients.retain(|client| !client.is_disconnected);
+        if has_lost_stdin_client {
             self.on_stdin_client_done();
         }
     }
 }
 
+/// What a polled descriptor belongs to.
 #[derive(Clone, Copy)]
 enum Watch {
     Signals,
@@ -491,7 +498,7 @@ impl Client {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
                 Err(_) => {
-                    self.gone = true;
+                    self.is_disconnected = true;
                     self.output.clear();
                 }
             }

@@ -1,11 +1,14 @@
-//! Rewrites this process's command line, so that `ps` shows which container a forked shim belongs to.
+//! Rewrites this process's command line, so that `ps` shows which container a shim (a container's
+//! supervising process) belongs to. Shims are forked without an exec, so they would otherwise all
+//! have the same command line.
 #![allow(unsafe_code)]
 
 /// The memory of the arguments after the program's name. `std::env::args` is meaningless once it is overwritten.
 pub struct Title(&'static mut [u8]);
 
 impl Title {
-    /// To be called once, in a process with one thread. Without `/proc`, the title cannot be changed.
+    /// Finds this process's arguments. Call it once, in a process with one thread. Without `/proc`,
+    /// the title cannot be changed.
     pub fn of_this_process() -> Self {
         let stat = std::fs::read("/proc/self/stat").unwrap_or_default();
         let Some((start, end)) = arguments(&String::from_utf8_lossy(&stat)) else {

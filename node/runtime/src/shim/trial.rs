@@ -1,6 +1,7 @@
-//! `caravel shim trial`: runs one throwaway container the way that a pod's containers are run, and prints the result.
+//! `caravel shim trial`: checks that this machine can run containers. It runs one throwaway
+//! container, the *trial*, the way that a pod's containers are run, and prints the result.
 //!
-//! Its mounts are in a mount namespace of its own, and disappear with it.
+//! This process makes its mounts in a mount namespace of its own, so they disappear when it exits.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -45,7 +46,8 @@ pub fn run(argument: &[u8]) -> i32 {
         &parent.join(&name).join("run"),
         nix::mount::MntFlags::MNT_DETACH,
     );
-    // Without room for its work directory, overlayfs mounts read-only instead of failing.
+    // Check for a full disk, which the error may not show: without space for its work directory,
+    // overlayfs mounts read-only instead of failing.
     let is_full = nix::sys::statvfs::statvfs(&parent).is_ok_and(|disk| {
         disk.blocks() > 0 && disk.blocks_free() < 64 || disk.files() > 0 && disk.files_free() < 64
     });
@@ -71,10 +73,10 @@ pub fn run(argument: &[u8]) -> i32 {
 fn leftovers(parent: &Path) -> Vec<String> {
     let entries = fs::read_dir(parent).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-    let is_left =
+    let is_leftover =
         |pid: &str| pid == std::process::id().to_string() || !Path::new("/proc").join(pid).exists();
     names
-        .filter(|name| name.strip_prefix(PREFIX).is_some_and(is_left))
+        .filter(|name| name.strip_prefix(PREFIX).is_some_and(is_leftover))
         .collect()
 }
 
@@ -84,9 +86,10 @@ fn attempt(
     hierarchy: &Hierarchy,
     group: &str,
 ) -> Result<(), TrialError> {
-    let of_data = |step: &str, error: io::Error| TrialError::of_data(&trial.data, step, &error);
+    let data_error = |step: &str, error: io::Error| TrialError::of_data(&trial.data, step, &error);
     let (image, run) = (top.join("image"), top.join("run"));
     let create = || {
+        // The container deletes and recreates this directory, to test overlayfs.
         fs::create_dir_all(image.join(REPLACED))?;
         fs::write(image.join(REPLACED).join("file"), "image")?;
         // Create these in the image. They would otherwise be created in the upper layer, where a full disk gives no specific error.
@@ -95,7 +98,7 @@ fn attempt(
         }
         fs::create_dir(&run)
     };
-    create().map_err(|error| of_data("write", error))?;
+    create().map_err(|error| data_error("write", error))?;
     isolate(&run).map_err(|error| TrialError::Sandbox(format!("mount namespace: {error}")))?;
     let resources = Resources {
         cpu_shares: Some(1024),
@@ -113,8 +116,8 @@ fn attempt(
     // Test the root file system alone first, to distinguish faults of the data directory from others.
     let rootfs = run.join("root").join(ROOTFS);
     launch::mount_root(&run.join("root"), &top.join("root"), &spec, &rootfs, None)
-        .map_err(|error| of_data("mount an overlay", error))?;
-    trial::write_files(&rootfs).map_err(|error| of_data("write to an overlay", error))?;
+        .map_err(|error| data_error("mount an overlay", error))?;
+    trial::write_files(&rootfs).map_err(|error| data_error("write to an overlay", error))?;
     if trial.root_only {
         return Ok(());
     }
@@ -149,7 +152,7 @@ fn attempt(
     })?;
     match waitpid(Pid::from_raw(launched.process.pid), None).map_err(failed)? {
         WaitStatus::Exited(_, 0) => Ok(()),
-        WaitStatus::Exited(_, errno) => Err(of_data(
+        WaitStatus::Exited(_, errno) => Err(data_error(
             "write in a container",
             io::Error::from_raw_os_error(errno),
         )),

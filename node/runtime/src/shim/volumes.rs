@@ -33,9 +33,11 @@ pub fn relocate_devices(spec: &mut ContainerSpec) -> Vec<Mount> {
     moves
 }
 
-/// Call this between the container's creation and its start. A forked child does the work, since the shim must stay in its own namespace.
+/// Makes the mounts in the container `pid`. Call this between the container's creation and its
+/// start. A forked child does the work, since this process must stay in its own mount namespace.
 pub fn finish(pid: i32, spec: &ContainerSpec, devices: &[Mount]) -> io::Result<()> {
     let namespace = File::open(format!("/proc/{pid}/ns/mnt"))?;
+    // *Late* mounts are the volumes in `/dev` that had to wait until libcontainer had populated it.
     let late = spec.mounts.iter().filter(|mount| oci::is_late(spec, mount));
     let late = late.map(|mount| Ok((detached(mount)?, &*mount.target)));
     let late = late.collect::<io::Result<Vec<_>>>()?;
@@ -104,7 +106,8 @@ fn inside_container(
     mounts: &[Mount],
 ) -> io::Result<()> {
     setns(namespace, CloneFlags::CLONE_NEWNS)?;
-    // libcontainer calls this link `/dev/kcore`, and runc calls it `/dev/core`.
+    // libcontainer names the symlink to `/proc/kcore` `/dev/kcore`. Rename it to `/dev/core`, as in
+    // runc.
     let _ = caravel_host::files::rename("/dev/kcore", "/dev/core");
     let attach = |tree: &OwnedFd, target: &Path| {
         let target = inside::entry(Path::new("/"), target)?;
@@ -131,11 +134,11 @@ fn set_propagation(mounts: &[Mount]) -> nix::Result<()> {
         };
         // Do not recurse over an inner mount that needs other propagation, because propagation from the host cannot be restored once it is
         // cut.
-        let must_stay = |inner: &Mount| {
+        let needs_other_propagation = |inner: &Mount| {
             inner.target.starts_with(&outer.target)
                 && ![Propagation::Private, outer.propagation].contains(&inner.propagation)
         };
-        flags.set(MsFlags::MS_REC, !mounts.iter().any(must_stay));
+        flags.set(MsFlags::MS_REC, !mounts.iter().any(needs_other_propagation));
         match mount(
             None::<&str>,
             &outer.target,

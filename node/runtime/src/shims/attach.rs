@@ -1,4 +1,5 @@
-//! Attach: a connection to the container's shim, seen as streams.
+//! Attaches to a container: connects to the socket of its shim (its supervising process), and
+//! presents that connection as stdin, stdout and stderr.
 
 use std::io;
 
@@ -7,7 +8,7 @@ use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
 
 use super::Shims;
-use super::background::{self, Carried};
+use super::background::{self, RelayEnds};
 use crate::host::socket_path::SocketPath;
 use crate::paths::{self, read_json};
 use crate::protocol;
@@ -45,16 +46,18 @@ impl Shims {
             .write_all(&protocol::frame(protocol::ATTACH, &[u8::from(stdin)]))
             .await
             .map_err(RuntimeError::io("attaching"))?;
-        let (typed, typed_end) = tokio::io::duplex(BUFFER);
+        let (input, input_end) = tokio::io::duplex(BUFFER);
         let (stdout, stdout_end) = tokio::io::duplex(BUFFER);
         let (stderr, stderr_end) = tokio::io::duplex(BUFFER);
         let (resize, sizes) = mpsc::channel(4);
-        let (exit, ended) = oneshot::channel();
-        background::carry(
+        let (exit, exit_code) = oneshot::channel();
+        background::spawn_relay(
             socket,
-            Carried {
-                stdin: stdin.then_some(typed_end),
-                detaches: stdin && (!spec.stdin_once || spec.tty),
+            RelayEnds {
+                stdin: stdin.then_some(input_end),
+                // If the container's stdin outlives this client's, the end of the client's input
+                // only detaches it.
+                detaches_on_eof: stdin && (!spec.stdin_once || spec.tty),
                 resize: sizes,
                 stdout: stdout_end,
                 stderr: stderr_end,
@@ -63,7 +66,7 @@ impl Shims {
         );
         Ok(Session {
             kill: None,
-            stdin: stdin.then(|| Box::new(typed) as Input),
+            stdin: stdin.then(|| Box::new(input) as Input),
             stdout: Some(Box::new(stdout)),
             stderr: if spec.tty {
                 None
@@ -72,7 +75,7 @@ impl Shims {
             },
             resize: spec.tty.then_some(resize),
             exit: Box::pin(async move {
-                ended.await.unwrap_or_else(|_| {
+                exit_code.await.unwrap_or_else(|_| {
                     Err(RuntimeError::Refused("the attached session ended".into()))
                 })
             }),

@@ -1,5 +1,6 @@
-//! The runtime's background work: waiting for processes, running blocking work on dedicated threads, and relaying an attached container's
-//! streams.
+//! The runtime's background work: waiting for processes, running blocking work on dedicated
+//! threads, and relaying an attached container's streams. A *shim* is the process that supervises
+//! one container.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -31,7 +32,7 @@ pub async fn on_own_thread<T: Send + 'static>(
 }
 
 /// Resolves when the process has exited.
-pub async fn end_of(process: Process) {
+pub async fn wait_for_exit(process: Process) {
     if let Ok(Some(fd)) = process.pidfd()
         && let Ok(fd) = crate::host::fds::watch(fd)
     {
@@ -39,26 +40,27 @@ pub async fn end_of(process: Process) {
     }
 }
 
-/// Spawns a task that waits for the shim to exit, which follows its container's exit. The task then runs `check` and sends `hint`.
-pub fn hint_at_end(
+/// Spawns a task that waits for the shim to exit, which follows its container's exit. The task then runs `check` and sends `notification`.
+pub fn notify_on_exit(
     shim: Process,
     check: impl FnOnce() + Send + 'static,
-    hint: ContainerExit,
+    notification: ContainerExit,
     to: broadcast::Sender<ContainerExit>,
 ) {
     caravel_host::spawn(async move {
-        end_of(shim).await;
+        wait_for_exit(shim).await;
         caravel_host::blocking(check);
         // It is fine if there is no receiver, because the exit is recorded in the files.
-        let _ = to.send(hint);
+        let _ = to.send(notification);
     });
 }
 
 /// The relay's ends of the streams and channels of an attach session.
-pub struct Carried {
+pub struct RelayEnds {
     pub stdin: Option<DuplexStream>,
-    /// The container's stdin stays open when the client closes its own, so that closes the session.
-    pub detaches: bool,
+    /// Whether the session ends when the client closes its stdin. That is the case if the
+    /// container's own stdin stays open, so that the container would not exit.
+    pub detaches_on_eof: bool,
     pub resize: mpsc::Receiver<Size>,
     pub stdout: DuplexStream,
     pub stderr: DuplexStream,
@@ -66,29 +68,29 @@ pub struct Carried {
 }
 
 /// Spawns the relay between the shim's socket and the session. It stops when the shim closes the socket, or the caller drops the session.
-pub fn carry(socket: UnixStream, carried: Carried) {
+pub fn spawn_relay(socket: UnixStream, ends: RelayEnds) {
     let (from, to) = socket.into_split();
-    let Carried {
+    let RelayEnds {
         stdin,
-        detaches,
+        detaches_on_eof,
         resize,
         stdout,
         stderr,
         mut exit,
-    } = carried;
+    } = ends;
     caravel_host::spawn(async move {
-        let end = tokio::select! {
-            end = forward_output(from, stdout, stderr) => end,
+        let result = tokio::select! {
+            result = forward_output(from, stdout, stderr) => result,
             () = async {
-                let _kept = forward_input(to, stdin, resize, detaches).await;
-                match detaches {
+                let _socket = forward_input(to, stdin, resize, detaches_on_eof).await;
+                match detaches_on_eof {
                     true => tokio::time::sleep(LINGER).await,
                     false => std::future::pending().await,
                 }
             } => Ok(0),
             () = exit.closed() => return,
         };
-        let _ = exit.send(end);
+        let _ = exit.send(result);
     });
 }
 
@@ -126,24 +128,25 @@ async fn forward_output(
     }
 }
 
-/// Forwards stdin and terminal sizes to the shim. It returns the socket when it is done, because closing that would detach.
+/// Forwards stdin and terminal sizes to the shim. It returns the socket when it is done, because
+/// closing it would end the session before the output has arrived.
 async fn forward_input(
     mut to: OwnedWriteHalf,
     mut stdin: Option<DuplexStream>,
     mut resize: mpsc::Receiver<Size>,
-    detaches: bool,
+    detaches_on_eof: bool,
 ) -> OwnedWriteHalf {
     let mut buffer = vec![0u8; 16 * 1024];
     let mut resizable = true;
     loop {
-        let typed = async {
+        let input = async {
             match &mut stdin {
                 Some(stdin) => stdin.read(&mut buffer).await,
                 None => std::future::pending().await,
             }
         };
         let frame = tokio::select! {
-            read = typed => match read {
+            read = input => match read {
                 Ok(0) | Err(_) => {
                     stdin = None;
                     protocol::frame(protocol::CLOSE_STDIN, &[])
@@ -158,7 +161,9 @@ async fn forward_input(
                 }
             },
         };
-        if to.write_all(&frame).await.is_err() || (stdin.is_none() && (detaches || !resizable)) {
+        if to.write_all(&frame).await.is_err()
+            || (stdin.is_none() && (detaches_on_eof || !resizable))
+        {
             return to;
         }
     }

@@ -6,7 +6,8 @@ use crate::runtime::Runtime;
 use crate::spec::{Qos, Resources};
 
 impl Shims {
-    /// Limits all pods together, so that the machine keeps what is reserved for it.
+    /// Limits all pods together to the node's allocatable resources. The Guaranteed class's cgroup,
+    /// `kubepods`, is the parent of all pods.
     pub fn limit_all_pods(&self, allocatable: &Resources) -> std::io::Result<()> {
         self.hierarchy.limit(
             &qos_group(&self.config.cgroup_parent, Qos::Guaranteed),
@@ -15,7 +16,7 @@ impl Shims {
     }
 
     /// Sets the CPU weight of the classes. Burstable gets the sum of its pods' requests, and BestEffort gets the minimum.
-    pub(super) async fn weigh_classes(&self) {
+    pub(super) async fn update_qos_weights(&self) {
         let Ok(pods) = self.sandboxes().await else {
             return;
         };

@@ -13,14 +13,16 @@ use crate::state::Process;
 pub(super) fn clear(paths: &Paths, hierarchy: &Hierarchy, id: &str) -> io::Result<()> {
     let dir = paths.container(id);
     let _no_execs = crate::removal::begin(&dir);
-    let order: Option<Order> = read_json(&dir.join(paths::SANDBOX)).unwrap_or(None);
+    let shim_inputs: Option<Order> = read_json(&dir.join(paths::SANDBOX)).unwrap_or(None);
     let shim: Option<Process> = read_json(&dir.join(paths::SHIM)).unwrap_or(None);
     if let Some(shim) = shim {
         shim.signal(libc::SIGKILL)?;
     }
-    if let Some(order) = order {
-        // Continue after an error, because a broken or uninstalled runtime must not keep a pod from being deleted.
-        if let Some(Err(error)) = External::of(&order.sandbox, &dir).map(|runtime| runtime.delete())
+    if let Some(shim_inputs) = shim_inputs {
+        // Continue after an error, because a broken or uninstalled external OCI runtime must not
+        // keep a pod from being deleted.
+        if let Some(Err(error)) =
+            External::of(&shim_inputs.sandbox, &dir).map(|runtime| runtime.delete())
         {
             tracing::debug!(
                 error,
@@ -28,11 +30,13 @@ pub(super) fn clear(paths: &Paths, hierarchy: &Hierarchy, id: &str) -> io::Resul
                 "the external runtime did not delete the container"
             );
         }
-        hierarchy.remove(&order.group)?;
+        hierarchy.remove(&shim_inputs.group)?;
     }
     unmount_all(&dir.join(paths::ROOTFS))?;
     unmount_volumes(&paths.layer(id))?;
-    // Remove the run record first, because a record without a state directory would look like a reboot.
+    // Remove the layer directory, with its record of the container's run, before the state
+    // directory. A record without a state directory would look like a container from before a
+    // reboot.
     remove(&paths.layer(id))?;
     remove(&dir)
 }

@@ -1,4 +1,5 @@
-//! Exec: starts a helper process, passes it the streams, and receives the command's exit code from it.
+//! Runs a command in a container: starts a helper process (`caravel exec-helper`), passes it the
+//! streams, and receives the command's exit code from it.
 
 use std::ffi::OsStr;
 use std::io;
@@ -101,6 +102,7 @@ impl Shims {
             child,
         };
 
+        // Dropping `running` tells the terminal's reader that the command has exited.
         let (running, exited) = oneshot::channel();
         let first = tokio::time::timeout(START, helper.receive_message())
             .await
@@ -174,6 +176,8 @@ impl Shims {
 /// Creates a pipe for each requested stream. One end goes into `session`, and the other is sent to the helper, with a letter that names it.
 fn send_streams(control: &OwnedFd, spec: &ExecSpec, session: &mut Session) -> io::Result<()> {
     let pipe = || pipe2(OFlag::O_CLOEXEC);
+    // The letters `i`, `o` and `e` tell the helper which streams the descriptors in `given`
+    // are. An empty message would look like a closed socket, so `-` stands for none.
     let mut letters = Vec::new();
     let mut given: Vec<OwnedFd> = Vec::new();
     if !spec.tty {
@@ -248,7 +252,7 @@ fn process(oci: &Spec, spec: &ExecSpec) -> Option<OciProcess> {
             .build()
     });
     process.set_console_size(size.and_then(Result::ok));
-    // The helper sets the score, if it is permitted to.
+    // The helper sets the OOM score, if it is permitted to.
     process.set_oom_score_adj(None);
     Some(process)
 }

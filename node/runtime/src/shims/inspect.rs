@@ -1,4 +1,4 @@
-//! Facts that are read from a container's files: its user, and how much it has written.
+//! Reads a container's user from its OCI bundle, and measures how much it has written to disk.
 
 use std::path::Path;
 
@@ -8,7 +8,8 @@ use crate::cgroup::stats::disk;
 use crate::paths::{COPIED, VOLUMES, read_json};
 use crate::state::{User, Written};
 
-/// Reads the user from the OCI bundle, which containers of earlier releases have too.
+/// Reads the user from the OCI bundle. That also works for containers that an earlier release
+/// started.
 pub(super) fn user(directory: &Path) -> Option<User> {
     #[derive(Deserialize)]
     struct Bundle {
@@ -22,7 +23,8 @@ pub(super) fn user(directory: &Path) -> Option<User> {
     Some(bundle.process.user)
 }
 
-/// Measures the writable layer, plus the growth of the image's volumes. Blocks.
+/// Measures the writable layer, plus what the image's `VOLUME`s have grown by since they were
+/// copied from the image. Blocks.
 pub(super) fn written(layer: &Path) -> Written {
     let (upper, volumes) = (disk(&layer.join("upper")), disk(&layer.join(VOLUMES)));
     let copied = read_json::<[u64; 2]>(&layer.join(COPIED)).ok().flatten();
@@ -40,16 +42,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_image_put_into_its_volumes_is_not_counted() {
+    fn content_that_was_copied_from_the_image_is_not_counted() {
         let layer = tempfile::tempdir().unwrap();
-        let released = concat!(
+        let fixture = concat!(
             env!("CARGO_MANIFEST_DIR"),
             "/../../tests/upgrade/image-volumes/copied.json"
         );
         fs::create_dir_all(layer.path().join("volumes/0/new")).unwrap();
         fs::create_dir_all(layer.path().join("upper/new")).unwrap();
         assert_eq!(written(layer.path()).inodes, 3);
-        fs::copy(released, layer.path().join(COPIED)).unwrap();
+        // The fixture records that one inode was copied from the image.
+        fs::copy(fixture, layer.path().join(COPIED)).unwrap();
         assert_eq!(written(layer.path()).inodes, 2);
     }
 }

@@ -1,4 +1,6 @@
-//! The daemon's connection to the *parent*, the process that forks shims. It is started on the first request, and again if it was killed.
+//! The daemon's connection to the *parent*: the process that forks a shim for each container, which
+//! then supervises that container. The parent is started on the first request, and again if it was
+//! killed.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -13,7 +15,8 @@ use tokio::sync::Mutex;
 use super::program;
 use crate::host::{allocator, fds};
 
-/// The padding in the parent's command line, in bytes. Each shim overwrites it with its container's directory.
+/// The padding in the parent's command line, in bytes. Each shim overwrites it with its container's
+/// directory, so that `ps` shows that.
 const TITLE: usize = 256;
 
 #[derive(Default)]

@@ -1,7 +1,8 @@
 //! Runs this program from a read-only mount, as runc runs itself.
 //!
-//! A container's process is a fork of the shim or the exec helper until it executes its command. Without the read-only mount, a container's
-//! root user could open the node's binary through `/proc/self/exe`, and change its mode or contents.
+//! A container's process is a fork of this program (as a shim or an exec helper) until it executes
+//! its command. Without the read-only mount, a container's root user could open the node's binary
+//! through `/proc/self/exe`, and change its mode or contents.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -13,8 +14,8 @@ use libcontainer::syscall::linux::{AT_EMPTY_PATH, MOUNT_ATTR_RDONLY, MountAttr};
 use libcontainer::syscall::syscall::create_syscall;
 use tokio::process::Command;
 
-/// A detached read-only mount of the program's directory. Mounting the directory rather than the file preserves the process's name, and
-/// finds an upgraded binary.
+/// A detached read-only mount of the program's directory. Mounting the directory rather than the
+/// file preserves the process's name, and still finds the binary after an upgrade has replaced it.
 static DIRECTORY: OnceLock<OwnedFd> = OnceLock::new();
 
 pub fn command(program: &Path) -> Command {
@@ -40,8 +41,8 @@ fn read_only(program: &Path) -> io::Result<PathBuf> {
         }
     };
     let path = Path::new(&format!("/proc/self/fd/{}", directory.as_raw_fd())).join(name);
-    let (there, here) = (path.metadata()?, program.metadata()?);
-    if (there.dev(), there.ino()) != (here.dev(), here.ino()) {
+    let (mounted_file, original) = (path.metadata()?, program.metadata()?);
+    if (mounted_file.dev(), mounted_file.ino()) != (original.dev(), original.ino()) {
         return Err(io::Error::other(
             "it is a mount point, or its directory was replaced",
         ));

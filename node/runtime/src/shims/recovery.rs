@@ -1,4 +1,11 @@
-//! Reconciles the durable run records with `/run` when the daemon starts, and frees the disk space of exited containers.
+//! Recovers the containers' state when the daemon starts, and frees the disk space of exited
+//! containers.
+//!
+//! A container has a *state directory* in `/run`, which a reboot normally clears, and a *layer
+//! directory* on disk. The latter holds its writable layer and its *run record*, which says in
+//! which boot it started and how it exited. A *shim* is the process that starts and supervises one
+//! container. For example, a record from an earlier boot without an exit status means that the
+//! reboot interrupted the container.
 
 use std::io;
 use std::path::Path;
@@ -26,14 +33,16 @@ pub(super) fn recover(paths: &Paths, boot_id: &str, now: Timestamp) {
     }
 }
 
-/// Removes a container that had no shim yet when the previous daemon stopped. It never ran, so it must not count as a run, and even a pod
-/// that never restarts gets another attempt.
+/// Removes a container that had no shim yet when the previous daemon stopped. It never ran, so it
+/// must not count as a run. Without it, even a pod with `restartPolicy: Never` gets another
+/// attempt.
 fn discard_unstarted(paths: &Paths, id: &str) -> io::Result<()> {
     let state = paths.container(id);
     let (spec, aside) = (state.join(paths::SPEC), state.join("withdrawn.json"));
     let has_shim = || state.join(paths::SHIM).try_exists();
     if !spec.try_exists()? && !aside.try_exists()? {
-        // The directory's creation or removal was interrupted. A record, if there is one, is of a real run.
+        // The state directory's creation or removal was interrupted. A record, if there is one,
+        // belongs to a container that really ran, so it is kept.
         return if is_container_id(id) {
             remove(&state)
         } else {
@@ -43,8 +52,9 @@ fn discard_unstarted(paths: &Paths, id: &str) -> io::Result<()> {
     if has_shim()? {
         return Ok(());
     }
-    // A shim writes its own file before it reads the specification. So once the specification is moved away, a shim that is still starting
-    // is either seen here, or starts nothing.
+    // A shim may be starting right now. It writes `SHIM` before it reads the specification. So
+    // after the specification is moved away, either the shim's file is seen here, or the shim finds
+    // no specification and starts nothing.
     if spec.try_exists()? {
         caravel_host::files::rename(&spec, &aside)?;
         if has_shim()? {
@@ -85,7 +95,8 @@ fn recover_one(paths: &Paths, id: &str, boot_id: &str, now: Timestamp) -> io::Re
     Ok(())
 }
 
-/// Writes the record of a container that a release without records started.
+/// Writes the missing record of a container that was started by an earlier release, which wrote no
+/// records.
 fn adopt(state: &Path, layer: &Path, boot_id: &str, now: Timestamp) -> io::Result<()> {
     let Some(spec) = read_json::<ContainerSpec>(&state.join(paths::SPEC))? else {
         return Ok(());
@@ -142,7 +153,7 @@ mod tests {
 
     #[test]
     fn a_run_is_remembered_across_reboots() {
-        // Started by a release without records; exited before the reboot; /run survived the reboot.
+        // Try all combinations of the three conditions.
         for case in 0..8 {
             let (old_release, exited, run_survives) = (case & 1 > 0, case & 2 > 0, case & 4 > 0);
             let top = tempfile::tempdir().unwrap();
@@ -185,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_never_had_a_shim_is_no_run() {
+    fn a_container_that_never_had_a_shim_is_forgotten() {
         for has_record in [false, true] {
             let top = tempfile::tempdir().unwrap();
             let paths = Paths::new(top.path().join("run"), top.path().join("data"));
@@ -202,6 +213,8 @@ mod tests {
 
     #[test]
     fn an_incomplete_state_directory_is_removed() {
+        // Each row has the only file in the state directory, and whether the run record must be
+        // kept.
         for (file, was_a_run) in [
             (paths::SANDBOX, true),
             (paths::SHIM, true),

@@ -6,7 +6,7 @@ use crate::sandbox;
 use crate::spec::Resources;
 
 /// Replaces absent limits with -1 (unlimited), so that an earlier limit is removed.
-fn explicit(resources: &Resources) -> Resources {
+fn with_explicit_limits(resources: &Resources) -> Resources {
     Resources {
         cpu_quota: resources.cpu_quota.or(Some(-1)),
         memory_limit: resources.memory_limit.or(Some(-1)),
@@ -22,15 +22,16 @@ impl Shims {
     ) -> Result<(), RuntimeError> {
         let (hierarchy, group) = (self.hierarchy.clone(), self.order(id)?.group);
         let resize = move || {
-            let confine = |limit| {
+            let limit_swap = |limit| {
                 if let Err(error) = hierarchy.confine_memory(&group, limit) {
                     tracing::warn!(%error, "cannot change a container's swap limit");
                 }
             };
-            // In version 1 the memory limit may not exceed that of memory and swap together.
-            confine(Some(-1));
-            let result = hierarchy.limit(&group, &explicit(&resources));
-            confine(resources.memory_limit);
+            // In cgroup v1, the memory limit may not exceed the limit on memory and swap together.
+            // So lift that limit first, and set it again afterwards.
+            limit_swap(Some(-1));
+            let result = hierarchy.limit(&group, &with_explicit_limits(&resources));
+            limit_swap(resources.memory_limit);
             result
         };
         (background::on_own_thread(resize).await)
@@ -42,18 +43,18 @@ impl Shims {
         uid: &str,
         resources: Resources,
     ) -> Result<(), RuntimeError> {
-        // `revive` writes the same file.
-        let _one = self.reviving.lock().await;
+        // `restart_pause_if_dead` also rewrites the sandbox's file, so take its lock.
+        let _guard = self.pause_restart.lock().await;
         let (dir, mut sandbox) = (self.sandbox_directory(uid)?, self.sandbox(uid)?);
         let (hierarchy, pids) = (self.hierarchy.clone(), sandbox.spec.resources.pids);
         let resize = move || {
-            hierarchy.limit(&sandbox.cgroup, &explicit(&resources))?;
+            hierarchy.limit(&sandbox.cgroup, &with_explicit_limits(&resources))?;
             sandbox.spec.resources = Resources { pids, ..resources };
             sandbox::save(&dir, &sandbox)
         };
         (background::on_own_thread(resize).await)
             .map_err(RuntimeError::io(format!("resizing pod {uid}")))?;
-        self.weigh_classes().await;
+        self.update_qos_weights().await;
         Ok(())
     }
 }

@@ -19,17 +19,20 @@ impl Shims {
             }
             ContainerState::Creating => Err(RuntimeError::NotRunning(id.to_owned())),
             ContainerState::Exited(_) | ContainerState::Interrupted(_) => Ok(()),
+            // The container's supervising process was killed, so kill whatever is left in its
+            // cgroup.
             ContainerState::Lost => {
-                if let Ok(order) = self.order(id) {
-                    self.hierarchy.kill(&order.group);
+                if let Ok(shim_inputs) = self.order(id) {
+                    self.hierarchy.kill(&shim_inputs.group);
                 }
                 Ok(())
             }
         }
     }
 
-    /// Sends the signal through the external runtime, if there is one, and returns whether that worked. Under a runtime such as runsc, the
-    /// process that the node knows is the sandbox, not the container's command.
+    /// Sends the signal through the pod's external OCI runtime, if there is one, and returns
+    /// whether that worked. Under a runtime such as runsc, the PID that the node knows is that of
+    /// gVisor's sandbox process, not of the container's command.
     async fn signal_through_runtime(&self, id: &str, signal: i32) -> bool {
         let Some(order) = self
             .order(id)

@@ -1,4 +1,5 @@
-//! Starts a container's shim or a pod's pause process, and waits for its report.
+//! Starts a container's shim (its supervising process) or a pod's pause process, and waits for its
+//! *report*: one JSON message that says whether the start succeeded.
 
 use std::ffi::OsStr;
 use std::io;
@@ -21,8 +22,9 @@ impl Shims {
         self.wait_for(dir, report).await
     }
 
-    /// Starts the pause process by a fresh exec, because the pod may be able to read its memory. It thus shares no memory layout with the
-    /// shims, and gets none of the daemon's environment, which may hold a join token.
+    /// Starts the pause process by a fresh exec, not by a fork like a shim, because the pod may be
+    /// able to read its memory. It thus shares no memory layout with the shims, and gets none of
+    /// the daemon's environment, which may hold a join token.
     pub(super) async fn start_pause(&self, dir: &Path) -> Result<Report, RuntimeError> {
         let report = async {
             let mut child = program::command(&self.config.program)
@@ -56,8 +58,8 @@ impl Shims {
         let running = format!("running {}", self.config.program.display());
         serde_json::from_slice(&report.map_err(RuntimeError::io(running))?).map_err(|_| {
             let log = std::fs::read_to_string(dir.join("shim.log")).unwrap_or_default();
-            let last: String = log.chars().take(500).collect();
-            RuntimeError::Refused(format!("the shim exited without a report: {last}"))
+            let excerpt: String = log.chars().take(500).collect();
+            RuntimeError::Refused(format!("the shim exited without a report: {excerpt}"))
         })
     }
 }

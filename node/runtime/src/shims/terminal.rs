@@ -21,7 +21,8 @@ enum Reading {
     Always,
     /// Read normally until the sender is dropped, and then switch to `Rest`.
     Until(oneshot::Receiver<()>),
-    /// Only the buffered output, and at most this many bytes, because a background process may keep writing.
+    /// Read only the output that is already buffered, and at most this many bytes, because a
+    /// background process may keep writing.
     Rest(usize),
 }
 
@@ -31,7 +32,8 @@ impl Terminal {
         Ok(Terminal(fds::watch(fd)?, Reading::Always))
     }
 
-    /// Ends the output after what was written before `exited`, as a login session does, even if background jobs keep the terminal open.
+    /// Makes the stream end once `exited` resolves and the buffered output has been read, even if
+    /// background jobs keep the terminal open. A login session behaves the same way.
     pub fn until(self, exited: oneshot::Receiver<()>) -> Terminal {
         Terminal(self.0, Reading::Until(exited))
     }

@@ -1,4 +1,5 @@
-//! Starts the process that runs a trial container, and reads its result.
+//! Starts the process that runs a *trial* container, and reads its result. A trial is a throwaway
+//! container that checks whether this machine can run containers.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -6,7 +7,8 @@ use std::process::Stdio;
 use super::{START, program};
 use crate::trial::{Trial, TrialError};
 
-/// Runs a trial container, which takes some tens of milliseconds and leaves nothing behind. `program` must dispatch `shim`.
+/// Runs a trial container, which takes some tens of milliseconds and leaves nothing behind.
+/// `program` must have the subcommand `shim`.
 ///
 /// # Errors
 /// The trial failed, so a pod's container would not start either.
