@@ -154,7 +154,11 @@ impl Log {
         let mut old = path.as_os_str().to_owned();
         old.push(".");
         old.push(stamp);
-        caravel_host::files::rename(&path, PathBuf::from(old))?;
+        // The file is missing if somebody deleted it, or if the last rotation could not create it.
+        match caravel_host::files::rename(&path, PathBuf::from(old)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
         self.open_file(&path)?;
         let rotated = rotated(&path)?;
         let keep = self.spec.max_files.max(2) as usize - 1;
@@ -222,6 +226,17 @@ mod tests {
             text,
             "T stdout F one\nT stderr F oops\nT stderr F \nT stdout F two\nT stderr P X\nT stdout P end\nT stderr P x\n"
         );
+    }
+
+    #[test]
+    fn rotation_replaces_a_missing_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("0.log");
+        let mut log = log(&path, 1);
+        log.write(Source::Stdout, b"first\n");
+        fs::remove_file(&path).unwrap();
+        log.write(Source::Stdout, b"second\n");
+        assert_eq!(fs::read_to_string(&path).unwrap(), "T stdout F second\n");
     }
 
     #[test]
