@@ -1,5 +1,6 @@
-//! The status of a LoadBalancer Service, through which the leader tells the nodes what it has
-//! assigned: the ingress addresses and one condition.
+//! Reads the status of a LoadBalancer Service. The built-in load balancer runs on the leader, and
+//! tells the nodes through this status what it has assigned. The status has the ingress addresses,
+//! and one condition whose message lists the addresses and ports.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,7 +13,7 @@ use crate::port::Port;
 
 /// The `loadBalancerClass` of the built-in load balancer.
 pub const CLASS: &str = "caravel.io/load-balancer";
-/// The type of the condition on each Service that it manages.
+/// The type of the condition that the built-in load balancer sets on each of its Services.
 pub const CONDITION: &str = "caravel.io/LoadBalancer";
 
 /// The prefixes of the parts of the condition's message: the addresses, then optionally the ports
@@ -27,7 +28,8 @@ pub const WARNING: &str = " Warning: ";
 pub enum Mode {
     /// Each listed node serves the Service on its own address.
     Nodes,
-    /// The addresses come from a pool. One node announces each, and every node translates it.
+    /// The addresses come from an address pool. One node announces each address on the network, and
+    /// every node forwards its traffic to the Service's endpoints.
     Pool,
 }
 
@@ -39,7 +41,7 @@ impl Mode {
         }
     }
 
-    /// `None` for a Service that is pending, or that another controller manages.
+    /// The Service's mode, or `None` if it is pending or another controller manages it.
     pub fn of(service: &Service) -> Option<Self> {
         let reason = &condition(service)?.reason;
         let mut modes = [Self::Nodes, Self::Pool].into_iter();
@@ -47,6 +49,7 @@ impl Mode {
     }
 }
 
+/// Whether the Service is of type LoadBalancer.
 pub fn is_balanced(service: &Service) -> bool {
     service.spec.as_ref().and_then(|spec| spec.type_.as_deref()) == Some("LoadBalancer")
 }
@@ -64,7 +67,8 @@ pub fn condition(service: &Service) -> Option<&Condition> {
         .find(|condition| condition.type_ == CONDITION)
 }
 
-/// The ports that the Service was granted on the nodes' addresses. An edit of its spec does not add to them.
+/// The ports that the load balancer has given the Service on the nodes' own addresses. They are
+/// read from the condition, so a tenant cannot get more by editing the Service's spec.
 pub fn granted_ports(service: &Service) -> BTreeSet<Port> {
     let facts = condition(service).and_then(|found| found.message.split(WARNING).next());
     let written = facts
@@ -95,8 +99,9 @@ pub fn ingress(service: &Service) -> &[LoadBalancerIngress] {
 /// The ingress addresses that are still a packet's destination when it reaches a node, which
 /// excludes `ipMode: Proxy`.
 ///
-/// If the status has none, those in the condition stay in service, because MetalLB clears the
-/// status as soon as it runs, even before it has a pool.
+/// If the status lists no address, those in the condition's message are returned instead. MetalLB
+/// clears the status as soon as it is installed, even before it has a pool, and the Service must
+/// stay reachable in the meantime.
 pub fn addresses(service: &Service) -> impl Iterator<Item = IpAddr> + '_ {
     let all = ingress(service).iter().filter(|_| is_balanced(service));
     let direct = all.filter(|entry| entry.ip_mode.as_deref() != Some("Proxy"));
@@ -117,7 +122,7 @@ fn assigned_addresses(condition: &Condition) -> impl Iterator<Item = IpAddr> + '
         .map_while(|word| word.trim_end_matches([',', '.']).parse().ok())
 }
 
-/// The primary family first. A Service that names none is IPv4.
+/// The Service's IP families, the primary one first. The default is IPv4.
 pub fn families(service: &Service) -> Vec<Family> {
     let named = service
         .spec

@@ -27,7 +27,7 @@ impl Cidrs {
     /// The first range is the primary one.
     ///
     /// # Errors
-    /// Unless there is one range, or one of each family.
+    /// `ranges` is neither a single range nor one range of each family.
     pub fn new(ranges: &[IpNet]) -> Result<Self, CidrsError> {
         match *ranges {
             [primary] => Ok(primary.into()),

@@ -1,5 +1,10 @@
-//! Records since when a Service has claimed each of its external IPs and ports, so that the oldest
-//! claim wins a conflict. The API server keeps the record in an annotation (ADR 42).
+//! Records since when a Service has listed each of its external IPs and ports (ADR 42).
+//!
+//! A *claim* is one external IP and port in a Service's spec. If two Services claim the same pair,
+//! the older claim wins. The age of the Service is not enough, because an old Service could then be
+//! edited to take an address from a newer one. So the API server records in an annotation when each
+//! address and port was added. Ports 80 and 443 also compete with the built-in Ingress proxy, which
+//! wins if Ingresses existed when the claim was made.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,12 +13,13 @@ use k8s_openapi::api::core::v1::Service;
 
 use crate::{Family, Port, balancer};
 
-/// Lists the claims that updates added, each with its Unix time:
+/// The annotation. It lists the addresses and ports that updates added, each with its Unix time:
 /// `192.0.2.7=1767225600,TCP/80=1767225900,ingress=1767225900`.
 pub const ANNOTATION: &str = "network.caravel.io/external-ips-since";
 /// The ports of the built-in Ingress proxy.
 pub const INGRESS_PORTS: [Port; 2] = [Port::tcp(80), Port::tcp(443)];
-/// The key of the time from which claims were made while built-in Ingresses existed.
+/// The key of a special entry. Claims to the Ingress ports that were made at or after its time lose
+/// to the Ingress proxy, because Ingresses already existed.
 const INGRESS: &str = "ingress";
 /// The key that stands for all addresses and ports once there are more than [`MAX_ENTRIES`].
 const ALL: &str = "*";
@@ -54,7 +60,7 @@ impl Record {
         times.fold(self.created, i64::max)
     }
 
-    /// Whether the Ingress proxy was there first.
+    /// Whether this claim loses to the Ingress proxy, because Ingresses existed when it was made.
     pub fn yields_to_ingress(&self, ip: IpAddr, port: Port) -> bool {
         self.entries
             .get(INGRESS)
@@ -70,16 +76,16 @@ pub fn record(
     now: i64,
     has_ingresses: impl FnOnce() -> bool,
 ) {
-    let (named, held) = (keys(new), old.map(keys).unwrap_or_default());
+    let (new_keys, old_keys) = (keys(new), old.map(keys).unwrap_or_default());
     let mut entries = old.map(|old| Record::of(old).entries).unwrap_or_default();
     entries.retain(|key, _| {
-        named.contains(key) || !named.is_empty() && [ALL, INGRESS].contains(&key.as_str())
+        new_keys.contains(key) || !new_keys.is_empty() && [ALL, INGRESS].contains(&key.as_str())
     });
-    let has_added = !named.is_subset(&held);
+    let has_added = !new_keys.is_subset(&old_keys);
     // A new Service's claims date from its creation.
     let now = if old.is_some() { now } else { 0 };
     if old.is_some() {
-        entries.extend(named.difference(&held).map(|key| (key.clone(), now)));
+        entries.extend(new_keys.difference(&old_keys).map(|key| (key.clone(), now)));
     }
     if entries.len() > MAX_ENTRIES {
         entries.retain(|key, _| key == INGRESS);
@@ -87,7 +93,7 @@ pub fn record(
     }
     let has_port = INGRESS_PORTS
         .iter()
-        .any(|port| named.contains(&port.to_string()));
+        .any(|port| new_keys.contains(&port.to_string()));
     if !has_port || !has_ingresses() {
         entries.remove(INGRESS);
     } else if has_added {
@@ -104,8 +110,9 @@ pub fn record(
         .insert(ANNOTATION.to_owned(), text.join(","));
 }
 
-/// The Service's claims: the external IPs that nodes can translate and, if there are any, its
-/// ports. An address that is not in effect gains no seniority.
+/// The entry keys for the Service's external IPs and, if there are any, for its ports. Addresses
+/// that nodes do not forward are left out, such as those of a headless Service, so that they do not
+/// become the oldest claim while they are unused.
 fn keys(service: &Service) -> BTreeSet<String> {
     let has_cluster_ip = |ip: &Option<String>| ip.as_deref() != Some("None");
     let spec = service.spec.iter();
@@ -135,7 +142,10 @@ mod tests {
 
     #[test]
     fn a_claim_counts_from_the_write_that_made_it() {
-        // The writes, at the times 1, 2, ...: addresses, ports, `idle` for an ExternalName, `ingress` if one exists. Then the record.
+        // Columns: the writes of one Service, and the annotation afterwards. The writes are
+        // separated by `;` and happen at the times 1, 2, and so on. Each lists external IPs and
+        // ports. `idle` makes the Service an ExternalName, and `ingress` means that an Ingress
+        // exists.
         for (writes, expected) in [
             ("::1 10.0.0.1 80", ""),
             ("10.0.0.1 80; 10.0.0.1 80 ingress", ""),
@@ -184,6 +194,8 @@ mod tests {
     fn a_stored_record_is_read() {
         let stored = include_str!("../../../../tests/upgrade/external-ips-since/service.json");
         let record = Record::of(&from_str(stored).unwrap());
+        // Columns: the last byte of the address, the port, the time of the claim, and whether it
+        // loses to the Ingress proxy.
         for (host, port, since, yields) in [
             (6, 80, 1_767_225_600, false),
             (7, 80, 1_767_225_700, false),

@@ -17,10 +17,11 @@ pub use pool::{Pool, PoolError};
 pub use port::Port;
 pub use resolv::{Nameserver, ResolvConf};
 
-/// On an EndpointSlice: the name of its Service.
+/// The label of an EndpointSlice that names its Service.
 pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
-/// On the EndpointSlices of a Service that a request can wake from zero replicas (ADR 62): [`AWAKE`] or [`ASLEEP`].
+/// An annotation on the EndpointSlices of a Service that is scaled to zero when idle, and scaled up
+/// again when a request arrives (ADR 62). Its value is [`AWAKE`] or [`ASLEEP`].
 pub const SCALE_TO_ZERO: &str = "caravel.io/scale-to-zero";
 pub const AWAKE: &str = "awake";
-/// Its pods are gone or about to be stopped, and get no new requests.
+/// The Service's pods are deleted or about to be stopped, and get no new requests.
 pub const ASLEEP: &str = "asleep";

@@ -11,31 +11,40 @@ use crate::cidrs::Cidrs;
 use crate::family::Family;
 use crate::port::Port;
 
-/// The node's *segments*: the CIDRs that it reaches without a router. Absent on nodes of a release
-/// without VXLAN.
+/// An annotation with the node's *segments*: the CIDRs that it reaches without a router. It is
+/// absent on nodes of a release without VXLAN.
 pub const SEGMENTS: &str = "network.caravel.io/segments";
-/// `always` if the node uses VXLAN even within its segments, and `never` if it does not use VXLAN.
+/// An annotation that is `always` if the node uses VXLAN even within its segments, and `never` if
+/// it does not use VXLAN.
 pub const OVERLAY: &str = "network.caravel.io/overlay";
-/// The ports of load balancers and Ingresses that programs or host ports on the machine use.
+/// An annotation that lists the ports on which the node cannot serve a load balancer or Ingresses,
+/// because another program or a pod's `hostPort` already uses them.
 pub const PORTS_IN_USE: &str = "network.caravel.io/ports-in-use";
-/// `chained` or `cni`. Only a node that calls CNI plugins has it.
+/// An annotation with the mode of the pod network, `chained` or `cni`. Only a node that calls CNI
+/// plugins has it.
 pub const POD_NETWORK: &str = "network.caravel.io/pod-network";
-/// The IP family in which cluster DNS answers on the node's bridge address. Absent on nodes of release 0.3.0.
+/// An annotation with the IP family in which cluster DNS listens on the node's bridge address. It
+/// is absent on nodes of release 0.3.0.
 pub const SERVES_DNS: &str = "network.caravel.io/serves-dns";
-/// While pod traffic is encrypted: the node's public key, and its UDP port.
+/// The annotations with the node's WireGuard public key and UDP port. They are set while pod
+/// traffic is encrypted.
 pub const WIREGUARD_KEY: &str = "network.caravel.io/wireguard-key";
 pub const WIREGUARD_PORT: &str = "network.caravel.io/wireguard-port";
-/// On the ServiceCIDR `kubernetes`, which every node watches: `wireguard` or `none` (ADR 66).
+/// An annotation that sets the encryption of pod traffic to `wireguard` or `none` (ADR 66). It is
+/// on the ServiceCIDR `kubernetes`, because every node watches that object.
 pub const POD_ENCRYPTION: &str = "network.caravel.io/pod-encryption";
 
-/// The addresses of a node that has a cloud provider, with a comma between them. The cloud controller checks them.
+/// An annotation with the comma-separated addresses of a node that has a cloud provider. The cloud
+/// controller manager checks them.
 pub const PROVIDED_NODE_IP: &str = "alpha.kubernetes.io/provided-node-ip";
 
-/// Set by admission if the node's pod CIDR overlapped others when it was assigned: one more than
-/// their highest rank (ADR 42).
+/// An annotation that orders nodes with overlapping pod CIDRs by who had its CIDR first (ADR 42).
+/// If a newly assigned CIDR overlaps those of other nodes, admission sets it to one more than the
+/// highest rank among those nodes. A node without it has rank 0.
 pub const POD_CIDR_RANK: &str = "network.caravel.io/pod-cidr-rank";
 
-/// `true` on a Node that exchanges images with its peers. On the ServiceCIDR `kubernetes`, it tells all nodes to.
+/// This key is `true` on a Node that exchanges images with its peers. On the ServiceCIDR
+/// `kubernetes`, it turns that exchange on for all nodes.
 pub const EMBEDDED_REGISTRY: &str = "images.caravel.io/embedded-registry";
 
 /// The ports of cluster DNS, as its clients see them.
@@ -73,7 +82,8 @@ pub fn is_excluded(node: &Node) -> bool {
     (node.metadata.labels.as_ref()).is_some_and(|all| all.contains_key(EXCLUDED))
 }
 
-/// On a Node that `caravel migrate` has imported: the version of its old kubelet.
+/// An annotation on a Node that `caravel migrate` has imported. Its value is the version of the
+/// kubelet that ran the node before.
 pub const MIGRATED_KUBELET: &str = "caravel.io/migrated-kubelet";
 
 /// Whether the node's status is still that of its old kubelet. Its pods may then be running, although it sends no heartbeats.
@@ -88,7 +98,8 @@ pub fn is_unmigrated(node: &Node) -> bool {
 /// Whether the node runs Caravel, and not a stock kubelet. Every release has `+caravel` in its version. A Node that has
 /// reported no version yet, or that waits for its migration, counts as Caravel's.
 ///
-/// The node reports this itself, so it selects a protocol or a remedy, and must never grant anything.
+/// The node reports its version itself, and could lie. So use the result only to choose a protocol
+/// or the advice in a message, and never to grant a permission.
 pub fn is_caravel(node: &Node) -> bool {
     let status = node.status.as_ref();
     let info = status.and_then(|status| status.node_info.as_ref());
@@ -143,7 +154,8 @@ pub fn pod_range_rank(node: &Node) -> u32 {
         .unwrap_or(0)
 }
 
-/// The node's endpoint of `kube-dns`.
+/// The address at which the node serves cluster DNS, as an endpoint of the Service `kube-dns`. It
+/// is the first address of its pod CIDR.
 pub fn dns_address(node: &Node, family: Family) -> Option<IpAddr> {
     let range = pod_ranges(node)?.of(family)?;
     (annotation(node, SERVES_DNS)? == family.name()).then(|| crate::nth(range, 1))
@@ -186,12 +198,12 @@ impl Site {
         if self.segments.is_none() || peer.segments.is_none() {
             return address(peer).map(Path::Direct);
         }
-        let sees = |from: &Self, to: &Self| {
+        let reaches_directly = |from: &Self, to: &Self| {
             let mut segments = from.segments.iter().flatten();
             !from.always_tunnels
                 && address(to).is_some_and(|to| segments.any(|segment| segment.contains(&to)))
         };
-        if sees(self, peer) && sees(peer, self) {
+        if reaches_directly(self, peer) && reaches_directly(peer, self) {
             return address(peer).map(Path::Direct);
         }
         let (own, other) = self.tunnel_address().zip(peer.tunnel_address())?;
@@ -199,7 +211,8 @@ impl Site {
     }
 }
 
-/// The address of the machine that last reported this Node, unless that is the one with these addresses or this boot ID.
+/// Detects a second machine with the same node name. Returns an address of the machine that last
+/// wrote this Node's status, or `None` if that machine has one of `addresses` or this `boot_id`.
 pub fn other_machine(node: &Node, addresses: &[IpAddr], boot_id: &str) -> Option<IpAddr> {
     let status = node.status.as_ref()?;
     let reported = status.addresses.iter().flatten();
@@ -223,7 +236,8 @@ pub fn is_alive(node: &Node) -> bool {
 mod tests {
     use super::*;
 
-    /// Addresses, then segments; `old` has no VXLAN.
+    /// Parses a list of addresses and CIDRs, which are the segments. The word `old` means that the
+    /// node has no VXLAN, and `always` that it always tunnels.
     fn site(text: &str) -> Site {
         let words = || text.split(' ');
         let segments = words().filter_map(|word| word.parse().ok()).collect();
@@ -264,6 +278,7 @@ mod tests {
 
     #[test]
     fn the_version_tells_a_caravel_node_from_a_stock_kubelet() {
+        // Columns: the reported version, the version before a migration, and the expected result.
         for (version, migrated, expected) in [
             ("v1.37.0+caravel-0.1.0", "", true),
             ("", "", true),

@@ -22,7 +22,8 @@ impl Port {
         Self { protocol, number }
     }
 
-    /// From the API's fields, where no protocol means TCP. `None` for what is not a port.
+    /// Builds a port from the API's fields, where an absent protocol means TCP. Returns `None` if
+    /// the protocol or the number is invalid.
     pub fn new(protocol: Option<&str>, number: i32) -> Option<Self> {
         let mut known = ["TCP", "UDP", "SCTP"].into_iter();
         Some(Self {

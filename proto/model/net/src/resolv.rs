@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResolvConf {
     pub nameservers: Vec<Nameserver>,
-    /// Without trailing dots.
+    /// The search domains, without trailing dots.
     pub search: Vec<String>,
     pub options: Vec<String>,
     /// The `nameserver` lines that have no address.
@@ -44,7 +44,7 @@ impl ResolvConf {
         conf
     }
 
-    /// `option` is `name` or `name:value`.
+    /// Adds an option, `name` or `name:value`, and replaces an earlier one with that name.
     pub fn set_option(&mut self, option: &str) {
         let name = option.split(':').next();
         self.options.retain(|old| old.split(':').next() != name);
@@ -63,7 +63,7 @@ impl Nameserver {
         Some(Self { ip, scope })
     }
 
-    /// Whether the address only reaches this server from the host's network namespace.
+    /// Whether this nameserver can be reached only from the host's network namespace.
     pub fn is_host_local(&self) -> bool {
         let is_link_local = matches!(self.ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
         self.ip.is_loopback() || self.ip.is_unspecified() || is_link_local
