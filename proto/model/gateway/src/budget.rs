@@ -5,18 +5,22 @@ use crate::config::{Config, Match, Path, Port, Route};
 use crate::pattern;
 
 pub const BUDGET: usize = 16 << 20;
-/// A separate budget for [closed routes](Route::closed).
+/// A separate budget for [closed routes](Route::closed). A closed route is what remains of a route
+/// that was not accepted: only its rules that block requests.
 pub const CLOSED_BUDGET: usize = 4 << 20;
 /// The size limit of one config, which must fit into a ConfigMap.
 pub const MAX_JSON: usize = 900 << 10;
 
+/// The fixed cost of a Gateway or a route.
 const OBJECT: usize = 1024;
+/// The cost of each byte of a config's JSON.
 const JSON_BYTE: usize = 4;
 /// The cost of one match, for one listener and one hostname.
 const ENTRY: usize = 384;
 const SERVICE: usize = 512;
 const REGEX: usize = 2 * pattern::MAX_SIZE;
-/// The cost of a Secret, chosen so that a namespace can have as many as for its Ingresses.
+/// The cost of a Secret. It is chosen so that a namespace's Gateways can have as many Secrets as
+/// its Ingresses.
 const SECRET: usize = 32 << 10;
 /// The cost of a listening socket, with its cache of TLS sessions.
 const PORT: usize = 128 << 10;
@@ -27,19 +31,19 @@ pub fn size(config: &Config, json: usize) -> usize {
     let Config::Gateway(gateway) = config else {
         return json;
     };
-    let lacking = |port: &Port| 4 - port.node_port.checked_ilog10().unwrap_or(0) as usize;
-    json + gateway.ports.iter().map(lacking).sum::<usize>()
+    let missing_digits = |port: &Port| 4 - port.node_port.checked_ilog10().unwrap_or(0) as usize;
+    json + gateway.ports.iter().map(missing_digits).sum::<usize>()
 }
 
 pub fn cost(config: &Config, json: usize) -> usize {
     let parts = match config {
         Config::Gateway(gateway) => gateway.ports.len() * PORT + gateway.secrets().count() * SECRET,
-        Config::Route(route) => of_route(route),
+        Config::Route(route) => route_cost(route),
     };
     OBJECT + size(config, json) * JSON_BYTE + parts
 }
 
-fn of_route(route: &Route) -> usize {
+fn route_cost(route: &Route) -> usize {
     let matches = || route.rules.iter().flat_map(|rule| &rule.matches);
     let regexes = |given: &Match| {
         let parameters = given.headers.iter().chain(&given.query);
@@ -57,7 +61,7 @@ mod tests {
     use crate::config::Gateway;
 
     #[test]
-    fn a_gateway_costs_the_same_with_and_without_its_service() {
+    fn a_gateway_costs_the_same_before_and_after_its_node_ports_are_allocated() {
         let costs = [0, 800, 30080].map(|node_port| {
             let port = Port {
                 node_port,

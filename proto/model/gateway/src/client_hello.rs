@@ -1,5 +1,6 @@
-//! Reads the server name of a TLS ClientHello, and judges nothing else in it (RFC 8446, 4.1.2; RFC 6066, 3). For a connection that is
-//! passed through, only the backend decides which versions and algorithms are acceptable.
+//! Reads the server name from a TLS ClientHello, without validating the rest (RFC 8446, 4.1.2;
+//! RFC 6066, 3). With TLS passthrough, only the backend decides which versions and algorithms are
+//! acceptable.
 
 const HANDSHAKE_RECORD: u8 = 22;
 const CLIENT_HELLO: u8 = 1;
@@ -38,7 +39,7 @@ fn take<'a>(bytes: &mut &'a [u8], length: usize) -> Option<&'a [u8]> {
     Some(taken)
 }
 
-/// Takes bytes that follow their length, which has `width` bytes.
+/// Takes a length-prefixed vector from `bytes`. The length is big-endian and has `width` bytes.
 fn vector<'a>(bytes: &mut &'a [u8], width: usize) -> Option<&'a [u8]> {
     let digits = take(bytes, width)?.iter();
     let length = digits.fold(0, |length, digit| (length << 8) | usize::from(*digit));

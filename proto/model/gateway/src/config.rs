@@ -45,11 +45,11 @@ pub struct Port {
 #[serde(default, deny_unknown_fields)]
 pub struct Listener {
     pub name: String,
-    /// Empty matches any host.
+    /// The listener's hostname. If it is empty, the listener matches any host.
     pub hostname: String,
     pub mode: Mode,
-    /// The TLS Secrets. A listener that needs one and has none rejects its hosts, so that they do
-    /// not reach a wider listener.
+    /// The TLS Secrets. A TLS listener without any refuses connections for its hosts, so that they
+    /// do not fall through to a listener with a wildcard or no hostname.
     pub certificates: Vec<ObjectName>,
 }
 
@@ -68,15 +68,16 @@ pub enum Mode {
 pub struct Route {
     pub name: ObjectName,
     pub is_grpc: bool,
-    /// Unix time. The older route wins a tie.
+    /// The creation time, in Unix seconds. Of two equally specific routes, the older one wins.
     pub created: i64,
     pub parents: Vec<Parent>,
-    /// If empty, the listener's hostname applies.
+    /// The route's hostnames. If there are none, the listener's hostname applies.
     pub hostnames: Vec<String>,
     pub rules: Vec<Rule>,
     /// The distinct backend Services. Rules refer to them by index.
     pub services: Vec<Service>,
-    /// Whether this is the remainder of a route that was not accepted: see [`Route::closed`].
+    /// Whether this route is *closed*: it was not accepted, and only its rules that block requests
+    /// are kept. See [`Route::closed`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_closed: bool,
 }
@@ -105,7 +106,7 @@ pub struct Rule {
 pub struct Match {
     pub path: Path,
     pub method: Option<String>,
-    /// The name `:path` stands for the path.
+    /// The conditions on headers. The pseudo-header `:path` matches against the request's path.
     pub headers: Vec<Parameter>,
     pub query: Vec<Parameter>,
 }
@@ -148,7 +149,8 @@ pub struct Service {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub struct BackendTls {
-    /// For SNI, and the name to verify unless there are others.
+    /// The name that is sent as SNI. The backend's certificate must be valid for it, unless
+    /// `dns_names` or `uris` list the acceptable names instead.
     pub hostname: String,
     /// A CA bundle, as PEM. `None` means the machine's CAs.
     pub ca: Option<String>,
@@ -177,9 +179,12 @@ impl Gateway {
 }
 
 impl Route {
-    /// The *closed* form of a route that is not accepted. It keeps only the matches of its
-    /// [guards](Rule::is_guard) and fails those requests, so that they do not reach a wider rule in
-    /// its namespace. `None` if it has no guard.
+    /// Returns the *closed* form of a route that is not accepted, or `None` if it has no
+    /// [guard](Rule::is_guard), which is a rule that keeps requests from all backends.
+    ///
+    /// Suppose that a route hides `/admin`, and another route in its namespace serves `/`. Dropping
+    /// the first route entirely would expose `/admin`. So the closed form keeps the matches of the
+    /// guards, and fails the requests that match them.
     pub fn closed(&self) -> Option<Self> {
         let guards = self.rules.iter().filter(|rule| rule.is_guard());
         let rule = Rule {
@@ -245,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_route_of_a_later_release_is_not_served_in_part() {
+    fn a_route_with_a_filter_of_a_later_release_is_refused() {
         let later = r#"{"route": {"rules": [{"filters": [{"signIn": {}}]}]}}"#;
         assert!(serde_json::from_str::<Config>(later).is_err());
     }

@@ -16,7 +16,9 @@ pub struct Cors {
     pub expose_headers: Vec<String>,
     /// How long a preflight response may be cached, in seconds.
     pub max_age: Option<u32>,
-    /// An origin's wildcard stands for exactly one label, and `*` is sent as it is, as in ingress-nginx.
+    /// Whether to follow ingress-nginx instead of the Gateway API. A wildcard in an allowed origin
+    /// then matches exactly one DNS label, and an allowed origin `*` is returned literally rather
+    /// than replaced by the request's origin.
     #[serde(skip)]
     pub one_label: bool,
 }
@@ -27,19 +29,20 @@ pub fn is_preflight(method: &Method, request: &HeaderMap) -> bool {
         && request.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
 }
 
-/// The scheme, and the host with its port unless that is the scheme's own.
-fn split(origin: &str) -> Option<(&str, &str)> {
+/// Splits an origin into its scheme and its host. The host keeps its port, unless that is the
+/// scheme's default.
+fn split_origin(origin: &str) -> Option<(&str, &str)> {
     let (scheme, host) = origin.split_once("://")?;
-    let usual = if scheme == "https" { ":443" } else { ":80" };
-    Some((scheme, host.strip_suffix(usual).unwrap_or(host)))
+    let default_port = if scheme == "https" { ":443" } else { ":80" };
+    Some((scheme, host.strip_suffix(default_port).unwrap_or(host)))
 }
 
 impl Cors {
     pub fn allows(&self, origin: &str) -> bool {
-        let matches = |allowed: &String| match (split(allowed), split(origin)) {
-            (Some((scheme, pattern)), Some((own, host))) => {
+        let matches = |allowed: &String| match (split_origin(allowed), split_origin(origin)) {
+            (Some((scheme, pattern)), Some((origin_scheme, host))) => {
                 let dots = |name: &str| name.matches('.').count();
-                scheme == own
+                scheme == origin_scheme
                     && crate::hostname::matches(pattern, host)
                     && (!self.one_label || dots(pattern) == dots(host))
             }

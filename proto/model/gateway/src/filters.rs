@@ -26,7 +26,8 @@ pub enum Filter {
     Redirect(Redirect),
     Rewrite(Rewrite),
     Cors(Cors),
-    /// Copies the fraction `share` of the requests to one of the route's Services.
+    /// Copies a fraction of the requests to one of the route's Services. `share` is the numerator
+    /// and the denominator of that fraction.
     Mirror {
         service: usize,
         share: [u32; 2],
@@ -178,7 +179,7 @@ impl NewPath {
 }
 
 impl Url<'_> {
-    /// The path and the query.
+    /// The request target, which is the path and the query, after replacing the path as `new` says.
     pub fn target(&self, new: Option<&NewPath>) -> String {
         let mut target = match new {
             None => self.path.to_owned(),
@@ -198,11 +199,11 @@ impl Url<'_> {
 
 impl Redirect {
     pub fn location(&self, url: Url<'_>) -> String {
-        let own = if url.is_tls { "https" } else { "http" };
-        let scheme = self.scheme.as_deref().unwrap_or(own);
-        let usual = if scheme == "https" { 443 } else { 80 };
+        let request_scheme = if url.is_tls { "https" } else { "http" };
+        let scheme = self.scheme.as_deref().unwrap_or(request_scheme);
+        let default_port = if scheme == "https" { 443 } else { 80 };
         let port = self.port.or(self.scheme.is_none().then_some(url.port));
-        let port = port.filter(|port| *port != usual);
+        let port = port.filter(|port| *port != default_port);
         let port = port.map(|port| format!(":{port}")).unwrap_or_default();
         let host = self.hostname.as_deref().unwrap_or(url.host);
         format!("{scheme}://{host}{port}{}", url.target(self.path.as_ref()))

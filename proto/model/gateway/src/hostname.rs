@@ -1,14 +1,16 @@
-//! Hostnames of listeners and routes. Unlike an Ingress's, a wildcard stands for one label or more. The empty name stands for any host.
+//! Matches the hostnames of Gateway listeners and routes. A wildcard matches one or more DNS
+//! labels, whereas that of an Ingress matches exactly one. The empty hostname matches any host.
 
-/// Longer names are not in DNS, and match only the empty one.
+/// The length limit of a DNS name. A longer host matches only the empty hostname.
 const MAX_LENGTH: usize = 253;
 
-/// Whether a request's host is an IP address. Nobody owns one, so `*.0.2.10` must not match `192.0.2.10`.
+/// Whether a request's host is an IP address. No tenant owns an address, so the wildcard `*.0.2.10`
+/// must not match `192.0.2.10`.
 pub fn is_address(host: &str) -> bool {
     host.starts_with('[') || host.parse::<std::net::Ipv4Addr>().is_ok()
 }
 
-/// `host` may be a wildcard itself.
+/// Whether the hostname `pattern` matches `host`, which may be a wildcard itself.
 pub fn matches(pattern: &str, host: &str) -> bool {
     match pattern.strip_prefix('*') {
         Some(suffix) => host.len() > suffix.len() && host.ends_with(suffix) && !is_address(host),
@@ -20,7 +22,8 @@ pub fn intersect(one: &str, other: &str) -> bool {
     matches(one, other) || matches(other, one)
 }
 
-/// The patterns that match `host`, the most specific first, with wildcards lacking their `*`.
+/// The hostnames that match `host`, the most specific first. Wildcards are returned without their
+/// `*`, so `a.b.test` yields `a.b.test`, `.b.test`, `.test` and the empty string.
 pub fn candidates(host: &str) -> impl Iterator<Item = &str> {
     let is_name = host.len() <= MAX_LENGTH && !host.starts_with('.');
     let host = if is_name { host } else { "" };

@@ -1,6 +1,7 @@
 //! The Gateway API as the proxy serves it: Gateways and routes whose references are resolved, and how requests are matched (ADR 59).
 //!
-//! Pure. The leader's controller writes a [`config::Config`] for each object, and the nodes' proxies route by them.
+//! This crate does no I/O. The leader's controller writes a [`config::Config`] for each Gateway and
+//! route, and the nodes' proxies route by those configs.
 
 pub mod budget;
 pub mod client_hello;

@@ -1,5 +1,12 @@
-//! A compiled route match. It checks everything except an exact path or a prefix, which the table
-//! looks up.
+//! One compiled match of an HTTPRoute or GRPCRoute rule. It checks the method, the headers, the
+//! query and a regular expression on the path. Exact paths and prefixes are not checked here,
+//! because the routing table looks them up. Matching is charged in *steps* to the request's CPU
+//! allowance, [`Work`].
+//!
+//! A *closed* route is one that was not accepted, and of which only the rules that block requests
+//! are kept. Its regular expressions may be invalid or too costly, so they are not compiled. Each
+//! is replaced by its literal prefix, which blocks at least the same requests: `/admin/(?!public)`
+//! becomes `/admin/`.
 
 use http::{HeaderMap, HeaderName};
 use std::borrow::Cow;
@@ -9,13 +16,13 @@ use crate::filters::BadHeaderName;
 use crate::path::normal;
 use crate::pattern::{Pattern, PatternError, TooCostly, Work, literal_start, respelled};
 
-/// The fixed cost of trying a match, in addition to the bytes that it reads.
+/// The fixed cost of trying a match, in steps. The bytes that it reads cost extra.
 const STEPS: usize = 32;
 
 #[derive(Clone, Copy)]
 pub struct Request<'a> {
     pub method: &'a str,
-    /// In [normal] form.
+    /// The path, [normalized](normal) so that each character has only one percent-encoding.
     pub path: &'a str,
     pub query: &'a str,
     pub headers: &'a HeaderMap,
@@ -38,8 +45,9 @@ enum Subject {
 enum Expected {
     Exact(String),
     Regex(Pattern),
-    /// A literal prefix, which replaces a regular expression in a closed route.
-    Start(String),
+    /// A literal prefix, compared ignoring case. It replaces a regular expression in a closed
+    /// route.
+    Prefix(String),
 }
 
 /// Why a match of a route is invalid.
@@ -63,7 +71,7 @@ impl Matcher {
         };
         let expected = |parameter: &Parameter| {
             if parameter.is_regex && is_closed {
-                Ok(Expected::Start(start(&parameter.value)))
+                Ok(Expected::Prefix(start(&parameter.value)))
             } else if parameter.is_regex {
                 Pattern::new(&parameter.value).map(Expected::Regex)
             } else {
@@ -83,10 +91,13 @@ impl Matcher {
         }
         if let Path::Regex(expression) = &given.path {
             let expected = if is_closed {
-                Expected::Start(normal(&start(expression)).into())
+                Expected::Prefix(normal(&start(expression)).into())
             } else {
+                // The expression is matched against the normalized path, so its percent escapes and
+                // non-ASCII characters are normalized too.
                 let for_normal = respelled(expression, |text| normal(text).as_bytes().into());
-                // If that fails, compile the original, so that an error quotes the user's own text.
+                // If the result does not compile, try the original, so that the error quotes the
+                // user's own text.
                 Expected::Regex(Pattern::new(&for_normal).or_else(|_| Pattern::new(expression))?)
             };
             conditions.push((Subject::Path, expected));
@@ -111,7 +122,7 @@ impl Matcher {
         for (subject, expected) in &self.conditions {
             let is_met = match (subject.read(request, work)?, expected) {
                 (None, _) => false,
-                (Some(value), Expected::Start(text)) => value
+                (Some(value), Expected::Prefix(text)) => value
                     .get(..text.len())
                     .is_some_and(|start| start.eq_ignore_ascii_case(text.as_bytes())),
                 (Some(value), Expected::Exact(text)) => *value == *text.as_bytes(),
@@ -126,7 +137,8 @@ impl Matcher {
 }
 
 impl Subject {
-    /// A repeated header is joined by commas. Of a repeated parameter, the first counts.
+    /// Reads the value from the request. The values of a repeated header are joined by commas. If a
+    /// query parameter is repeated, its first value is used.
     fn read<'a>(
         &self,
         request: Request<'a>,

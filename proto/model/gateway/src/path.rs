@@ -1,9 +1,13 @@
 //! Normalizes request paths for Ingresses and Gateways (ADR 78). An ordinary path is scanned once
 //! and never copied.
 //!
-//! A backend gets the [`resolved`] path, and rules are compared with its [`normal`] form. Guards
-//! (rules that block a path) are also checked against its [`other_readings`]: the ways in which a
-//! backend might interpret it.
+//! A path has these forms:
+//!
+//! - The [`resolved`] path has no `.` or `..` segments. The backend gets it.
+//! - The [`normal`] form also has merged slashes and canonical percent-encoding. Rules are matched
+//!   against it.
+//! - The [`other_readings`] are further ways in which a backend might interpret it. Rules that
+//!   block a path are matched against these too, so that an odd spelling cannot bypass them.
 //!
 //! ```text
 //! sent       /a/./b/..//%63;x
@@ -68,7 +72,7 @@ pub fn resolved(sent: &str) -> Result<Cow<'_, str>, PathError> {
     Ok(format!("/{}", kept.join("/")).into())
 }
 
-/// Whether the path has a `.` or `..` segment in any of its readings.
+/// Whether any backend might see a `.` or `..` segment in the path.
 fn has_dot_segment(path: &str) -> bool {
     // The number of dots in the current segment, or `None` once it has another character.
     let mut dots = Some(0_usize);
@@ -83,8 +87,8 @@ fn has_dot_segment(path: &str) -> bool {
     false
 }
 
-/// One spelling for equal paths: slashes are merged, printable ASCII is literal, and all else is escaped in upper case.
-/// `%2F`, `%25`, `%3F` and `%23` stay escaped.
+/// The canonical spelling of a path. Repeated slashes are merged, printable ASCII is unescaped, and
+/// all other bytes are percent-encoded in upper case. `%2F`, `%25`, `%3F` and `%23` stay escaped.
 pub fn normal(resolved: &str) -> Cow<'_, str> {
     let mut previous = 0;
     let is_ordinary =
@@ -118,7 +122,7 @@ pub fn decoded(path: &str) -> Cow<'_, [u8]> {
     bytes.into()
 }
 
-/// Each byte, and whether it was escaped.
+/// Percent-decodes the path. Yields each byte, and whether it was escaped.
 fn decode(path: &str) -> impl Iterator<Item = (u8, bool)> {
     let mut rest = path.as_bytes();
     std::iter::from_fn(move || {
@@ -137,7 +141,8 @@ pub(crate) fn leading_escape(text: &[u8]) -> Option<u8> {
     u8::try_from(digit(high)? * 16 + digit(low)?).ok()
 }
 
-/// How backends may also read a normal path, in normal form: with `%2F` or `\` as a slash, and without `;parameters`. At most 15.
+/// The other ways in which a backend might interpret a normalized path: with `%2F` or `\` as a
+/// slash, and without `;parameters`. There are at most 15, each normalized.
 pub fn other_readings(path: &str) -> Vec<String> {
     if !path.bytes().any(|byte| matches!(byte, b';' | b'\\')) && !path.contains("%2F") {
         return Vec::new();
@@ -167,7 +172,8 @@ fn without_parameters(path: &str) -> String {
     Vec::from_iter(names).join("/")
 }
 
-/// Where a prefix of whole segments, which has matched the normal form, ends in the path itself.
+/// The length of the part of `resolved` that corresponds to `normal_prefix`. That prefix consists
+/// of whole segments and has matched the normalized path, which may be spelled differently.
 pub fn prefix_len(resolved: &str, normal_prefix: &str) -> usize {
     let mut rest = resolved;
     for _ in normal_prefix.matches('/') {

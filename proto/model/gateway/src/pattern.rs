@@ -1,7 +1,12 @@
-//! Tenants' regular expressions, in RE2's syntax.
+//! Matches tenants' regular expressions, in RE2's syntax, with a limit on CPU time.
 //!
-//! Matching takes *steps*, at most the pattern's size times the text's length, and keeps no
-//! cache. Both the size of a pattern and the steps for one request are limited.
+//! The time is counted in *steps*, each roughly one state of the automaton at one byte of the text.
+//! A match takes at most the pattern's size times the text's length, and keeps no cache. Both the
+//! size of a pattern and the steps for one request are limited.
+//!
+//! Several namespaces can have rules for the same host, and a request may be matched against all of
+//! them. Each namespace then gets its own allowance of steps, so that one namespace's costly
+//! expressions cannot make the requests to another fail.
 
 mod search;
 mod steps;
@@ -19,7 +24,8 @@ pub use text::{is_literal, literal_start, respelled};
 pub(crate) const MAX_SIZE: usize = 16 << 10;
 /// The steps allowed for routing one request, which take a few milliseconds.
 const MAX_WORK: usize = 1_000_000;
-/// When the namespaces of a host have taken this many steps together, each has at most [`MIN_SHARE`] more.
+/// Once all namespaces together have spent this many steps on one request, each may spend at most
+/// [`MIN_SHARE`] more.
 const MAX_SHARED_WORK: usize = 4 * MAX_WORK;
 const MIN_SHARE: usize = MAX_WORK / 10;
 
@@ -44,7 +50,7 @@ pub struct Pattern {
 /// The steps that a request has left.
 pub struct Work(usize);
 
-/// A request's separate allowance of steps for each holder, such as a namespace, so that none can spend another's.
+/// One request's allowances of steps, with a separate one for each key `H`, such as a namespace.
 #[derive(Default)]
 pub struct Shares<H> {
     left: BTreeMap<H, Work>,
@@ -70,8 +76,9 @@ impl Work {
 }
 
 impl<H: Ord> Shares<H> {
-    pub fn charge<T>(&mut self, holder: H, matching: impl FnOnce(&mut Work) -> T) -> T {
-        let work = self.left.entry(holder).or_default();
+    /// Runs `matching` with the allowance of `key`.
+    pub fn charge<T>(&mut self, key: H, matching: impl FnOnce(&mut Work) -> T) -> T {
+        let work = self.left.entry(key).or_default();
         if self.spent > MAX_SHARED_WORK {
             work.0 = work.0.min(MIN_SHARE);
         }
@@ -220,7 +227,7 @@ mod tests {
             b"\xff/b",
         ];
         for number in 0..parts.len().pow(3) {
-            let digits = [0, 1, 2].map(|place| number / parts.len().pow(place) % parts.len());
+            let digits = [0, 1, 2].map(|position| number / parts.len().pow(position) % parts.len());
             let expression = digits.map(|digit| parts[digit]).concat();
             let pattern = Pattern::new(&expression).unwrap();
             let mut cache = pattern.machine.create_cache();

@@ -5,6 +5,15 @@
 //! the Gateway API: hostname, path, method, headers, query, age, name, and the order of the rules.
 //!
 //! An update costs in proportion to the route that changed, and clones share memory.
+//!
+//! Two kinds of rules get special treatment, so that a request cannot bypass them:
+//!
+//! - A *guard* is a rule that sends its requests to no backend, for example to hide `/admin`.
+//! - A *closed* route is one that was not accepted. Only its guards are kept, and they apply only
+//!   to requests that another rule of the same namespace would serve.
+//!
+//! Regular expressions make matching costly, so each namespace has its own CPU allowance for a
+//! request. A match that exceeds it fails with `TooCostly`.
 
 #[cfg(test)]
 mod tests;
@@ -41,13 +50,14 @@ pub struct Table<T> {
 pub struct Found<'a, T> {
     pub compiled: &'a Compiled<T>,
     pub rule: &'a Rule,
-    /// The length of the prefix that matched, in the normal path.
+    /// The length of the matched prefix within the normalized path.
     pub prefix: usize,
 }
 
 struct Candidate<T> {
     compiled: Arc<Compiled<T>>,
     rule: usize,
+    /// The index of the match within the rule.
     position: usize,
 }
 
@@ -55,8 +65,9 @@ struct Candidate<T> {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct Key(u64);
 
+/// The part of a bucket's key that stands for the path.
 #[derive(Hash)]
-enum Slot<'a> {
+enum PathKey<'a> {
     Exact(&'a str),
     Regex,
     Prefix(&'a str),
@@ -90,7 +101,8 @@ impl<T> Compiled<T> {
         let hostnames = Some(&self.route.hostnames[..]).filter(|all| !all.is_empty());
         let mut entries = Vec::new();
         for parent in &self.route.parents {
-            // Only the Gateway's own namespace may name an address, which the Gateway API forbids.
+            // The Gateway API forbids an IP address as a hostname. It is tolerated only in routes
+            // of the Gateway's own namespace.
             let is_own = parent.gateway.namespace == self.route.name.namespace;
             let names = hostnames.unwrap_or(&any).iter();
             for name in names.filter(|name| is_own || !hostname::is_address(name)) {
@@ -102,9 +114,9 @@ impl<T> Compiled<T> {
                 for (number, rule) in self.route.rules.iter().enumerate() {
                     for (position, given) in rule.matches.iter().enumerate() {
                         let bucket = match &given.path {
-                            Path::Exact(path) => key((host, Slot::Exact(&normal(path)))),
-                            Path::Prefix(path) => key((host, Slot::Prefix(&normal(path)))),
-                            Path::Regex(_) => key((host, Slot::Regex)),
+                            Path::Exact(path) => key((host, PathKey::Exact(&normal(path)))),
+                            Path::Prefix(path) => key((host, PathKey::Prefix(&normal(path)))),
+                            Path::Regex(_) => key((host, PathKey::Regex)),
                         };
                         entries.push((host, bucket, number, position));
                     }
@@ -122,13 +134,13 @@ impl<T> Candidate<T> {
 
     fn rank(&self) -> impl Ord {
         let (given, route) = (self.given(), &self.compiled.route);
-        let demands = (
+        let conditions = (
             given.method.is_some(),
             given.headers.len(),
             given.query.len(),
         );
         (
-            Reverse(demands),
+            Reverse(conditions),
             route.created,
             &route.name,
             route.is_grpc,
@@ -175,7 +187,8 @@ impl<T> Table<T> {
     /// The rule for a request to a listener of the Gateway with `uid`. `host` is in lower case and has no port.
     ///
     /// # Errors
-    /// Matching it would take too long, for a guard or for the namespace that would serve it.
+    /// Matching the request would take too long, either for a guard or for a rule of the namespace
+    /// that would serve the request.
     pub fn route(
         &self,
         (uid, listener): (&str, &str),
@@ -184,18 +197,20 @@ impl<T> Table<T> {
     ) -> Result<Option<Found<'_, T>>, TooCostly> {
         let (path, mut work) = (request.path, Work::default());
         let mut shares = Shares::default();
-        // For each namespace, the closed route or the error that overrides its wider rules.
+        // For each namespace, the first closed route that matched or the first match that was too
+        // costly. If a less specific rule of that namespace matches later, this entry is returned
+        // instead of that rule.
         let mut blocked = BTreeMap::new();
         let hosts = hostname::candidates(host).map(|name| key((uid, listener, name)));
         for host in hosts.filter(|host| self.hosts.contains_key(host)) {
             let slashes = path.bytes().enumerate().take(MAX_PATH + 1).rev();
             let ends = slashes.filter_map(|(index, byte)| (byte == b'/').then_some(index));
             let lengths = std::iter::once(path.len()).chain(ends);
-            let prefixes = lengths.map(|length| (Slot::Prefix(&path[..length]), length));
-            let whole = [(Slot::Exact(path), path.len()), (Slot::Regex, 0)];
-            for (slot, prefix) in whole.into_iter().chain(prefixes) {
+            let prefixes = lengths.map(|length| (PathKey::Prefix(&path[..length]), length));
+            let exact_and_regex = [(PathKey::Exact(path), path.len()), (PathKey::Regex, 0)];
+            for (path_key, prefix) in exact_and_regex.into_iter().chain(prefixes) {
                 work.spend(prefix)?;
-                let bucket = self.buckets.get(&key((host, slot)));
+                let bucket = self.buckets.get(&key((host, path_key)));
                 for candidate in bucket.into_iter().flat_map(|bucket| bucket.iter()) {
                     let compiled = &*candidate.compiled;
                     let matcher = &compiled.matchers[candidate.rule][candidate.position];
@@ -205,9 +220,10 @@ impl<T> Table<T> {
                     let matches = if matcher.is_unconditional() {
                         Ok(true)
                     } else {
-                        // Guards have their own share, so that no other rule can leave them undecided.
-                        let holder = (namespace, !is_closed && rule.is_guard());
-                        shares.charge(holder, |work| matcher.matches(request, work))
+                        // A namespace's guards have a separate allowance, so that its other rules
+                        // cannot use it up before the guards are evaluated.
+                        let allowance_key = (namespace, !is_closed && rule.is_guard());
+                        shares.charge(allowance_key, |work| matcher.matches(request, work))
                     };
                     let found = Found {
                         compiled,
@@ -219,14 +235,15 @@ impl<T> Table<T> {
                         Ok(true) if !is_closed => {
                             return blocked.remove(namespace).unwrap_or(Ok(found)).map(Some);
                         }
-                        // A guard may hide another namespace's path, and a long request must not
-                        // bypass it.
+                        // A guard may hide a path that another namespace serves, so a request must
+                        // not bypass it by being too costly to match.
                         Err(TooCostly) if !is_closed && rule.is_guard() => return Err(TooCostly),
                         _ => _ = blocked.entry(namespace).or_insert(matches.map(|_| found)),
                     }
                 }
             }
-            // A route for a wider hostname must not get this one's cookies.
+            // Do not fall through to a less specific hostname after a match was too costly. Its
+            // route would receive the cookies of this host.
             if blocked.values().any(Result::is_err) {
                 return Err(TooCostly);
             }

@@ -1,9 +1,11 @@
-//! Spellings of paths.
+//! Tests the normalization of request paths. `resolved` removes dot segments, `normal` gives the
+//! canonical spelling, and `other_readings` lists how else a backend might interpret a path.
 
 use super::*;
 
 #[test]
 fn dot_segments_are_resolved_or_refused() {
+    // Each case is the path as sent, and the resolved path or `None` if it is refused.
     #[rustfmt::skip] // a table
     let cases = [
         ("//%61/.b/..c/.../;..", Some("//%61/.b/..c/.../;..")), ("/debian/./Packages", Some("/debian/Packages")),
@@ -17,6 +19,7 @@ fn dot_segments_are_resolved_or_refused() {
 
 #[test]
 fn a_path_has_one_normal_form_and_few_other_readings() {
+    // Columns: the path as sent, its normal form, and its other readings, separated by spaces.
     for (sent, expected, others) in [
         ("//%61dmin///%7e%3a", "/admin/~:", ""),
         ("/bü %c3%bc", "/b%C3%BC%20%C3%BC", ""),
@@ -34,8 +37,9 @@ fn a_path_has_one_normal_form_and_few_other_readings() {
 #[test]
 fn every_short_path_keeps_its_meaning() {
     let pieces = ["/", ".", "%2e", "%2f", "\\", ";", "%", "é"];
+    // Try every sequence of five pieces. Each group of three bits selects one piece.
     for number in 0..1_usize << 15 {
-        let chosen = (0..5).map(|place| pieces[(number >> (3 * place)) & 7]);
+        let chosen = (0..5).map(|position| pieces[(number >> (3 * position)) & 7]);
         let sent = format!("/a/{}", String::from_iter(chosen));
         let Ok(path) = resolved(&sent) else { continue };
         let form = normal(&path);

@@ -72,7 +72,7 @@ impl Search {
     /// The first match and its groups. A group that took no part in it is empty.
     ///
     /// # Errors
-    /// The request has no steps left for it.
+    /// The search would exceed `work`, the request's remaining allowance of CPU time.
     pub fn captures<'a>(
         &self,
         text: &'a [u8],
@@ -83,7 +83,8 @@ impl Search {
             return Ok(None);
         }
         let nfa = self.machine.get_nfa();
-        // The cache has a slot for each state and each end of a group.
+        // Charge the worst case in advance: every state at every byte. The search's cache costs
+        // extra, since it stores the start and the end of every group for each state.
         work.spend(nfa.states().len() * (text.len() + nfa.group_info().slot_len()))?;
         let (mut cache, mut groups) = (self.machine.create_cache(), self.machine.create_captures());
         self.machine.captures(&mut cache, text, &mut groups);

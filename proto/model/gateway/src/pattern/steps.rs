@@ -1,5 +1,8 @@
-//! Runs a pattern's automaton, and charges only for the states that the text reaches. The library's own search cannot be stopped, so
-//! it would have to be paid for in advance, with every state at every byte.
+//! Runs the automaton of a regular expression, and charges the request's CPU allowance (`Work`) for
+//! each state that the text reaches.
+//!
+//! The library's own search cannot be interrupted, so its worst case would have to be charged in
+//! advance: every state at every byte.
 
 use regex_automata::nfa::thompson::{NFA, State};
 

@@ -29,8 +29,9 @@ pub fn literal_start(expression: &str) -> &str {
     }
 }
 
-/// Rewrites the expression to match another form of paths. `spell` converts each percent escape and
-/// each non-ASCII character outside a class.
+/// Rewrites an expression for paths so that it matches another encoding of them, such as decoded
+/// paths. Outside character classes, each percent escape and each non-ASCII character is replaced
+/// by the bytes that `spell` returns for it.
 pub fn respelled(expression: &str, spell: fn(&str) -> Vec<u8>) -> String {
     let mut result = String::new();
     let mut rest = expression;

@@ -1,9 +1,14 @@
-//! Precedence among routes, whatever the order in which they were added.
+//! Tests which Gateway API route a request matches.
+//!
+//! A *guard* is a rule without backends, which blocks the requests that it matches. A *closed*
+//! route is what remains of a route that was not accepted: only its guards. *Steps* measure the CPU
+//! time for matching a request, of which each namespace has its own allowance.
 
 use serde_json::{Value, from_value, json};
 
 use super::*;
 
+/// A route in the namespace `a` with one match.
 fn route(name: &'static str, hostnames: &[&str], given: Value) -> Arc<Compiled<&'static str>> {
     let route = json!({
         "name": {"namespace": "a", "name": name}, "parents": [{"uid": "g", "listener": "l"}],
@@ -12,6 +17,8 @@ fn route(name: &'static str, hostnames: &[&str], given: Value) -> Arc<Compiled<&
     Arc::new(Compiled::new(from_value(route).unwrap(), |_| name).unwrap())
 }
 
+/// The name of the route for a request. `line` is the method, the host and the target, followed by
+/// any values of the header `version`.
 fn find(table: &Table<&'static str>, line: &str) -> Result<Option<&'static str>, TooCostly> {
     let words = Vec::from_iter(line.split(' '));
     let (path, query) = words[2].split_once('?').unwrap_or((words[2], ""));
@@ -105,6 +112,8 @@ fn a_rule_matches_every_spelling_of_its_path() {
     }
 }
 
+/// A route that takes precedence over those of `route`, with eight copies of one expression.
+/// Without `backends`, its rule is a guard.
 fn regex_route(namespace: &str, expression: &str, backends: Value) -> Route {
     let route = json!({
         "name": {"namespace": namespace, "name": "first"}, "parents": [{"uid": "g", "listener": "l"}], "created": -1,
@@ -116,6 +125,8 @@ fn regex_route(namespace: &str, expression: &str, backends: Value) -> Route {
 #[test]
 fn a_namespace_spends_only_its_own_steps() {
     let service = json!([{"weight": 1, "service": 0}]);
+    // Columns: the namespace and the backends of the costly route, and the result for a request
+    // that the route `own` of namespace `a` matches.
     for (namespace, backends, expected) in [
         ("b", service.clone(), Ok(Some("own"))),
         ("a", service, Err(TooCostly)),
@@ -133,7 +144,7 @@ fn a_namespace_spends_only_its_own_steps() {
 }
 
 #[test]
-fn guards_that_do_not_match_refuse_nothing_for_another_namespace() {
+fn guards_that_do_not_match_block_no_request_of_another_namespace() {
     let service = json!([{"weight": 1, "service": 0}]);
     for expression in [
         ".*/[a-z]{1,120}/v1",
@@ -143,7 +154,7 @@ fn guards_that_do_not_match_refuse_nothing_for_another_namespace() {
         let mut table = Table::default();
         table.insert(&route("own", &[], json!({})));
         let mut others = vec![regex_route("b", expression, json!([])); 50];
-        // These rules are not guards. They use up their share before the guards are tried.
+        // These rules are not guards. They use up their own allowance before the guards are tried.
         others.push(Route {
             created: -2,
             ..regex_route("b", "(.*){100}[A-Z]", service.clone())
