@@ -11,7 +11,7 @@ pub const RETRY: &str = "caravel.io/acme-retry";
 
 /// The namespace of the ConfigMaps with the challenges.
 pub const NAMESPACE: &str = "kube-system";
-/// Marks a ConfigMap with challenges. Its value is the namespace that placed the order.
+/// The label of a ConfigMap with challenges. Its value is the namespace that placed the order.
 pub const CHALLENGES: &str = "acme.caravel.io/challenges";
 /// The key in such a ConfigMap's data, which holds a JSON list of [`Challenge`].
 pub const KEY: &str = "json";

@@ -1,9 +1,10 @@
 //! The memory budget for the Ingresses of one namespace (`docs/project/pools.md`). Costs are upper
-//! estimates of the bytes that a proxy uses. The time to compile an Ingress and add it to the table
-//! grows with the same parts.
+//! estimates of the bytes that a proxy uses, and also bound the time to compile an Ingress. The
+//! rules of an Ingress are *served* in order until the budget is used up, and the rest are ignored.
 //!
-//! No cost may ever rise, or an upgrade would take rules away from a namespace whose budget is
-//! full. Features that came later are charged as [extras](crate::extras).
+//! No cost may rise in a later release, or an upgrade would stop serving rules of a namespace whose
+//! budget is full. So snippets and aliases, which were added later, have a [separate
+//! budget](crate::extras).
 
 use std::collections::HashSet;
 
@@ -24,20 +25,22 @@ const ANNOTATION: usize = 256;
 /// The cost of each byte of an annotation, since an invalid one is quoted in a message, with
 /// escapes.
 const ANNOTATION_BYTE: usize = 12;
-/// The cost of another controller's annotation. One of them turns on CORS, with its default lists.
+/// The cost of another controller's annotation. It is high enough for `enable-cors`, which
+/// allocates the default lists of methods and headers.
 const FOREIGN_ANNOTATION: usize = 768;
 const HOST: usize = 704;
 const PATH: usize = 288;
-/// The cost of a path segment. It stands for time: each segment of a prefix is hashed and looked
-/// up.
+/// The cost of a path segment. It accounts for CPU time rather than memory, because each segment of
+/// a prefix is hashed and looked up.
 const SEGMENT: usize = 32;
 /// The cost of a Service port, with its counters.
 const BACKEND: usize = 1408;
 const SECRET: usize = 256;
-/// The extra cost of a path in an Ingress with another controller's annotation, which can make the
-/// path a pattern or a canary's, or guard it or its host.
+/// The extra cost of a path in an Ingress with another controller's annotation. Such an annotation
+/// can turn the path into a regular expression or a canary rule, or restrict access to it, all of
+/// which need more index entries.
 pub(crate) const ANNOTATED_PATH: usize = 512;
-/// Twice the largest compiled expression.
+/// The cost of a regular expression, which is twice the size limit of a compiled one.
 pub(crate) const REGEX: usize = 32 << 10;
 
 /// The cost of the served part of an Ingress.
@@ -48,22 +51,24 @@ pub fn cost(ingress: &Ingress) -> usize {
     totals(ingress, spec, rules).last().unwrap_or_default()
 }
 
-/// How many rules of `new` are served if the namespace's other Ingresses cost `others`. `None` if
-/// the whole Ingress is.
+/// How many rules of `new` are served if the namespace's other Ingresses cost `others`. Returns
+/// `None` if the whole Ingress is served.
 ///
-/// An Ingress that an older release served keeps its current cost, even beyond the budget.
+/// An Ingress that was stored by a release without budgets may keep its current cost, even if that
+/// exceeds the budget.
 pub fn limit(new: &Ingress, old: Option<&Ingress>, others: usize) -> Option<usize> {
     let spec = new.spec.as_ref().filter(|_| is_ours(new))?;
     let rules = spec.rules.as_deref().unwrap_or_default();
-    let within = |room: usize| totals(new, spec, rules).position(|total| total > room);
+    let rules_within = |room: usize| totals(new, spec, rules).position(|total| total > room);
     let free = BUDGET.saturating_sub(others);
-    let limit = within(free)?;
+    let limit = rules_within(free)?;
+    // Such a release recorded no ranks for its hosts and paths, so they rank by creation time.
     let is_older = |old: &&Ingress| {
         let mut ranks = claims::ranks(old).into_values();
         ranks.any(|rank| rank == claims::created(old))
     };
     match old.filter(is_older).map(cost) {
-        Some(held) if held > free => within(held),
+        Some(old_cost) if old_cost > free => rules_within(old_cost),
         _ => Some(limit),
     }
 }
@@ -76,7 +81,7 @@ fn totals<'a>(
 ) -> impl Iterator<Item = usize> + use<'a> {
     let mut backends = Backends::default();
     let default = spec.default_backend.as_ref();
-    let mut total = common(ingress, spec) + default.map_or(0, |backend| backends.cost(backend));
+    let mut total = base_cost(ingress, spec) + default.map_or(0, |backend| backends.cost(backend));
     let keys = || {
         ingress
             .metadata
@@ -92,24 +97,26 @@ fn totals<'a>(
             Some("use-regex" | "rewrite-target")
         )
     });
-    let alone = rules.is_empty().then_some(total);
-    alone.into_iter().chain(rules.iter().map(move |rule| {
-        total += HOST + rule.host.as_ref().map_or(0, String::len);
-        for path in rule.http.iter().flat_map(|http| &http.paths) {
-            let text = path.path.as_deref().unwrap_or_default();
-            let segments = text.bytes().filter(|byte| *byte == b'/').count();
-            total += PATH + text.len() + segments * SEGMENT + backends.cost(&path.backend);
-            if is_annotated {
-                let is_regex = has_patterns && !is_literal(text) || looks_like_regex(text);
-                total += ANNOTATED_PATH + if is_regex { REGEX } else { 0 };
+    let without_rules = rules.is_empty().then_some(total);
+    without_rules
+        .into_iter()
+        .chain(rules.iter().map(move |rule| {
+            total += HOST + rule.host.as_ref().map_or(0, String::len);
+            for path in rule.http.iter().flat_map(|http| &http.paths) {
+                let text = path.path.as_deref().unwrap_or_default();
+                let segments = text.bytes().filter(|byte| *byte == b'/').count();
+                total += PATH + text.len() + segments * SEGMENT + backends.cost(&path.backend);
+                if is_annotated {
+                    let is_regex = has_patterns && !is_literal(text) || looks_like_regex(text);
+                    total += ANNOTATED_PATH + if is_regex { REGEX } else { 0 };
+                }
             }
-        }
-        total
-    }))
+            total
+        }))
 }
 
 /// The cost of the Ingress itself, its annotations and its `tls` entries.
-fn common(ingress: &Ingress, spec: &IngressSpec) -> usize {
+fn base_cost(ingress: &Ingress, spec: &IngressSpec) -> usize {
     let meta = &ingress.metadata;
     let mut total = INGRESS + meta.name.as_ref().map_or(0, String::len);
     for (key, value) in meta.annotations.iter().flatten() {
@@ -161,10 +168,13 @@ mod tests {
     }
 
     #[test]
-    fn rules_are_served_while_they_fit_and_older_ones_stay() {
+    fn rules_are_served_while_they_fit_and_those_of_an_older_release_stay() {
+        // The cost of the other Ingresses that leaves exactly enough budget for this many hosts.
         let leaving = |hosts| BUDGET - cost(&ingress(hosts));
         let (older, mut recorded) = (ingress(3), ingress(3));
         claims::record(&mut recorded, None, |_| None);
+        // Columns: the hosts of the new Ingress, its stored version, the cost of the other
+        // Ingresses, and the expected limit. `older` is as a release without budgets stored it.
         #[rustfmt::skip] // a table
         let cases = [
             (3, None, leaving(3), None),

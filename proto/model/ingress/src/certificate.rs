@@ -60,8 +60,8 @@ pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Certificate, SecretError> {
     let provider = caravel_tls::provider();
     let key = provider.key_provider.load_private_key(key);
     let key = key.map_err(SecretError::UnsupportedKey)?;
-    // Compare the keys here, because rustls only parses X.509 version 3, and a server need not
-    // parse its own certificate.
+    // Compare the public keys here instead of in rustls. rustls parses only X.509 version 3, but it
+    // can serve older certificates, because a server need not parse its own.
     if key
         .public_key()
         .is_some_and(|own| *own != *leaf.public_key().raw)
@@ -74,7 +74,7 @@ pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Certificate, SecretError> {
     })
 }
 
-/// The CAs in a PEM bundle. What is not a certificate is skipped.
+/// The CAs in a PEM bundle. Entries that are not valid certificates are skipped.
 pub fn roots(pem: &str) -> RootCertStore {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
@@ -104,8 +104,8 @@ mod tests {
     #[test]
     fn a_certificate_needs_its_own_key() {
         let [(crt, key), (_, other)] = [(); 2].map(|()| {
-            let made = rcgen::generate_simple_self_signed(["a".to_owned()]).unwrap();
-            (made.cert.pem(), made.signing_key.serialize_pem())
+            let generated = rcgen::generate_simple_self_signed(["a".to_owned()]).unwrap();
+            (generated.cert.pem(), generated.signing_key.serialize_pem())
         });
         for (crt, key, expected) in [
             (&crt, &key, None),

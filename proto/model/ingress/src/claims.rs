@@ -1,7 +1,11 @@
 //! Records the claims of an Ingress in an annotation that the API server writes (ADR 44).
 //!
 //! A *claim* is something that only one namespace can own, such as a host, or a path in a rule
-//! without a host. Its *rank* says when it was made, and the lowest rank wins.
+//! without a host. Its *rank* says when it was made, usually as the revision of that write, and the
+//! lowest rank wins. So editing an old Ingress cannot take a host from a newer one.
+//!
+//! An *alias* is a further host from the annotation `server-alias` or `from-to-www-redirect`, and
+//! has a rank too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::repeat_n;
@@ -13,13 +17,15 @@ use crate::options::aliases::{self, Alias};
 use crate::served;
 use crate::tls::certificates;
 
-/// The ranks of the sorted claims, run-length encoded. `r812x2,t1767225600x1,newx1` means two
-/// claims from revision 812, one from a creation time, and one from the latest write.
+/// The annotation. It holds the ranks of the sorted claims, run-length encoded as `RANKxCOUNT`.
+/// `r812x2,t1767225600x1,newx1` means two claims from revision 812, one that ranks by a creation
+/// time, and one from the latest write.
 ///
-/// A run of length 0 follows for each alias. Older releases skip those, and let no tenant write
-/// them (ADR 78).
+/// The rank of each alias follows as a run with count 0. Releases without aliases ignore such runs,
+/// and they overwrite the annotation too, so a tenant cannot forge one (ADR 78).
 pub const ANNOTATION: &str = "caravel.io/ingress-claims";
-/// Stands for the revision of the object itself, which is not known before it is written.
+/// The rank of a claim from the latest write. It stands for the object's `resourceVersion`, which
+/// is not known before the object is stored.
 const NEW: &str = "new";
 
 /// Something that only one namespace can own. The order of the variants is part of the stored
@@ -97,8 +103,8 @@ pub(crate) fn created(ingress: &Ingress) -> Rank {
     Rank::Created(time.map_or(0, |time| time.0.as_second()))
 }
 
-/// The rank of each claim. If the annotation does not fit the claims, all rank by the Ingress's
-/// creation time.
+/// The rank of each claim. If the annotation is missing, malformed or has the wrong number of
+/// ranks, all claims rank by the Ingress's creation time.
 pub(crate) fn ranks(ingress: &Ingress) -> BTreeMap<Claim<'_>, Rank> {
     let claims = claims(ingress);
     let recorded = recorded(ingress, claims.len());
@@ -113,7 +119,7 @@ pub(crate) fn served_aliases(ingress: &Ingress) -> BTreeMap<String, Alias> {
         .unwrap_or_default()
 }
 
-/// The rank of each alias. Empty if the annotation does not fit the aliases.
+/// The rank of each alias. The map is empty if the annotation has the wrong number of alias ranks.
 pub(crate) fn alias_ranks(ingress: &Ingress) -> BTreeMap<String, Rank> {
     let aliases = served_aliases(ingress);
     let mut runs = runs(ingress).unwrap_or_default();
@@ -127,6 +133,7 @@ pub(crate) fn alias_ranks(ingress: &Ingress) -> BTreeMap<String, Rank> {
         .collect()
 }
 
+/// Parses the annotation into its runs, each a rank and a count.
 fn runs(ingress: &Ingress) -> Option<Vec<(Rank, usize)>> {
     let revision = ingress.metadata.resource_version.as_deref();
     let revision = revision.and_then(|text| text.parse().ok());
@@ -155,7 +162,8 @@ fn recorded(ingress: &Ingress, claims: usize) -> Option<Vec<Rank>> {
     (ranks.len() == claims).then_some(ranks)
 }
 
-/// Whether a claim still ranks by the object's own revision, or an alias has no rank. The next write records a number.
+/// Whether the annotation still has the placeholder `new`, or lacks the rank of an alias. The next
+/// write of the Ingress then updates it.
 pub fn has_new(ingress: &Ingress) -> bool {
     let recorded = annotation(&ingress.metadata, ANNOTATION);
     recorded.is_some_and(|text| text.contains(NEW))
@@ -171,15 +179,16 @@ pub fn record(
 ) {
     let old_aliases = old.map(alias_ranks).unwrap_or_default();
     let aliases = served_aliases(new);
-    let mut held = old.map(ranks).unwrap_or_default();
-    held.extend(
+    let mut old_ranks = old.map(ranks).unwrap_or_default();
+    old_ranks.extend(
         old_aliases
             .iter()
             .map(|(host, rank)| (Claim::Host(host), *rank)),
     );
-    let mut rank = |claim| held.get(&claim).copied().or_else(|| inherited(claim));
+    let mut rank = |claim| old_ranks.get(&claim).copied().or_else(|| inherited(claim));
     let ranks = Vec::from_iter(claims(new).into_iter().map(&mut rank));
     let of_aliases = Vec::from_iter(aliases.keys().map(|host| (rank(Claim::Host(host)), 0)));
+    // The annotation is omitted if all ranks are the creation time, which is the default.
     let is_implied = aliases.is_empty() && ranks.iter().all(|rank| *rank == Some(created(new)));
     let annotations = &mut new.metadata.annotations;
     if is_implied {
@@ -202,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn aliases_have_their_own_ranks_and_leave_those_of_an_older_record() {
+    fn aliases_have_their_own_ranks_and_do_not_change_those_of_other_claims() {
         let stored = include_str!("../../../../tests/upgrade/ingress-claims/server-alias.json");
         let mut old: Ingress = serde_json::from_str(stored).unwrap();
         let expected = [
@@ -210,6 +219,7 @@ mod tests {
             ("www.a.test".into(), Rank::Revision(9)),
         ];
         assert_eq!(alias_ranks(&old), expected.into());
+        // Columns: the annotation before and after a write.
         for (before, after) in [
             ("r7x1,r8x0,r9x0", "r7x1,r8x0,r9x0"),
             ("r7x1", "r7x1,newx0,newx0"),
@@ -227,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_record_is_read_and_one_that_does_not_fit_is_ignored() {
+    fn a_stored_annotation_is_read_and_an_invalid_one_is_ignored() {
         let stored = include_str!("../../../../tests/upgrade/ingress-claims/ingress.json");
         let mut ingress: Ingress = serde_json::from_str(stored).unwrap();
         assert_eq!(

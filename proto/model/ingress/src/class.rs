@@ -1,4 +1,7 @@
 //! The built-in IngressClass, and which Ingresses belong to it.
+//!
+//! An *alias* is another class name whose Ingresses the built-in controller also serves, such as an
+//! IngressClass `nginx` whose `spec.controller` names the built-in controller.
 
 use std::sync::Arc;
 
@@ -8,15 +11,18 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
 pub const CLASS: &str = "caravel";
 pub const CONTROLLER: &str = "caravel.io/ingress";
-/// On the class: the servers' `--ingress-node-selector`, which the leader publishes there.
+/// An annotation of the built-in class, in which the leader publishes the servers'
+/// `--ingress-node-selector`.
 pub const NODE_SELECTOR: &str = "ingress.caravel.io/node-selector";
 /// The class of k3s's bundled controller.
 pub const TRAEFIK: &str = "traefik";
-/// On the class: `true` makes [`TRAEFIK`] an alias while no IngressClass has that name. An object would keep Traefik's
-/// chart from installing.
+/// An annotation of the built-in class. If it is `true`, [`TRAEFIK`] is an alias as long as no
+/// IngressClass has that name. No such IngressClass is created for the alias, because Traefik's
+/// Helm chart could then not be installed.
 pub const SERVE_TRAEFIK: &str = "ingress.caravel.io/serve-traefik-class";
 
-/// On an Ingress: the name of its class, if that is another one with the built-in controller. Only the API server sets it (ADR 63).
+/// An annotation of an Ingress whose class is an alias, with the name of that class. Only the API
+/// server sets it (ADR 63).
 const ALIAS: &str = "caravel.io/ingress-class-alias";
 
 /// The Ingress's class, from its field or else from the older annotation.
@@ -56,7 +62,8 @@ pub fn is_served<E>(
     Ok(name == TRAEFIK && find(CLASS)?.is_some_and(|class| stands_in_for(&class, name)))
 }
 
-/// Whether this class also serves the Ingresses of the class `undefined`, which has no object.
+/// Whether `class` also serves the Ingresses with the class name `undefined`, for which no
+/// IngressClass exists.
 pub fn stands_in_for(class: &IngressClass, undefined: &str) -> bool {
     undefined == TRAEFIK
         && is_built_in(class)

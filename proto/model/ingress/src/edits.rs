@@ -26,9 +26,11 @@ const RESERVED: &[&str] = &[
     "x-caravel-hop",
 ];
 
-/// One header edit. An empty value removes the header, or adds none.
+/// One header edit. `T` is a template until it is expanded for a request, and then a header value.
+/// Setting an empty value removes the header, and adding one does nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Edit<T> {
+    /// Sets a request header.
     Request(HeaderName, T),
     /// Removes a header from the backend's response, before the other edits.
     Hide(HeaderName),
@@ -36,6 +38,7 @@ pub(crate) enum Edit<T> {
     Replace(Field, T, T),
     /// Adds a response header. The flag is nginx's `always`: error responses get it too.
     Add(HeaderName, T, bool),
+    /// Sets a response header.
     Set(HeaderName, T),
 }
 
@@ -113,12 +116,13 @@ impl Edits {
         self.0.insert(0, edit);
     }
 
+    /// Keeps only the edits that apply to a response that the proxy generates itself.
     pub(crate) fn keep_for_own_response(&mut self) {
         self.0
             .retain(|edit| matches!(edit, Edit::Add(..) | Edit::Set(..)));
     }
 
-    /// The memory that it holds, in bytes.
+    /// The memory that the edits use, in bytes.
     pub fn size(&self) -> usize {
         let text = |edit: &Edit<HeaderValue>| match edit {
             Edit::Request(name, value) | Edit::Add(name, value, _) | Edit::Set(name, value) => {
@@ -190,6 +194,7 @@ impl Edits {
         }
     }
 
+    /// Applies the `Replace` edits to one response header, and returns its new value if they apply.
     fn translate(&self, name: &HeaderName, value: &HeaderValue) -> Option<HeaderValue> {
         let text = str::from_utf8(value.as_bytes()).ok()?;
         let attributes: &[_] = match name.as_str() {

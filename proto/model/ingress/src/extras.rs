@@ -1,8 +1,10 @@
-//! *Extras* are snippets and aliases. They have a separate budget in each namespace, so that they
-//! displace no rule (ADR 46).
+//! The budget for the *extras* of a namespace's Ingresses. Extras are snippets (nginx configuration
+//! in an annotation) and aliases (further hosts from an annotation). They have a memory budget of
+//! their own, so that they never push a rule out of the main budget (ADR 46).
 //!
-//! Beyond that budget they count as unsupported: aliases are ignored, and a snippet closes its
-//! Ingress.
+//! The extras of an Ingress that exceeds this budget are treated as unsupported. Its aliases are
+//! ignored. A snippet may restrict access, so an Ingress with one is *closed*: every request gets
+//! 403.
 
 use k8s_openapi::api::networking::v1::Ingress;
 
@@ -21,13 +23,14 @@ pub fn cost(ingress: &Ingress) -> usize {
     if served::extras_are_disabled(ingress) {
         0
     } else {
-        price(ingress)
+        cost_if_enabled(ingress)
     }
 }
 
-/// `others` is the cost for the namespace's other Ingresses.
+/// Whether the Ingress's extras exceed the budget, if those of the namespace's other Ingresses cost
+/// `others`.
 pub fn exceed_budget(ingress: &Ingress, others: usize) -> bool {
-    price(ingress) > BUDGET.saturating_sub(others)
+    cost_if_enabled(ingress) > BUDGET.saturating_sub(others)
 }
 
 /// Sets or clears the annotation that disables the extras, overwriting what the client sent. Call
@@ -43,22 +46,22 @@ pub fn record(ingress: &mut Ingress, others: usize) {
     }
 }
 
-fn price(ingress: &Ingress) -> usize {
+fn cost_if_enabled(ingress: &Ingress) -> usize {
     let Some((_, rules)) = served::part(ingress) else {
         return 0;
     };
     let mut total = ALIAS * aliases::of(ingress, rules).len();
     for (key, value) in ingress.metadata.annotations.iter().flatten() {
         total += match key.strip_prefix(NGINX) {
-            Some("configuration-snippet") => of_snippet(value),
-            Some("server-snippet") => of_snippet(value) + ANNOTATED_PATH * rules.len(),
+            Some("configuration-snippet") => snippet_cost(value),
+            Some("server-snippet") => snippet_cost(value) + ANNOTATED_PATH * rules.len(),
             _ => 0,
         };
     }
     total
 }
 
-fn of_snippet(text: &str) -> usize {
+fn snippet_cost(text: &str) -> usize {
     let expressions = text.matches('~').count() + text.matches("rewrite").count();
     SNIPPET_BYTE * text.len().min(snippet::MAX_TEXT)
         + REGEX * expressions.min(snippet::MAX_EXPRESSIONS)
@@ -79,6 +82,7 @@ mod tests {
 
     #[test]
     fn aliases_beyond_their_budget_are_ignored_and_the_rules_stay() {
+        // Returns whether the alias is routed, the cost of the extras, and the number of warnings.
         let observe = |ingress: &Ingress| {
             let table = Table::build([ingress]);
             assert!(!table.route("a.test", "/").unwrap().options.is_closed);

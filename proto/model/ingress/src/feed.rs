@@ -1,5 +1,5 @@
-//! The stream from which a node gets the routing table's certificates and password hashes, with one
-//! [`Update`] per line of JSON.
+//! The stream in which the API server sends a node the TLS certificates and the password hashes
+//! that Ingresses refer to. Each line is one [`Update`] as JSON.
 
 use std::time::Duration;
 
@@ -22,14 +22,15 @@ pub enum Update {
         name: ObjectName,
         chain: String,
         key: String,
-        /// Password hashes instead of a certificate, under a name from `htpasswd::Layout`. This is
-        /// a field because older nodes cannot skip an unknown variant.
+        /// The htpasswd lines for basic authentication, in place of a certificate. `name` is then a
+        /// special name from `Layout::feed_name`. This is a field rather than a variant of its own,
+        /// because older nodes cannot skip an unknown variant.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         users: Option<String>,
     },
     Removed(ObjectName),
-    /// Everything has been sent. At the first one, the node drops the Secrets that this stream has
-    /// not sent.
+    /// All current Secrets have been sent. When a node first receives this on a stream, it drops
+    /// the Secrets that the stream has not sent.
     Synced,
 }
 
@@ -58,7 +59,7 @@ mod tests {
     use serde_json::{json, to_value};
 
     #[test]
-    fn the_lines_of_a_release_are_read_and_written_unchanged() {
+    fn the_stored_lines_of_an_earlier_release_are_read_and_written_unchanged() {
         let stored = include_str!("../../../../tests/upgrade/formats/ingress-certificates.jsonl");
         for line in stored.lines() {
             let update: Update = serde_json::from_str(line).unwrap();

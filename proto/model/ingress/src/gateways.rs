@@ -1,4 +1,6 @@
-//! Where the leader publishes Gateways and their routes for the proxies (ADR 59). `proto/model/gateway` has their contents.
+//! The ConfigMaps in which the leader publishes each Gateway and each route for the proxies
+//! (ADR 59). This module has their labels and keys, and `proto/model/gateway` has the format of the
+//! config itself.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +12,12 @@ use k8s_openapi::api::networking::v1::IngressClass;
 pub const NAMESPACE: &str = "kube-system";
 /// The label that marks the ConfigMaps. Its value comes from [`kind`].
 pub const LABEL: &str = "gateway.caravel.io/config";
-/// The key of the data that names the object, as `NAMESPACE/KIND/NAME`.
+/// The data key whose value names the Gateway or route, as `NAMESPACE/KIND/NAME`.
 pub const SOURCE: &str = "source";
-/// The key of a Gateway's data that lists its Secrets, one on each line.
+/// The data key whose value lists a Gateway's Secrets, one on each line.
 pub const SECRETS: &str = "secrets";
-/// On the built-in IngressClass, while there is a Gateway to serve. Nodes then run the proxy, and it watches the ConfigMaps.
+/// An annotation that is set on the built-in IngressClass while there is a Gateway to serve. Nodes
+/// then run the proxy, and the proxy watches the ConfigMaps.
 pub const IN_USE: &str = "ingress.caravel.io/serves-gateways";
 
 pub fn kind(is_gateway: bool) -> &'static str {

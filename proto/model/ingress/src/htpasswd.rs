@@ -33,8 +33,9 @@ impl Layout {
         }
     }
 
-    /// The name under which the feed carries a Secret's users. No real Secret can have it, so
-    /// referring to a Secret's users never sends its TLS key.
+    /// The name under which a Secret's users are sent to nodes, such as `NAME/auth-file`. They
+    /// share a stream with the TLS certificates. No real Secret can have this name, so referring to
+    /// a Secret's users never sends its TLS key.
     pub fn feed_name(self, secret: &ObjectName) -> ObjectName {
         ObjectName::new(
             &secret.namespace,
@@ -57,12 +58,12 @@ pub enum Hash<'a> {
     Plain(&'a str),
     /// Base64 of the digest and the salt, if there is one.
     Sha1(&'a str),
-    /// `digest` begins with the salt.
+    /// A bcrypt hash. `digest` begins with the salt.
     Bcrypt {
         cost: u32,
         digest: &'a str,
     },
-    /// `prefix` is `$apr1$` or `$1$`.
+    /// An MD5-crypt hash. `prefix` is `$apr1$` or `$1$`.
     Md5Crypt {
         prefix: &'a str,
         salt: &'a str,
@@ -180,6 +181,8 @@ mod tests {
     fn nodes_get_only_usable_hashes() {
         let costly = format!("a:$2y$13${}", "x".repeat(53));
         let long = format!("a:{{PLAIN}}{}\nb:{{PLAIN}}p", "x".repeat(MAX_BYTES));
+        // Columns: the layout, the Secret's key and value, the usable lines, and a part of the
+        // problem's message.
         #[rustfmt::skip] // a table
         let cases = [
             (Layout::File, "auth", "# note\r\na:{SHA}x:comment\r\n\n", "a:{SHA}x\n", ""),

@@ -1,4 +1,11 @@
-//! The annotations of an Ingress. A value that cannot be parsed is reported, and the default applies.
+//! Parses the annotations of an Ingress into [`Options`]. A value that cannot be parsed is
+//! reported, and the default applies.
+//!
+//! - A *guard* is an annotation that keeps some requests from the backend: an address list,
+//!   authentication, a redirect, or a restrictive snippet.
+//! - A *snippet* is nginx configuration in an annotation.
+//! - An Ingress is *closed* if it has a guard that the proxy cannot enforce. Every request then
+//!   gets 403.
 
 mod affinity;
 pub(crate) mod aliases;
@@ -48,25 +55,26 @@ pub struct Options {
     pub access_log: bool,
     /// Redirects HTTP to HTTPS even without a certificate.
     pub force_ssl_redirect: bool,
-    /// The Ingress has an access rule that the proxy cannot enforce, so every request gets 403.
+    /// Whether the Ingress has a guard that the proxy cannot enforce, so that every request gets
+    /// 403.
     pub is_closed: bool,
-    /// That access rule applies to whole hosts, and so closes the namespace's other Ingresses on
-    /// them.
+    /// Whether that guard applies to whole hosts, and so also closes the namespace's other
+    /// Ingresses on those hosts.
     pub closes_hosts: bool,
     /// The allowed client addresses. If empty, all that are not denied are allowed.
     pub allowed: Vec<IpNet>,
     pub denied: Vec<IpNet>,
     pub features: Option<Box<Features>>,
     pub cors: Option<Arc<Cors>>,
-    /// A request body of unknown length is read before the backend gets it.
+    /// Whether a request body of unknown length is buffered before the backend gets it.
     pub buffers_requests: bool,
     /// The value of `Strict-Transport-Security`.
     pub hsts: Option<HeaderValue>,
-    /// Backends get HTTP/2.
+    /// Whether the proxy speaks HTTP/2 to the backends.
     pub is_grpc: bool,
-    /// Backends get TLS, and their certificates are not verified.
+    /// Whether the proxy speaks TLS to the backends. Their certificates are not verified.
     pub backend_tls: bool,
-    /// Replaces the request's host.
+    /// The `Host` that the backends get in place of the request's.
     pub backend_host: Option<http::uri::Authority>,
 }
 
@@ -93,7 +101,9 @@ impl Default for Options {
     }
 }
 
-/// The namespaces that may use an Ingress's hosts and what it reserves, or `*`. Separated by commas.
+/// The value of `shared-with`: `*` or a comma-separated list of namespaces. They may add rules to
+/// the Ingress's hosts, and below its wildcards and path prefixes, which would otherwise be
+/// reserved for its own namespace.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct SharedWith(String);
 
@@ -130,8 +140,8 @@ impl Options {
         !self.is_closed && !is_in(&self.denied) && (self.allowed.is_empty() || is_in(&self.allowed))
     }
 
-    /// Whether a request from this address can still be admitted: with `satisfy: any`,
-    /// authentication can make up for the address.
+    /// Whether a request from this address may still be admitted. With `satisfy: any`, a client
+    /// whose address is not allowed is admitted if it authenticates.
     pub fn may_admit(&self, client: IpAddr) -> bool {
         let is_enough = |features: &Features| features.satisfy_any && features.authenticates();
         self.admits(client) || !self.is_closed && self.features.as_deref().is_some_and(is_enough)
@@ -162,11 +172,13 @@ impl Options {
         self.features.as_ref()?.canary.as_ref()
     }
 
-    /// The users of its basic authentication, as the feed names them.
+    /// The name under which nodes receive the htpasswd lines for the Ingress's basic
+    /// authentication.
     pub fn users(&self) -> Option<&caravel_api::ObjectName> {
         Some(&self.features.as_ref()?.basic.as_ref()?.users)
     }
 
+    /// The `configuration-snippet`, if it may block or rewrite a request.
     pub(crate) fn guarding_snippet(&self) -> Option<&Snippet> {
         self.features
             .as_ref()?
@@ -190,6 +202,7 @@ impl Options {
             .map_or(&[], |features| &features.headers)
     }
 
+    /// Whether `ssl-passthrough` is set.
     pub(crate) fn passes_tls(&self) -> bool {
         self.features
             .as_ref()
@@ -230,7 +243,8 @@ impl Options {
         guards(self) == guards(other)
     }
 
-    /// The options, and a problem for each annotation that has no effect. Caravel's own annotations override other controllers'.
+    /// Returns the options, and a problem for each annotation that has no effect. Caravel's own
+    /// annotations override those of other controllers.
     pub(crate) fn parse(
         namespace: &str,
         annotations: Option<&BTreeMap<String, String>>,

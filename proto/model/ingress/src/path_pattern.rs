@@ -1,5 +1,9 @@
 //! A path that ingress-nginx treats as a regular expression. It matches from the start of the
 //! decoded path, ignoring case.
+//!
+//! If the expression does not compile and its Ingress restricts access, the pattern is *closed*: it
+//! refuses every request that starts with its literal prefix. Otherwise a less specific rule would
+//! serve those requests without the restriction.
 
 use caravel_gateway::path::{decoded, normal};
 use caravel_gateway::pattern::{
@@ -9,10 +13,11 @@ use caravel_gateway::pattern::{
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct PathPattern {
     pub text: Box<str>,
-    /// Whether its `pathType` is `Exact`, which a canary's rule must match.
+    /// Whether the rule's `pathType` is `Exact`. A canary applies to this rule only if it agrees.
     pub is_exact: bool,
     matcher: Matcher,
-    /// The normal forms of its text and of its literal segments, if they differ from the text.
+    /// The normalized `text` and the normalized [`PathPattern::segments`]. It is `None` if
+    /// normalizing does not change the text.
     normal: Option<Box<[String; 2]>>,
 }
 
@@ -20,7 +25,7 @@ pub(crate) struct PathPattern {
 enum Matcher {
     Literal,
     Regex(Box<Search>),
-    /// The expression did not compile, so the requests that it may have guarded are refused.
+    /// The expression did not compile, so the requests that it might have matched are refused.
     Closed,
 }
 
@@ -72,7 +77,7 @@ impl PathPattern {
         }
     }
 
-    /// The groups of a match, from `$0`.
+    /// Matches a decoded path, and returns the capture groups, starting with `$0`.
     pub fn captures<'a>(
         &self,
         path: &'a [u8],
@@ -87,13 +92,14 @@ impl PathPattern {
         }
     }
 
-    /// The text in normal form, for comparing with other rules.
+    /// The text with canonical percent-encoding, for comparing it with other rules.
     pub fn normal_text(&self) -> &str {
         self.normal.as_ref().map_or(&*self.text, |forms| &forms[0])
     }
 
-    /// The whole literal segments that it begins with, without a trailing slash. It competes with
-    /// other namespaces as that prefix.
+    /// The complete literal path segments at the start of the expression, without a trailing slash:
+    /// `/api` for `/api/v[0-9]+`. In a conflict with another namespace's rule, the expression
+    /// counts as this prefix.
     pub fn segments(&self) -> &str {
         self.normal
             .as_ref()

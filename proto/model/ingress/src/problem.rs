@@ -1,4 +1,4 @@
-//! A part of an Ingress that has no effect, as its event reports it.
+//! A reason why a part of an Ingress has no effect. It is reported in an Event.
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {

@@ -1,11 +1,13 @@
-//! `rewrite-target` and a snippet's `rewrite`: the path that a backend gets, with the groups of the rule's regular expression.
+//! Implements ingress-nginx's annotation `rewrite-target` and nginx's directive `rewrite`. Both
+//! build the path that the backend gets from a template and the capture groups of a regular
+//! expression.
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
 use crate::template::{GROUPS, Template, Variables};
 
-/// The characters to escape in a captured group. Groups are decoded, and must not turn into a query
-/// or be decoded twice.
+/// The characters to escape in a captured group. Groups come from the decoded path, so without
+/// escaping, a `?` would start a query, and the backend would decode a `%` a second time.
 #[rustfmt::skip] // a list
 const PATH: &AsciiSet = &CONTROLS
     .add(b' ').add(b'"').add(b'#').add(b'%').add(b'<').add(b'>').add(b'?').add(b'\\').add(b'^').add(b'`').add(b'{').add(b'|').add(b'}');
@@ -62,7 +64,8 @@ impl Rewrite {
             .any(|start| self.text.starts_with(start))
     }
 
-    /// As nginx's `rewrite`: the request's query follows the target's own, unless the target ends in `?`. `None` if it is too long.
+    /// Builds the new target, or returns `None` if it is too long. As in nginx, the request's query
+    /// is appended to that of the template, unless the template ends in `?`.
     pub(crate) fn apply(
         &self,
         request: &Variables<'_>,
@@ -80,12 +83,12 @@ impl Rewrite {
         };
         let in_path = values(PATH);
         let mut target = self.path.expand(request, &in_path)?;
-        let own = match &self.query {
+        let template_query = match &self.query {
             Some(query) => query.expand(request, &values(QUERY))?,
             None => String::new(),
         };
         let kept = (!self.text.ends_with('?')).then_some(query);
-        let queries = [&own, kept.unwrap_or_default()]
+        let queries = [&template_query, kept.unwrap_or_default()]
             .into_iter()
             .filter(|part| !part.is_empty());
         for (separator, query) in ["?", "&"].into_iter().zip(queries) {

@@ -1,8 +1,13 @@
 //! Compiles one Ingress of the built-in class into items for the routing table, independently of
 //! any other Ingress.
 //!
-//! An *item* is one thing that the Ingress contributes on one host, such as the claim to the host,
-//! a path, a default backend or a certificate.
+//! - An *item* is one thing that the Ingress contributes on one host, such as a path, a default
+//!   backend, a certificate, or its claim to the host itself.
+//! - A *claim* is a host, or a path in a rule without a host, which only one namespace can own. Its
+//!   *rank* says when it was made, and the lowest rank wins.
+//! - A *guard* is an annotation that restricts access, such as authentication or an allowlist.
+//! - An *alias* is a further host from `server-alias` or `from-to-www-redirect`.
+//! - The *served* rules are those that fit into the namespace's memory budget.
 
 mod hosts;
 pub(crate) mod left_out;
@@ -33,7 +38,7 @@ pub(crate) const ANY: &str = "";
 pub(crate) const MAX_PATH: usize = 1024;
 /// The most problems that are reported for one Ingress.
 pub(crate) const MAX_PROBLEMS: usize = 8;
-/// The index of [`Rules::no_service`].
+/// The backend index that stands for [`Rules::no_service`].
 pub(crate) const NO_SERVICE: usize = usize::MAX;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -71,9 +76,9 @@ pub struct Rules {
     pub backends: Vec<Backend>,
     /// The distinct TLS Secrets.
     pub secrets: Vec<ObjectName>,
-    /// Its part of the namespace's budget.
+    /// The bytes that the Ingress uses of its namespace's budget.
     pub cost: usize,
-    /// Its part of the budget for snippets and aliases.
+    /// The bytes that it uses of the separate budget for nginx snippets and aliases.
     pub extras: usize,
     /// A placeholder backend for requests to which the proxy itself responds.
     pub(crate) no_service: Option<Box<Backend>>,
@@ -81,7 +86,7 @@ pub struct Rules {
     pub(crate) shared_with: SharedWith,
     pub(crate) items: Vec<Item>,
     pub(crate) problems: Vec<Problem>,
-    /// Its paths, if it has an access rule.
+    /// All its paths if the Ingress has a guard, and otherwise none.
     pub(crate) guarded: Vec<Guarded>,
     /// The hosts on which this Ingress makes ingress-nginx treat every path as a regular
     /// expression.
@@ -101,13 +106,14 @@ pub(crate) struct Guarded {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Item {
     pub host: Arc<str>,
-    /// The rank of the item's claim. For the items within a host, it is the Ingress's creation
-    /// time.
+    /// The rank of the item's claim. A path or certificate of a named host is not a claim of its
+    /// own, and ranks by the Ingress's creation time.
     pub rank: Rank,
     pub kind: Kind,
 }
 
-/// The numbers are positions in [`Rules::backends`] and [`Rules::secrets`]. Paths are in normal form.
+/// The kind of an item. The numbers are indexes into [`Rules::backends`], or for a certificate into
+/// [`Rules::secrets`]. Paths are normalized.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Host,
@@ -125,11 +131,12 @@ pub(crate) enum Kind {
     Unmatched {
         has_paths: bool,
     },
+    /// Stands for guarded rules that are not served, so that their requests get 403.
     LeftOut(Box<LeftOut>),
 }
 
 impl Item {
-    /// Whether it is the rule of one HTTP-01 challenge, as cert-manager creates it.
+    /// Whether this is the path of one ACME HTTP-01 challenge, as cert-manager's solver creates it.
     pub fn is_solver(&self) -> bool {
         let token = self
             .kind
@@ -156,7 +163,7 @@ impl Kind {
         }
     }
 
-    /// The rule's path in normal form, as a claim. `None` if the item is not a rule.
+    /// The rule's normalized path and its type, as a claim. `None` if the item is not a rule.
     pub fn rule(&self) -> Option<Claim<'_>> {
         Some(match self {
             Self::Exact(path, _) => Claim::ExactPath(path),
@@ -190,7 +197,8 @@ struct Compiler<'a> {
     ranks: BTreeMap<Claim<'a>, Rank>,
     backends: HashMap<(&'a str, Port), usize>,
     secrets: HashMap<&'a str, usize>,
-    /// The hosts so far, each with whether a rule names it, rather than only `tls`.
+    /// The hosts seen so far. The flag is true if a rule names the host, and false if it appears
+    /// only in `tls` or as an alias.
     hosts: BTreeMap<&'a str, (Arc<str>, bool)>,
     left_out: left_out::Entries<'a>,
 }
@@ -210,7 +218,8 @@ impl Rules {
         let mut compiler = Compiler {
             rules: Self {
                 name: ObjectName::new(meta.namespace(), meta.name()).into(),
-                // An Ingress that is not served keeps no options, since no budget covers them.
+                // An Ingress that is not served at all keeps no options, since their memory would
+                // not be charged to any budget.
                 options: part.map(|_| options.clone()).unwrap_or_default(),
                 no_service: None,
                 backends: Vec::new(),
@@ -337,8 +346,9 @@ impl<'a> Compiler<'a> {
             if !looks_like_regex(text) || is_exact && !options.is_guarded() {
                 return;
             }
-            // ingress-nginx treats this path as an expression if any Ingress of the host has one,
-            // so a guarded path also gets a pattern.
+            // The path looks like a regular expression. ingress-nginx treats it as one if any
+            // Ingress of the host enables expressions. So a guarded path is also added as a
+            // pattern, to protect everything that it would protect there.
             if !options.is_guarded() {
                 let message = format!(
                     "path {:?} is compared literally; for a regular expression, set {NGINX}use-regex",
@@ -368,7 +378,8 @@ impl<'a> Compiler<'a> {
         self.add(host, claim, Kind::Pattern(pattern.into(), backend));
     }
 
-    /// `app-root` redirects `/` of a host even if no rule of the Ingress serves that.
+    /// Adds the exact path `/` to each host that has no rule for it, if `app-root` is set. That
+    /// annotation redirects `/` even if the Ingress does not serve it.
     fn add_roots(&mut self) {
         let features = self.rules.options.features.as_ref();
         if features.is_none_or(|enabled| enabled.app_root.is_none() || enabled.canary.is_some()) {
@@ -430,6 +441,7 @@ impl<'a> Compiler<'a> {
         self.rules.backends.shrink_to_fit();
     }
 
+    /// Registers a host, and adds the item that claims it when it is first seen.
     fn host(&mut self, name: &'a str, has_rule: bool) -> Arc<str> {
         if let Some((host, _)) = self.hosts.get(name) {
             return host.clone();
@@ -443,7 +455,7 @@ impl<'a> Compiler<'a> {
         host
     }
 
-    /// `hostless` is what the item claims if it has no host.
+    /// Adds an item. If `host` is [`ANY`], the item gets the rank of the claim `hostless`.
     fn add(&mut self, host: &Arc<str>, hostless: Claim<'a>, kind: Kind) {
         let is_canary = self.rules.options.canary().is_some() && kind.backend().is_some();
         let kind = if is_canary {
@@ -499,7 +511,8 @@ impl<'a> Compiler<'a> {
     }
 }
 
-/// The first few annotations that have no effect on a built-in Ingress or that close it, and the expressions that are refused.
+/// The first few problems with the annotations of an Ingress: those that have no effect or make it
+/// refuse requests, and the regular expressions that they enable but that are invalid.
 pub fn annotation_problems(ingress: &Ingress) -> Vec<Problem> {
     let meta = &ingress.metadata;
     let (options, _, mut problems) = Options::parse(meta.namespace(), meta.annotations.as_ref());

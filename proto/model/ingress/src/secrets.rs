@@ -1,5 +1,5 @@
-//! Chooses the Secrets that are sent to nodes. Over the total limit, the namespaces with the most
-//! Secrets lose those of their newest Ingresses.
+//! Chooses which of the Secrets that Ingresses refer to are sent to nodes. If there are too many,
+//! the namespaces with the most Secrets lose those of their newest Ingresses.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::rules::Rules;
 pub const MAX_SECRETS: usize = 8192;
 pub const MAX_SECRETS_OF_NAMESPACE: usize = 512;
 
-/// The age and the Secrets of each Ingress that has any. A clone shares its memory.
+/// The creation time and the Secrets of each Ingress that has any. Clones share their memory.
 #[derive(Clone, Default)]
 pub struct SecretNames(OrdMap<ObjectName, (Rank, Arc<[ObjectName]>)>);
 
@@ -31,12 +31,13 @@ impl SecretNames {
         self.0.insert(ingress.clone(), new.clone()) != Some(new)
     }
 
-    /// Adds the Secrets of another kind of object. `created` is its Unix time.
+    /// Adds the Secrets of another kind of object, such as a Gateway. `created` is its creation
+    /// time, in Unix seconds.
     pub fn insert(&mut self, name: ObjectName, created: i64, secrets: Arc<[ObjectName]>) {
         self.0.insert(name, (Rank::Created(created), secrets));
     }
 
-    /// The Secrets that fit the limits, taken from the namespaces in turn.
+    /// The Secrets that fit the limits, taken round-robin from the namespaces.
     pub fn used(&self) -> HashSet<ObjectName> {
         let mut ingresses = Vec::from_iter(self.0.values());
         ingresses.sort_by_key(|(created, _)| *created);
@@ -48,9 +49,9 @@ impl SecretNames {
                 own.push(secret);
             }
         }
-        let turn = |turn: usize| by_namespace.values().filter_map(move |own| own.get(turn));
-        let in_turns = (0..MAX_SECRETS_OF_NAMESPACE).flat_map(turn);
-        in_turns.take(MAX_SECRETS).copied().cloned().collect()
+        let round = |round: usize| by_namespace.values().filter_map(move |own| own.get(round));
+        let round_robin = (0..MAX_SECRETS_OF_NAMESPACE).flat_map(round);
+        round_robin.take(MAX_SECRETS).copied().cloned().collect()
     }
 }
 
@@ -59,6 +60,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
+    /// Namespaces with many Secrets do not displace those of a small namespace.
     #[test]
     fn namespaces_with_many_secrets_displace_none_of_a_newer_one() {
         let mut names = SecretNames::default();

@@ -1,12 +1,14 @@
-//! The part of an Ingress that is within its namespace's budget. The API server records it in an annotation (ADR 46).
+//! Records which part of an Ingress is *served*. The Ingresses of a namespace share a memory budget
+//! in the proxies, and rules that exceed it are ignored. The API server decides this, and writes
+//! the result in an annotation (ADR 46).
 
 use caravel_api::storage::annotation;
 use k8s_openapi::api::networking::v1::{Ingress, IngressRule, IngressSpec};
 
 use crate::class::is_ours;
 
-/// How many of `spec.rules` are served, counting from the first. If absent, all are. If 0, no part
-/// of the Ingress is.
+/// The annotation with the number of `spec.rules` that are served, counting from the first. If it
+/// is absent, all rules are served. If it is 0, no part of the Ingress is served.
 pub const ANNOTATION: &str = "caravel.io/ingress-served-rules";
 
 pub fn limit(ingress: &Ingress) -> Option<usize> {
@@ -46,7 +48,8 @@ pub fn problem(ingress: &Ingress) -> Option<String> {
     ))
 }
 
-/// The API server sets it on an Ingress whose snippets and aliases exceed their budget. Only its presence counts.
+/// An annotation that the API server sets on an Ingress whose *extras*, its nginx snippets and host
+/// aliases, exceed their separate budget. Its value is ignored.
 pub(crate) const EXTRAS_DISABLED: &str = "caravel.io/ingress-extras-disabled";
 
 pub fn extras_are_disabled(ingress: &Ingress) -> bool {

@@ -32,7 +32,8 @@ pub struct Settings {
     /// The peers whose connections start with a PROXY protocol header.
     pub proxy_protocol: Ranges,
     pub allows_external_names: bool,
-    /// The Ingresses' own load balancer addresses. Empty means any of the pool.
+    /// The addresses of a load balancer for the Ingresses, if they are to have one. An empty list
+    /// stands for `auto`, which takes any address from the load balancer pool.
     pub address: Option<Vec<IpAddr>>,
 }
 
@@ -73,7 +74,7 @@ fn address(text: &str) -> Result<Option<Vec<IpAddr>>, String> {
     }
 }
 
-fn switch(text: &str) -> Result<bool, String> {
+fn boolean(text: &str) -> Result<bool, String> {
     (text.trim().parse()).map_err(|_| "it must be true or false".to_owned())
 }
 
@@ -84,10 +85,10 @@ impl Settings {
         let settings = Self {
             trusted_proxies: reader.read(TRUSTED_PROXIES, Ranges::parse),
             proxy_protocol: reader.read(PROXY_PROTOCOL, Ranges::parse),
-            allows_external_names: reader.read(EXTERNAL_NAMES, switch),
+            allows_external_names: reader.read(EXTERNAL_NAMES, boolean),
             address: reader.read(ADDRESS, address),
         };
-        reader.read(crate::class::SERVE_TRAEFIK, switch);
+        reader.read(crate::class::SERVE_TRAEFIK, boolean);
         let keys = class.metadata.annotations.iter().flat_map(|all| all.keys());
         let own = keys.filter(|key| key.starts_with("ingress.caravel.io/"));
         let unknown = own.filter(|key| !KNOWN.contains(&key.as_str())).take(8);
@@ -97,6 +98,7 @@ impl Settings {
     }
 }
 
+/// Reads the annotations of a class, and collects a message for each that it ignores.
 struct Reader<'a>(&'a IngressClass, Vec<String>);
 
 impl Reader<'_> {
@@ -134,6 +136,7 @@ mod tests {
     #[test]
     fn a_malformed_setting_is_ignored_with_a_reason() {
         let many = "10.0.0.1,".repeat(MAX_RANGES + 1);
+        // Columns: the class's name, the annotation, its value, and a part of the expected message.
         for (class, key, value, expected) in [
             (
                 "caravel",

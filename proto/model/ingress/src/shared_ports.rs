@@ -1,5 +1,10 @@
 //! Decides whether a Gateway or the Ingresses serve a host on ports 80 and 443, which they share
-//! (ADR 81). The earlier claim wins.
+//! (ADR 81).
+//!
+//! A *claim* is a hostname that an Ingress, a Gateway or a route asks for. Its *rank* is usually
+//! the revision at which it was made, and the earlier claim gets the whole host. A *hostless* claim
+//! comes from a rule or route that names no host, and so matches any. The claims of a Gateway or
+//! route are stored as a [`Record`] in the ConfigMap that publishes it to the proxies.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,14 +17,18 @@ use serde::{Deserialize, Serialize};
 use crate::claims::Rank;
 use crate::table::Table;
 
-/// The key of a [`Record`] in the ConfigMap of a Gateway or route. Proxies of release 0.4.0 ignore it.
+/// The data key of the [`Record`] in the ConfigMap of a Gateway or route. Proxies of release 0.4.0
+/// ignore it.
 pub const KEY: &str = "shared";
-/// In the `declaredFeatures` of a node whose proxy reads the records.
+/// The entry in a Node's `declaredFeatures` that says that its proxy reads the records.
 pub const NODE_FEATURE: &str = "SharedIngressPorts";
-/// The revision of claims that release 0.4.0 already served. Such a claim keeps its hosts from
-/// other namespaces even if it names none.
+/// The revision of the claims that release 0.4.0 already served, which precede all others. Even a
+/// hostless claim with this revision wins against the Ingresses of other namespaces, so that an
+/// upgrade takes no host from it.
 pub const FIRST: u64 = 0;
-/// Added to the revision of a wildcard that yields to every Ingress below it, and to earlier ones without a host.
+/// An offset that is added to the revision of a wildcard claim that must not reserve its whole
+/// domain, such as `*.com`. The claim then loses to every Ingress that names a matching host, and
+/// to hostless Ingress rules that are older than its real revision.
 pub const YIELDING: u64 = 1 << 63;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +45,7 @@ pub struct HostClaim {
     pub revision: u64,
     /// The Gateway or route, named `KIND/NAME`.
     pub source: Arc<ObjectName>,
-    /// Whether it is for any host.
+    /// Whether the claim names no host, and so matches any.
     pub is_hostless: bool,
 }
 
@@ -50,11 +59,11 @@ pub enum Owner<'a> {
 /// The records of all Gateways and routes. A clone shares its memory.
 #[derive(Clone, Default)]
 pub struct SharedPorts {
-    /// By the name of their ConfigMap.
+    /// Each record with its Gateway or route, by the name of its ConfigMap.
     records: HashMap<String, (Arc<ObjectName>, Arc<Record>)>,
     /// A port, its node port, and its Gateway.
     ports: OrdSet<(u16, u16, Arc<ObjectName>)>,
-    /// By hostname, with wildcards lacking their `*`.
+    /// The claims by hostname. Wildcards are stored without their `*`.
     claims: HashMap<String, OrdSet<HostClaim>>,
 }
 
@@ -90,7 +99,8 @@ impl SharedPorts {
         self.records.get(config_map).map(|(_, record)| &**record)
     }
 
-    /// Whether there are no records. A Gateway with a port to itself has one too, for its claims.
+    /// Whether there are no records. A Gateway that has port 80 or 443 to itself shares no port,
+    /// but still has a record for its claims.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
@@ -129,7 +139,9 @@ impl SharedPorts {
         if let owner @ Owner::Gateway(_) = earlier(named, Some(ingress)) {
             return owner;
         }
-        // A route takes a host below a wildcard where an Ingress of its namespace would.
+        // An Ingress has the earlier claim, with two exceptions. If it has only a wildcard, a route
+        // for this exact host wins, provided that an Ingress in the route's namespace could take
+        // the host too. And a hostless claim from release 0.4.0 wins against other namespaces.
         let is_route = |claim: &&HostClaim| !claim.source.name.starts_with("Gateway/");
         let route = self.claims(host).find(is_route);
         let route = route.filter(|claim| ingresses.wildcard_admits(host, &claim.source.namespace));
@@ -160,8 +172,9 @@ fn claims_of<'a>(
     })
 }
 
-/// The owner of the earlier claim. On a tie within one namespace the Ingress wins: a route inherits
-/// the rank of its namespace's Ingress, which keeps the host until it is deleted.
+/// The owner of the earlier claim. On a tie within one namespace the Ingress wins. Such a tie
+/// arises when a site moves to a route, which inherits the rank of the Ingress. The Ingress then
+/// keeps the host until it is deleted.
 fn earlier<'a>(gateway: Option<&'a HostClaim>, ingress: Option<(Rank, &str)>) -> Owner<'a> {
     let Some((rank, namespace)) = ingress else {
         return gateway.map_or(Owner::Nobody, Owner::Gateway);

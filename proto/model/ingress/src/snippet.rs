@@ -1,6 +1,9 @@
-//! The part of nginx's configuration language that published Ingresses use: headers, `return`, `rewrite`, `deny`, `if` and `location`.
+//! Interprets *snippets*: the nginx configuration in ingress-nginx's annotations `server-snippet`
+//! and `configuration-snippet`. It supports the directives that published Ingresses use: those for
+//! headers, and `return`, `rewrite`, `deny`, `if` and `location`.
 //!
-//! A snippet is interpreted, and reaches no file, socket or other namespace. An unknown directive is an error, since it may restrict access.
+//! A snippet cannot reach a file, a socket or another namespace. An unknown directive is an error,
+//! since it may restrict access.
 
 mod compile;
 mod headers;
@@ -22,8 +25,8 @@ pub(crate) use tuning::size;
 
 pub(crate) const MAX_TEXT: usize = 16 << 10;
 pub(crate) const MAX_EXPRESSIONS: usize = 32;
-/// The built-in variables that describe the rule and the request. Those that `set` defines follow
-/// them.
+/// The built-in variables that describe the matched rule and the request. The variables that `set`
+/// defines are numbered after these.
 pub(crate) const RULE_VARIABLES: [&str; 7] = [
     "namespace",
     "ingress_name",
@@ -71,6 +74,7 @@ enum Step {
     If(Box<(Condition, Block)>),
 }
 
+/// The flag of a `rewrite` directive. `Continue` means that it has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Flag {
     Continue,
@@ -86,7 +90,8 @@ struct Condition {
     is_negated: bool,
 }
 
-/// What an `if` tests. `Path` and `Target` are tested in every reading of the path.
+/// The value that an `if` tests. `Path` is `$uri` and `Target` is `$request_uri`. These two are
+/// tested for every way in which a backend might interpret the path, such as `%2F` as a slash.
 #[derive(Debug, PartialEq, Eq)]
 enum Subject {
     Path,

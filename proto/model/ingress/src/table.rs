@@ -1,9 +1,15 @@
 //! The routing table of all Ingresses. An update costs in proportion to the Ingress that changed,
 //! and clones share memory.
 //!
-//! The *owner* of a host is the namespace with the earliest claim to it. Its *users* are the owner
-//! and the namespaces that it shares the host with. Owners are not stored but derived from the
-//! ranks for each request, so the order of updates does not matter.
+//! The *owner* of a host is the namespace with the earliest *claim* to it: the one that named it
+//! first in an Ingress. The *rank* of a claim says when it was made. The owner can share the host
+//! with other namespaces, whose rules are then served too. Owners are derived from the ranks for
+//! each request, so the order of updates does not matter.
+//!
+//! The table is an [`Index`]. A *slot* in it is something that Ingresses compete for, such as a
+//! host or one path on it, and a *claimant* is one Ingress's entry in a slot. A *scope* is a host
+//! within one namespace. *Hostless* rules name no host. A *guard* is an annotation that restricts
+//! access, and an *alias* is a further host from an annotation.
 
 mod annotated;
 mod canaries;
@@ -33,7 +39,8 @@ pub use route::Route;
 pub struct Table {
     ingresses: OrdMap<Arc<ObjectName>, Arc<Rules>>,
     index: Index,
-    /// The sums of [`Rules::cost`] and [`Rules::extras`] for each namespace.
+    /// How much each namespace uses of its two memory budgets: the sums of [`Rules::cost`] and of
+    /// [`Rules::extras`].
     costs: OrdMap<String, (usize, usize)>,
     /// How many Ingresses use each feature. Requests skip the lookups for a feature whose count is
     /// zero.
@@ -45,7 +52,7 @@ pub struct Table {
 }
 
 impl Table {
-    /// Ingresses of other classes are left out.
+    /// Builds a table. Ingresses of other classes are ignored.
     pub fn build<'a>(ingresses: impl IntoIterator<Item = &'a Ingress>) -> Self {
         let mut table = Self::default();
         for rules in ingresses.into_iter().filter_map(Rules::of) {
@@ -108,7 +115,7 @@ impl Table {
         self.costs.get(namespace).map_or(0, |costs| costs.0)
     }
 
-    /// How much of the budget the other Ingresses of its namespace use.
+    /// How much of the budget is used by the namespace's Ingresses other than `name`.
     pub fn cost_of_others(&self, name: &ObjectName) -> usize {
         self.cost(&name.namespace) - self.get(name).map_or(0, |rules| rules.cost)
     }
@@ -128,8 +135,8 @@ impl Table {
         self.find(host, path).map(|route| route.backend)
     }
 
-    /// Finds the rule for a request. `host` is in lower case and has no port. `path` is in
-    /// [normal](caravel_gateway::path::normal) form.
+    /// Finds the rule for a request. `host` is in lower case and has no port. `path` must be
+    /// [normalized](caravel_gateway::path::normal).
     pub fn find(&self, host: &str, path: &str) -> Option<Route<'_>> {
         let found = self
             .shortcut(host, path)
@@ -138,26 +145,31 @@ impl Table {
         if self.with_guards == 0 || self.index.first(guards).is_none() {
             return Some(found);
         }
-        Some(self.guard(found, host, path))
+        Some(self.apply_guards(found, host, path))
     }
 
-    /// A host whose owner has no route for it falls back to its wildcard, and then to the rules without a host. Only the rules of
-    /// the owner and of the namespaces with which it shares the host count, because the request comes with the host's cookies.
+    /// Finds the matching rule, before guards are applied. A host without any route falls back to
+    /// its wildcard, and then to the hostless rules. At each level, only the rules of the host's
+    /// owner and of the namespaces that it shares the host with are considered, because the request
+    /// carries the host's cookies.
     fn matched(&self, host: &str, path: &str) -> Option<Route<'_>> {
         let mut closest = None;
-        for claimant in self.named(host) {
+        for claimant in self.host_owners(host) {
+            // `claimant` owns the current level, and `owner` the most specific one.
             let owner = *closest.get_or_insert(claimant);
             let (host, named) = (&*claimant.item.host, &*owner.item.host);
             let admits = |namespace: &str| self.is_open_to(&owner, namespace);
-            let alone = [owner.namespace()];
-            let is_alone = alone == [claimant.namespace()] && self.sharing(&claimant).is_none();
-            let admitted = (!is_alone).then(|| {
-                let mut users = self.users(claimant);
-                users.retain(|user| admits(user));
-                users
+            // In the usual case the host is not shared, and no list of namespaces is allocated.
+            let only_owner = [owner.namespace()];
+            let is_unshared =
+                only_owner == [claimant.namespace()] && self.sharing(&claimant).is_none();
+            let admitted = (!is_unshared).then(|| {
+                let mut namespaces = self.served_namespaces(claimant);
+                namespaces.retain(|namespace| admits(namespace));
+                namespaces
             });
-            let users = admitted.as_deref().unwrap_or(&alone);
-            if let Some(route) = self.match_path(users, host, path) {
+            let namespaces = admitted.as_deref().unwrap_or(&only_owner);
+            if let Some(route) = self.match_path(namespaces, host, path) {
                 return Some(Route { named, ..route });
             }
             let alias = self.alias(claimant);
@@ -166,13 +178,13 @@ impl Table {
                     .follow(alias, path)
                     .filter(|route| host == named || admits(&route.backend.ingress.namespace));
             }
-            if users.iter().any(|user| {
+            if namespaces.iter().any(|namespace| {
                 self.index
-                    .first(Slot::Routed(Scope::new(user, host)))
+                    .first(Slot::Routed(Scope::new(namespace, host)))
                     .is_some()
             }) {
                 return self
-                    .default_of(users, host)
+                    .default_of(namespaces, host)
                     .map(|route| Route { named, ..route });
             }
         }
@@ -181,8 +193,9 @@ impl Table {
         Some(Route { named, ..route })
     }
 
-    /// Matches the hostless rules. `owner` owns the request's host, and its own rule replaces a
-    /// winner from a namespace that it does not share the host with.
+    /// Matches the hostless rules. `owner` is the owner of the request's host, if it has one. A
+    /// winning rule is then used only if the host is shared with that rule's namespace. Otherwise
+    /// the owner's own rule for the same path is used, if there is one.
     fn match_hostless<'a>(&'a self, owner: Option<Claimant<'a>>, path: &str) -> Option<Route<'a>> {
         let select = |slot: Key, winner: Option<Claimant<'a>>| {
             let Some(owner) = owner else {
@@ -210,30 +223,40 @@ impl Table {
         })
     }
 
-    fn match_path(&self, users: &[&str], host: &str, path: &str) -> Option<Route<'_>> {
-        if users.iter().any(|user| self.has_patterns(user, host)) {
-            return self.search_host(users, host, path);
+    fn match_path(&self, namespaces: &[&str], host: &str, path: &str) -> Option<Route<'_>> {
+        if namespaces
+            .iter()
+            .any(|namespace| self.has_patterns(namespace, host))
+        {
+            return self.search_host(namespaces, host, path);
         }
-        self.route_in(&users.iter().map(|user| Scope::new(user, host)), path)?
-            .route(self)
+        self.route_in(
+            &namespaces
+                .iter()
+                .map(|namespace| Scope::new(namespace, host)),
+            path,
+        )?
+        .route(self)
     }
 
-    /// The route for a request that matches no path of its host. The first of `users` is the owner.
-    fn default_of(&self, users: &[&str], host: &str) -> Option<Route<'_>> {
-        let owner = *users.first()?;
+    /// The route for a request that matches no path of its host. The first of `namespaces` is the
+    /// host's owner.
+    fn default_of(&self, namespaces: &[&str], host: &str) -> Option<Route<'_>> {
+        let owner = *namespaces.first()?;
         let unmatched = |has_paths| {
             self.index
                 .first(Slot::Unmatched(Scope::new(owner, host), has_paths))
         };
-        // Another namespace must not get this host's cookies.
+        // Use the hostless default backend only if it is the owner's. Another namespace must not
+        // get this host's cookies.
         let hostless = || {
             self.index
                 .first(Slot::Default(Scope::HOSTLESS))
                 .filter(|default| default.namespace() == owner)
         };
-        let default = users
+        let default = namespaces
             .iter()
-            .find_map(|user| self.index.first(Slot::Default(Scope::new(user, host))));
+            .find_map(|namespace| self.index.first(Slot::Default(Scope::new(namespace, host))));
         default
             .or_else(|| unmatched(false))
             .or_else(hostless)
@@ -243,7 +266,7 @@ impl Table {
 
     /// The TLS Secret that the host's owner gave for it.
     pub fn secret(&self, host: &str) -> Option<&ObjectName> {
-        let mut named = self.named(host).peekable();
+        let mut named = self.host_owners(host).peekable();
         let namespace = named.peek()?.namespace();
         let mut own = named.filter(|owner| owner.namespace() == namespace);
         own.find_map(|owner| self.secret_in(Scope::new(namespace, &owner.item.host)))
@@ -262,8 +285,9 @@ impl Table {
         self.secret_in(Scope::HOSTLESS)
     }
 
-    /// The owner of the host itself, then that of its wildcard. An IP address has none, although `tls` can name one.
-    fn named(&self, host: &str) -> impl Iterator<Item = Claimant<'_>> {
+    /// The owner of the host itself, and then the owner of its wildcard. An IP address has no
+    /// owner, even if an Ingress lists it under `tls`.
+    fn host_owners(&self, host: &str) -> impl Iterator<Item = Claimant<'_>> {
         let name = Some(host).filter(|host| !is_address(host));
         let wildcard = std::iter::once_with(move || self.wildcard(name?));
         let owner = name.and_then(|name| self.owner(name));
@@ -288,7 +312,8 @@ impl Table {
     fn secret_in(&self, scope: Scope<'_>) -> Option<&ObjectName> {
         let first = self.index.first(Slot::Certificate(scope))?;
         match first.item.kind {
-            // The certificate of an alias that is ignored.
+            // The last rank marks the certificate of an alias. An alias is ignored on a host that
+            // has rules of its own, and so is its certificate.
             _ if first.rank == Rank::LAST && self.has_own_rules(scope) => None,
             Kind::Certificate(index) => first.rules.secrets.get(index),
             _ => None,

@@ -26,6 +26,7 @@ pub struct Template(Box<[Part]>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Part {
     Text(Box<str>),
+    /// An index into the `captures` of [`Template::expand`].
     Capture(usize),
     Host,
     HostAndPort,
@@ -43,11 +44,12 @@ enum Part {
     Argument(Box<str>),
 }
 
-/// A request as the client sent it, with its path [resolved](caravel_gateway::path::resolved).
+/// The request from which variables get their values. It is as the client sent it, except that the
+/// dot segments of its path are [resolved](caravel_gateway::path::resolved).
 #[derive(Clone, Copy)]
 pub struct Variables<'a> {
     pub head: &'a Parts,
-    /// In lower case, without a port.
+    /// The request's host in lower case, without a port.
     pub host: &'a str,
     pub authority: &'a str,
     pub client: IpAddr,
@@ -64,8 +66,8 @@ impl Template {
         Self::with_variables(text, &[""; 0])
     }
 
-    /// Parses a text that may also use `variables`, and may span several lines. When it is
-    /// expanded, their values follow the [`GROUPS`] captures.
+    /// Parses a text that may span several lines, and may use the additional `variables`. To expand
+    /// it, pass their values in `captures`, after the [`GROUPS`] capture groups.
     pub(crate) fn with_variables(
         text: &str,
         variables: &[impl AsRef<str>],
@@ -116,7 +118,8 @@ impl Template {
         self.0.iter().map(bytes).sum()
     }
 
-    /// `captures` begins with `$0`. `None` if the result is too long.
+    /// Substitutes the variables, or returns `None` if the result is too long. `captures` holds the
+    /// capture groups of a regular expression, starting with `$0`.
     pub fn expand(&self, request: &Variables<'_>, captures: &[String]) -> Option<String> {
         let (head, mut text) = (request.head, String::new());
         let query = head.uri.query().unwrap_or_default();
@@ -188,7 +191,8 @@ impl<'a> Variables<'a> {
         self.authority.rsplit_once(':')?.1.parse().ok()
     }
 
-    /// All lines of a header, so that a condition sees whatever the backend does.
+    /// Joins all values of a repeated header, so that a condition sees every value that the backend
+    /// will get.
     fn joined(&self, name: &HeaderName) -> String {
         let lines = self
             .head

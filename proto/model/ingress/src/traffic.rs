@@ -1,5 +1,5 @@
-//! The traffic reports of a node's proxy for the node's daemon, which pass through files in their
-//! shared working directory.
+//! The traffic reports that a node's Ingress proxy gives to the node's daemon. The two processes
+//! communicate through the sockets and files below, in a directory that they share.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -22,7 +22,7 @@ pub const LISTENERS: &str = "ingress.listeners";
 pub struct Traffic {
     /// The Service's namespace.
     pub namespace: String,
-    /// Empty for a route.
+    /// The name of the Ingress. It is empty if the traffic belongs to a Gateway's route.
     pub ingress: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub route: Option<Route>,
@@ -32,7 +32,7 @@ pub struct Traffic {
     pub received: u64,
     /// The responses by status class, from 1xx to 5xx.
     pub requests: [u64; 5],
-    /// The total time until the head of each response.
+    /// The sum of the times from each request's arrival until its response headers, in seconds.
     pub seconds: f64,
     /// The requests in flight, integrated over time. A request counts until its response or its WebSocket has ended.
     pub in_flight_seconds: f64,
@@ -48,8 +48,8 @@ pub struct Route {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Load {
-    /// The Services that can scale to zero and have had a request since about the last scrape, each
-    /// with whether requests are waiting for a pod.
+    /// The Services that can scale to zero and have had a request since about the last scrape. The
+    /// flag says whether requests are waiting for a pod.
     pub in_use: Vec<(ObjectName, bool)>,
     /// The Services whose traffic has risen sharply since the last report.
     pub risen: Vec<ObjectName>,

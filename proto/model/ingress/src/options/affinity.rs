@@ -67,7 +67,8 @@ impl Affinity {
         is_on.map(|()| affinity)
     }
 
-    /// Whether the request's cookie belongs to this backend, even if its pod is gone.
+    /// Whether the request's cookie names the Service whose [`service_key`] is `backend`, even if
+    /// the cookie's pod no longer exists.
     pub fn is_for(&self, request: &Variables<'_>, backend: u64) -> bool {
         self.keys(request)
             .is_some_and(|(_, service)| service == backend)
@@ -81,7 +82,8 @@ impl Affinity {
             .find(|pod| pod_key(service, *pod) == wanted)
     }
 
-    /// The value of `Set-Cookie`. `path` is that of the rule.
+    /// Builds the value of `Set-Cookie`. `service` is the Service's key, and `path` is the path of
+    /// the matched rule.
     pub fn cookie(
         &self,
         service: u64,
@@ -112,6 +114,7 @@ impl Affinity {
         format!("{name}={pod:016x}.{service:016x}; Path={path}{attributes}{secure}; HttpOnly")
     }
 
+    /// Parses the request's cookie into the hashes of its pod and its Service.
     fn keys(&self, request: &Variables<'_>) -> Option<(u64, u64)> {
         let (pod, service) = request.cookie(&self.name)?.split_once('.')?;
         u64::from_str_radix(pod, 16)

@@ -7,14 +7,15 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressRule};
 
 use super::given::{Given, Parsed};
 
-/// The limit for each of the two annotations, since every alias adds a rank to the claims
-/// annotation.
+/// The most aliases from each of the two annotations. The limit is needed because the API server
+/// adds an entry for every alias to the annotation that records who had a host first.
 const MAX_ALIASES: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Alias {
     /// The host that this is an alias of.
     pub of: Box<str>,
+    /// Whether requests are redirected to that host, rather than served by its rules.
     pub redirects: bool,
 }
 
@@ -35,8 +36,8 @@ fn is_name(host: &str) -> bool {
     names::dns_subdomain(host).is_empty() && host.parse::<std::net::IpAddr>().is_err()
 }
 
-/// The Ingress's aliases, except those that are hosts in `rules`. Their order is part of the stored
-/// format.
+/// The Ingress's aliases, except those that are hosts in `rules`. The API server stores an entry
+/// for each alias in this order, so the order must not change.
 pub(crate) fn of(ingress: &Ingress, rules: &[IngressRule]) -> BTreeMap<String, Alias> {
     let mut aliases = BTreeMap::new();
     let Some(mut given) = ingress.metadata.annotations.as_ref().map(Given::new) else {

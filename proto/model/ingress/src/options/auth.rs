@@ -1,4 +1,5 @@
-//! Basic and external authentication. An annotation that is rejected here closes the Ingress.
+//! Parses ingress-nginx's annotations for basic and external authentication. If one is rejected
+//! here, the Ingress responds to every request with 403 instead of serving it unprotected.
 
 use caravel_api::{ObjectName, names};
 use http::uri::Authority;
@@ -14,7 +15,8 @@ const MAX_REQUEST_HEADERS: usize = 16;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Basic {
-    /// The Secret with the users, under its name in the feed: see [`Layout::feed_name`].
+    /// The Secret with the users, under the name by which nodes receive it: see
+    /// [`Layout::feed_name`].
     pub users: ObjectName,
     /// The value of `WWW-Authenticate`.
     pub challenge: HeaderValue,
@@ -37,8 +39,8 @@ pub struct External {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthUrl {
     pub is_tls: bool,
-    /// The service's host in lower case. `None` means the request's own host, which the client
-    /// chooses and which is therefore never resolved in DNS.
+    /// The authentication service's host, in lower case. It is `None` for `$host`, the request's
+    /// own host. The client chooses that host, so the proxy never resolves it in DNS.
     pub authority: Option<Authority>,
     /// For a host `NAME.NAMESPACE.svc.DOMAIN`, the Service and the domain, which may be empty.
     pub service: Option<(ObjectName, String)>,
@@ -53,7 +55,7 @@ impl Basic {
             (kind == "basic").then_some(()).ok_or("is not basic")
         });
         if kind.is_none() {
-            given.orphans(
+            given.reject_dependents(
                 &["auth-secret", "auth-secret-type"],
                 "needs auth-type: basic",
             );
@@ -99,7 +101,7 @@ impl External {
                 "auth-snippet",
                 "auth-always-set-cookie",
             ];
-            given.orphans(&names, "needs a valid auth-url");
+            given.reject_dependents(&names, "needs a valid auth-url");
             return None;
         };
         let parameter = given.read("auth-signin-redirect-param", Ok).unwrap_or("rd");
@@ -183,7 +185,9 @@ fn authority(text: &str) -> Parsed<Authority> {
     }
 }
 
-/// Whether an address means the same to the proxy, which runs in the node's network, as to a pod.
+/// Whether the proxy may connect to an address on behalf of a tenant. Loopback, link-local,
+/// multicast and similar addresses are refused. The proxy runs in the node's network namespace, so
+/// they would reach services of the node that a pod cannot reach.
 pub fn is_routable(ip: std::net::IpAddr) -> bool {
     let ip = ip.to_canonical();
     let is_local = match ip {
@@ -193,7 +197,8 @@ pub fn is_routable(ip: std::net::IpAddr) -> bool {
     !is_local && !ip.is_loopback() && !ip.is_multicast()
 }
 
-/// Parses the sign-in URL, and adds the URL to return to unless its query already has `parameter`.
+/// Parses the sign-in URL. Unless its query already has `parameter`, that parameter is added with
+/// the URL of the original request, to which the client returns after signing in.
 fn signin(url: &str, parameter: &str) -> Parsed<Template> {
     let query = url.split_once('?').map(|(_, query)| query);
     let mut pairs = query.into_iter().flat_map(|query| query.split('&'));
@@ -223,27 +228,30 @@ fn header_names(list: &str) -> Parsed<Vec<HeaderName>> {
 /// Parses an `auth-snippet` of `proxy_set_header` directives, which is all that the manuals of
 /// Authelia and Authentik use.
 fn set_headers(snippet: &str) -> Parsed<Vec<(HeaderName, Template)>> {
-    const OTHER: &str = "is not just up to 16 proxy_set_header directives";
+    const UNSUPPORTED: &str = "is not just up to 16 proxy_set_header directives";
     let lines = snippet
         .lines()
         .filter(|line| !line.trim_start().starts_with('#'));
     let directives = lines.flat_map(|line| line.split(';')).map(str::trim);
     let directives = directives.filter(|directive| !directive.is_empty());
     if directives.clone().count() > MAX_REQUEST_HEADERS {
-        return Err(OTHER);
+        return Err(UNSUPPORTED);
     }
     let parse = |directive: &str| {
         let Some(("proxy_set_header", rest)) = directive.split_once(char::is_whitespace) else {
-            return Err(OTHER);
+            return Err(UNSUPPORTED);
         };
-        let (name, value) = rest.trim().split_once(char::is_whitespace).ok_or(OTHER)?;
+        let (name, value) = rest
+            .trim()
+            .split_once(char::is_whitespace)
+            .ok_or(UNSUPPORTED)?;
         let value = value.trim();
         let unquoted = ['"', '\'']
             .into_iter()
             .find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
         let value = unquoted.unwrap_or(value);
         if value.contains(['"', '\'', '\\']) {
-            return Err(OTHER);
+            return Err(UNSUPPORTED);
         }
         Ok((header_name(name)?, Template::parse(value)?))
     };

@@ -1,4 +1,5 @@
-//! Which requests a canary Ingress takes from the main one: by header, then by cookie, then by weight.
+//! Parses ingress-nginx's canary annotations, and decides which requests a canary Ingress gets in
+//! place of the main one. A header decides first, then a cookie, then the weight.
 
 use std::sync::Arc;
 
@@ -29,7 +30,7 @@ impl Canary {
                 "canary-weight",
                 "canary-weight-total",
             ];
-            given.orphans(&names, "needs canary: \"true\"");
+            given.reject_dependents(&names, "needs canary: \"true\"");
             return None;
         }
         Some(Self {
@@ -79,9 +80,9 @@ mod tests {
     use crate::options::given::NGINX;
 
     #[test]
-    fn the_header_decides_before_the_cookie_and_that_before_the_weight() {
-        // Columns: a further annotation; the request's header and cookie; how many of 1,000
-        // requests the canary takes.
+    fn the_header_decides_first_then_the_cookie_then_the_weight() {
+        // Columns: the name and the value of a further annotation, the request's header, its
+        // cookie, and how many of 1,000 requests the canary gets.
         for (name, value, header, cookie, expected) in [
             ("weight-total", "", "", "", 200),
             ("weight-total", "1000", "other", "c=other", 20),

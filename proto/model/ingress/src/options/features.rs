@@ -26,18 +26,23 @@ pub struct Features {
     pub redirect: Option<Redirect>,
     pub basic: Option<Basic>,
     pub external: Option<External>,
-    /// `satisfy: any`: passing the address list or either kind of authentication is enough.
+    /// Whether `satisfy: any` is set. A request then needs to pass only one of the address list,
+    /// basic authentication and external authentication.
     pub satisfy_any: bool,
     pub limits: Option<Limits>,
     pub affinity: Option<Affinity>,
-    /// `upstream-hash-by`: requests for which this expands to the same text go to the same pod.
+    /// The value of `upstream-hash-by`. Requests for which it expands to the same text go to the
+    /// same pod.
     pub hash_by: Option<Template>,
     pub canary: Option<Canary>,
     /// The Service of `default-backend`.
     pub(crate) fallback: Option<Box<str>>,
+    /// Whether `ssl-passthrough` is set.
     pub(crate) passes_tls: bool,
     pub(crate) headers: Vec<Edit<Template>>,
+    /// The `configuration-snippet`.
     pub(crate) snippet: Option<Arc<Snippet>>,
+    /// The `server-snippet`.
     pub(crate) host_snippet: Option<Arc<Snippet>>,
 }
 
@@ -85,7 +90,7 @@ impl Features {
 
 fn rewrite(given: &mut Given<'_>) -> Option<Rewrite> {
     let Some(mut rewrite) = given.read("rewrite-target", |text| Rewrite::parse(text, &[])) else {
-        given.orphans(&["x-forwarded-prefix"], "needs rewrite-target");
+        given.reject_dependents(&["x-forwarded-prefix"], "needs rewrite-target");
         return None;
     };
     rewrite.forwarded_prefix = given.read("x-forwarded-prefix", Template::parse);

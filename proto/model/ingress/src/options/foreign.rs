@@ -1,6 +1,8 @@
-//! The annotations of other Ingress controllers. Those of ingress-nginx and Traefik that the proxy
-//! can honour become options. Any other is reported, and closes the Ingress if it may restrict access, because
-//! ignoring it would open the application to everybody.
+//! Handles the annotations of other Ingress controllers. Those of ingress-nginx and Traefik that
+//! the proxy supports become options, and any other is reported.
+//!
+//! A *guard* is an annotation that may restrict access. Ignoring an unsupported guard would open
+//! the application to everybody, so the Ingress is *closed* instead: every request gets 403.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -68,7 +70,7 @@ const HARMLESS: &[&str] = &[
     "temporal-redirect-code",
 ];
 /// Annotations that only tune nginx itself, and are accepted silently.
-const SATISFIED: &[&str] = &[
+const NGINX_TUNING: &[&str] = &[
     "client-body-buffer-size",
     "proxy-buffer-size",
     "proxy-buffering",
@@ -77,7 +79,8 @@ const SATISFIED: &[&str] = &[
     "proxy-connect-timeout",
     "proxy-max-temp-file-size",
 ];
-/// Charts ship these misspellings, which ingress-nginx ignores.
+/// Misspelt annotations that some Helm charts ship. ingress-nginx ignores them, so they do not
+/// close the Ingress.
 const MISSPELT: &[&str] = &["server-snippets", "configuration-snippets"];
 const ALLOWLIST: &str = "allowlist-source-range";
 
@@ -97,7 +100,8 @@ pub(super) fn apply(
     }
     for (key, value) in annotations.iter().filter(|(key, _)| is_foreign(key)) {
         if let Some(is_tls_only) = traefik_ports(key, value) {
-            // ingress-nginx's keys sort first, so `ssl-redirect: "false"` has been read.
+            // The keys of ingress-nginx sort before Traefik's, so `ssl-redirect: "false"` has
+            // already been applied.
             options.force_ssl_redirect |= is_tls_only && options.ssl_redirect;
             continue;
         }
@@ -122,7 +126,8 @@ pub(super) fn apply(
         let name = key.rsplit('/').next().unwrap_or_default();
         let is_off =
             matches!(value.trim(), "" | "false" | "off") && name != ALLOWLIST && read.is_none();
-        // Traefik's usual entry points are the public ones.
+        // Traefik's entry points `web` and `websecure` are the public ones, so selecting them
+        // restricts nothing.
         let is_public = name.ends_with("entrypoints")
             && value
                 .split(',')
@@ -132,7 +137,7 @@ pub(super) fn apply(
             options.is_closed = true;
             options.closes_hosts |= HOST_GUARDS.iter().any(|start| name.starts_with(start));
             let message = format!("{key} may restrict access, and {why}: every request gets 403");
-            // Put it first, since only a few problems are kept.
+            // Put this problem first, since only the first few are reported.
             problems.insert(
                 0,
                 Problem {
@@ -148,12 +153,13 @@ pub(super) fn apply(
             });
         }
     }
-    tune(options, &given);
+    apply_snippet_limits(options, &given);
     problems
 }
 
-/// For an annotation that selects Traefik's usual ports: whether it leaves only that of HTTPS. Traefik then needs no
-/// certificate in the Ingress.
+/// Interprets an annotation that selects among Traefik's HTTP and HTTPS ports, and returns whether
+/// it allows only HTTPS. Traefik serves such an Ingress over HTTPS even if it names no certificate,
+/// so the caller forces the redirect. Returns `None` for any other annotation.
 fn traefik_ports(key: &str, value: &str) -> Option<bool> {
     match key.strip_prefix(TRAEFIK)? {
         "router.entrypoints" => match value.replace(' ', "").as_str() {
@@ -185,7 +191,7 @@ fn add_snippet(options: &mut Options, key: &str, text: &str) -> Result<Option<Pr
 }
 
 /// Applies the time-outs and the body size of snippets.
-fn tune(options: &mut Options, given: &Given<'_>) {
+fn apply_snippet_limits(options: &mut Options, given: &Given<'_>) {
     let snippets = options
         .features
         .iter()
@@ -262,7 +268,7 @@ fn set(
         "from-to-www-redirect" => flag().map(drop),
         "proxy-http-version" if value == "1.1" => Ok(()),
         "connection-proxy-header" if value == "keep-alive" => Ok(()),
-        _ if SATISFIED.contains(&name) => Ok(()),
+        _ if NGINX_TUNING.contains(&name) => Ok(()),
         "proxy-ssl-verify" if value == "off" => Ok(()),
         _ => return None,
     })
@@ -330,6 +336,8 @@ mod tests {
 
     #[test]
     fn an_access_rule_is_enforced_or_closes_the_ingress() {
+        // Columns: the annotation and its value, whether 192.0.2.1 is admitted, and the reason of
+        // the reported problem.
         for (key, value, admits, reason) in [
             ("whitelist-source-range", "10.0.0.0/8, 192.0.2.1", true, ""),
             ("allowlist-source-range", "10.0.0.0/8", false, ""),
@@ -403,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn what_traefik_serves_only_over_tls_is_redirected() {
+    fn an_ingress_that_traefik_serves_only_over_tls_redirects_to_https() {
         for (name, value, is_redirected, reason) in [
             ("router.entrypoints", "websecure", true, ""),
             ("router.entrypoints", "web, websecure", false, ""),
@@ -435,6 +443,8 @@ mod tests {
             ("auth-url", "http://sso.b.svc:4180/auth"),
             ("auth-method", "GET"),
         ];
+        // Columns: the base annotations, the name and the value of a further one, and a part of the
+        // problem's message. If that is empty, the Ingress stays open.
         #[rustfmt::skip] // a table
         let cases = [
             (basic, "auth-secret", "a/users", ""),

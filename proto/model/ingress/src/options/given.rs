@@ -8,6 +8,7 @@ pub(crate) const NGINX: &str = "nginx.ingress.kubernetes.io/";
 /// message.
 pub(super) type Parsed<T> = Result<T, &'static str>;
 
+/// The annotations that an Ingress was given.
 pub(super) struct Given<'a> {
     all: &'a BTreeMap<String, String>,
     /// The result for each annotation that was read, by its name without the prefix.
@@ -53,9 +54,9 @@ impl<'a> Given<'a> {
         self.outcomes.insert(name, Err(why));
     }
 
-    /// Rejects those of `names` that are set, because the annotation that they depend on is not.
-    /// One that is set to off or false is accepted.
-    pub fn orphans(&mut self, names: &[&'static str], why: &'static str) {
+    /// Rejects the annotations in `names` that are set. Call it when an annotation that they depend
+    /// on is missing. One that is set to `off` or false is still accepted.
+    pub fn reject_dependents(&mut self, names: &[&'static str], why: &'static str) {
         for name in names {
             self.read(name, |value| {
                 let is_off = value == "off" || boolean(value) == Some(false);

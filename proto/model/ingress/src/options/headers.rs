@@ -11,7 +11,8 @@ pub(super) fn read(given: &mut Given<'_>) -> Vec<Edit<Template>> {
         .filter(|to| *to != "off");
     let edits = [
         given.read("proxy-redirect-from", |from| match from {
-            // `default` replaces the name of nginx's upstream, which no backend sees here.
+            // With `default`, nginx replaces the name of its upstream block in `Location`. This
+            // proxy sends no such name to a backend, so there is nothing to replace.
             "off" | "default" => Ok(None),
             _ => replacing(Field::Location, from, to.ok_or("needs proxy-redirect-to")?),
         }),

@@ -1,4 +1,5 @@
-//! `limit-rps`, `limit-rpm` and `limit-connections`, each for one client of one Ingress on one node.
+//! Parses ingress-nginx's annotations `limit-rps`, `limit-rpm` and `limit-connections`. Each limit
+//! applies to one client address, on one Ingress and one node.
 
 use ipnet::IpNet;
 
@@ -11,14 +12,14 @@ pub struct Limits {
     pub per_minute: u32,
     /// The most concurrent requests.
     pub connections: u32,
-    /// A burst may have this many times the requests of a second or a minute.
+    /// The size of a burst, as a multiple of `per_second` or `per_minute`.
     pub burst_multiplier: u32,
     pub exempt: Vec<IpNet>,
 }
 
 impl Limits {
     pub(super) fn read(given: &mut Given<'_>) -> Option<Self> {
-        let older = given.read("limit-whitelist", ranges);
+        let whitelist = given.read("limit-whitelist", ranges);
         let limits = Self {
             per_second: given.number("limit-rps").unwrap_or_default(),
             per_minute: given.number("limit-rpm").unwrap_or_default(),
@@ -26,7 +27,7 @@ impl Limits {
             burst_multiplier: given.number("limit-burst-multiplier").unwrap_or(5),
             exempt: given
                 .read("limit-allowlist", ranges)
-                .or(older)
+                .or(whitelist)
                 .unwrap_or_default(),
         };
         ([limits.per_second, limits.per_minute, limits.connections] != [0; 3]).then_some(limits)

@@ -1,4 +1,5 @@
-//! `permanent-redirect` and `temporal-redirect`. They also hide a backend, so they count as access rules.
+//! Parses ingress-nginx's annotations `permanent-redirect` and `temporal-redirect`. A redirect also
+//! keeps requests from the backend, so the proxy treats it as an access restriction.
 
 use http::StatusCode;
 

@@ -1,5 +1,10 @@
-//! Compiles the parts of an Ingress that concern whole hosts: aliases, responses without a path,
-//! and the guards of rules that are not served.
+//! Compiles the parts of an Ingress that concern whole hosts into items for the routing table:
+//!
+//! - Aliases, which are further hosts from `server-alias` or `from-to-www-redirect`.
+//! - Catch-all items, for redirects and snippets that apply although no path matches.
+//! - `LeftOut` items. Each stands for rules that have a *guard* (an access restriction) but are not
+//!   served, for example because they exceed the namespace's budget. Their requests get 403, so
+//!   that no less specific rule serves them without the guard.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,15 +22,17 @@ impl<'a> Compiler<'a> {
         ranks: &BTreeMap<String, Rank>,
     ) {
         for (name, alias) in aliases {
-            // Until its rank is recorded, an alias ranks after every other claim.
+            // The rank orders the namespaces that want a host, and the lowest wins. Until the API
+            // server has recorded it, an alias loses to every other namespace.
             let rank = ranks.get(name).copied().unwrap_or(Rank::LAST);
             self.ranks.entry(Claim::Host(name)).or_insert(rank);
             self.add_without_service(name, Kind::Alias(alias.clone().into()));
         }
     }
 
-    /// Adds catch-all items. A redirect applies to a host without paths, and a host's snippet also
-    /// to the paths that no rule matches.
+    /// Adds the catch-all items. A host without any path gets one if the Ingress responds itself,
+    /// as with a redirect. With a restrictive `server-snippet`, every host gets one, because that
+    /// snippet also applies to requests that match no path.
     pub(super) fn add_unmatched(&mut self, rules: &'a [IngressRule]) {
         let options = self.rules.options.clone();
         let features = options.features.as_ref();
@@ -88,6 +95,8 @@ impl<'a> Compiler<'a> {
         let Some(spec) = ingress.spec.as_ref().filter(|_| is_guard) else {
             return;
         };
+        // An entry has a host, the path prefix that it covers, and a length. A served rule with a
+        // longer path still wins. So 0 is for a default backend, and `usize::MAX` for a whole host.
         let mut entries = std::mem::take(&mut self.left_out);
         let rules = spec.rules.as_deref().unwrap_or_default();
         let default = spec.default_backend.as_ref();

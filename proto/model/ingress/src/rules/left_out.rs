@@ -1,5 +1,9 @@
-//! A summary of the guarded rules that are not served, so that their requests get 403 instead of
-//! reaching a wider rule. No budget covers it, so it has a fixed size, and errs towards refusing.
+//! Summarizes the rules of an Ingress that restrict access but are *left out*: they are not served,
+//! because they are invalid or exceed the namespace's memory budget.
+//!
+//! If a protected `/admin` were simply dropped, an unprotected `/` would serve its requests. With
+//! this summary they get 403 instead. The summary is not charged to the budget, so its size is
+//! fixed. When entries have to be merged, the result refuses more requests, never fewer.
 
 use caravel_gateway::path::decoded;
 use caravel_gateway::pattern::literal_start;
@@ -10,7 +14,7 @@ use crate::path_pattern::looks_like_regex;
 /// The most entries of one Ingress. Beyond that, they are merged into one.
 const MAX_ENTRIES: usize = 8;
 const MAX_START: usize = 128;
-/// Stands for the hosts of a merged entry.
+/// The host of an entry that was merged from entries for different hosts.
 pub(crate) const SEVERAL_HOSTS: &str = "*";
 
 #[derive(Debug, PartialEq, Eq)]
@@ -19,7 +23,8 @@ pub(crate) struct LeftOut {
     pub host_end: Vec<u8>,
     /// The prefix of the decoded paths that it covers, ignoring case.
     pub start: Vec<u8>,
-    /// The length of its path. A served rule with a longer path would have won anyway.
+    /// The length of the left-out rule's path. A served rule with a longer path is not affected,
+    /// because it would have taken precedence anyway.
     pub length: usize,
 }
 
@@ -56,6 +61,7 @@ impl<'a> Entries<'a> {
     }
 }
 
+/// Merges two entries into one that covers both, with their common path prefix and host suffix.
 fn merge<'a>(
     (host, mut one): (&'a str, LeftOut),
     (other_host, other): (&'a str, LeftOut),

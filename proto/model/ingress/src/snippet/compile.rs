@@ -1,4 +1,5 @@
-//! Compiles the parsed directives of a snippet.
+//! Compiles the parsed directives of a snippet, which is the nginx configuration in an Ingress's
+//! `server-snippet` or `configuration-snippet` annotation.
 
 use std::net::IpAddr;
 
@@ -21,8 +22,10 @@ const UNSUPPORTED: &str = "is not supported";
 
 struct Compiler {
     snippet: Snippet,
+    /// Whether this is a `server-snippet`, which applies to a whole host.
     is_for_host: bool,
     variables: Vec<String>,
+    /// The number of regular expressions so far.
     expressions: usize,
 }
 
@@ -80,8 +83,9 @@ impl Compiler {
 
     fn directive(&mut self, words: &[&str], block: &mut Block) -> Parsed<()> {
         if let Some(edits) = headers::of_request(words, &self.variables) {
-            // Each location that ingress-nginx generates has its own `proxy_set_header`, and so
-            // inherits none.
+            // In ingress-nginx, `proxy_set_header` has no effect in a `server-snippet`. Every
+            // generated location has such directives of its own, so nginx does not let it inherit
+            // any.
             if self.is_for_host && matches!(words, ["proxy_set_header", ..]) {
                 self.ignore(words);
             } else {
@@ -115,7 +119,7 @@ impl Compiler {
                 None => self.ignore(words),
                 timeout => self.snippet.timeout = self.snippet.timeout.max(timeout),
             },
-            _ if tuning::is_satisfied(words) => {}
+            _ if tuning::needs_no_action(words) => {}
             [name, ..] if tuning::is_optional(name) => self.ignore(words),
             _ => return Err(UNSUPPORTED),
         }
@@ -140,7 +144,8 @@ impl Compiler {
     }
 
     fn response(&self, status: &str, text: &str) -> Parsed<Step> {
-        // With 444, nginx closes the connection, which may carry other requests here.
+        // On `return 444`, nginx closes the connection. Here the connection may carry other
+        // requests, so respond with 403 instead.
         let status = if status == "444" { "403" } else { status };
         let status = status
             .parse::<StatusCode>()
@@ -188,7 +193,8 @@ impl Compiler {
             .take(MAX_VARIABLES)
             .position(|known| known == name);
         let value = self.template(value)?;
-        // A condition on a copy of the path would hold for only one spelling.
+        // A variable must not hold a copy of `$uri`. A condition on the copy would see the path
+        // still percent-encoded, so a client could bypass it with another spelling.
         if is_built_in || value.has_path() {
             return Err(UNSUPPORTED);
         }

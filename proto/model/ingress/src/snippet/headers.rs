@@ -1,5 +1,6 @@
-//! Compiles the directives that change headers. An unsupported one for a request is an error, since
-//! a backend may trust that header.
+//! Compiles the nginx directives that change headers, as they appear in an Ingress's snippet
+//! annotations. An unsupported edit of a request header is an error, since a backend may trust that
+//! header.
 
 use http::{HeaderName, header};
 

@@ -1,5 +1,8 @@
-//! Runs snippets for one reading of a request's path. All text that is matched or copied is charged
-//! to the request's work limit.
+//! Runs *snippets*, the nginx configuration in an Ingress's annotations, for one request.
+//!
+//! A backend might interpret a path in several ways, for example with `%2F` as a slash. Each such
+//! *reading* gets its own [`Run`]. All text that is matched or copied is charged to [`Work`], the
+//! request's allowance of CPU time.
 
 use caravel_gateway::path::decoded;
 use caravel_gateway::pattern::{Search, Work};
@@ -11,8 +14,8 @@ use crate::path_pattern::Refusal;
 use crate::rewrite::{Rewrite, Rewritten, escaped_in_path};
 use crate::template::{GROUPS, Template, Variables};
 
-/// The fixed cost of one directive, in addition to its text.
-const STEPS: usize = 32;
+/// The work that is charged for one directive, in addition to the length of its text.
+const DIRECTIVE_COST: usize = 32;
 
 /// The values of [`RULE_VARIABLES`].
 pub(crate) type Values = [String; RULE_VARIABLES.len()];
@@ -21,6 +24,7 @@ pub(crate) type Values = [String; RULE_VARIABLES.len()];
 #[derive(PartialEq, Eq)]
 pub(crate) enum Flow {
     Continue,
+    /// `rewrite ... last`: the remaining steps are skipped, and the new path is routed again.
     Last,
     /// `rewrite ... break`: the path is final.
     Break,
@@ -33,12 +37,12 @@ pub(crate) struct Run<'a> {
     work: &'a mut Work,
     /// The path and the query of this reading.
     sent: &'a str,
-    /// The groups of the last match, then the variables.
+    /// The capture groups of the last match, followed by the values of the variables.
     values: Vec<String>,
     /// The path and query after a `rewrite`, if there was one.
     pub target: Option<String>,
     pub edits: Edits,
-    /// The verdict of the innermost block with `allow` or `deny`.
+    /// Whether the innermost block with `allow` or `deny` has denied the client.
     pub is_denied: bool,
     pub content_type: Option<HeaderValue>,
 }
@@ -71,8 +75,8 @@ impl<'a> Run<'a> {
         target.split_once('?').unwrap_or((target, ""))
     }
 
-    /// Runs a `configuration-snippet`. As in nginx, a matching nested location is selected first,
-    /// and inherits no steps.
+    /// Runs a `configuration-snippet`. As in nginx, if a nested `location` matches, it runs instead
+    /// of the snippet's own `return`, `rewrite`, `set` and `if` steps.
     pub fn rule_snippet(&mut self, snippet: &Snippet) -> Result<Flow, Refusal> {
         self.values.truncate(GROUPS + RULE_VARIABLES.len());
         if self.location(&snippet.block, 0)?.is_none() {
@@ -120,6 +124,9 @@ impl<'a> Run<'a> {
         }))
     }
 
+    /// Selects a location as nginx does: an exact match, then the longest prefix if it has `^~`,
+    /// then the first regular expression, then the longest prefix. Prefixes of fewer than
+    /// `shortest` bytes are ignored.
     fn location<'b>(
         &mut self,
         block: &'b Block,
@@ -154,6 +161,7 @@ impl<'a> Run<'a> {
         self.enter(block, &block.steps)
     }
 
+    /// Applies a block's address rules and headers, and runs `steps`.
     fn enter(&mut self, block: &Block, steps: &[Step]) -> Result<Flow, Refusal> {
         if !block.access.is_empty() {
             let client = &self.request.client;
@@ -235,7 +243,7 @@ impl<'a> Run<'a> {
             Subject::Target => self.sent.into(),
             Subject::Other(template) => self.expand(template)?.into(),
         };
-        self.work.spend(STEPS + value.len())?;
+        self.work.spend(DIRECTIVE_COST + value.len())?;
         let holds = match &condition.test {
             Test::IsSet => !value.is_empty() && value != b"0",
             Test::Equals(other) => value == self.expand(other)?.as_bytes(),
@@ -278,7 +286,7 @@ impl<'a> Run<'a> {
 
     fn path(&mut self) -> Result<Vec<u8>, Refusal> {
         let path = decoded(self.url().0).into_owned();
-        self.work.spend(STEPS + path.len())?;
+        self.work.spend(DIRECTIVE_COST + path.len())?;
         Ok(path)
     }
 
@@ -287,7 +295,7 @@ impl<'a> Run<'a> {
             .expand(self.request, &self.values)
             .ok_or(Refusal::TooCostly)?;
         self.work
-            .spend(STEPS + text.len() + template.searched(self.request))?;
+            .spend(DIRECTIVE_COST + text.len() + template.searched(self.request))?;
         Ok(text)
     }
 }

@@ -1,4 +1,5 @@
-//! Splits a snippet into directives, with nginx's rules for quotes, escapes and comments.
+//! Splits nginx configuration from an Ingress's annotation into directives, with nginx's rules for
+//! quotes, escapes and comments.
 
 use std::iter::Peekable;
 use std::str::Chars;
@@ -62,6 +63,7 @@ fn bare(first: char, text: &mut Peekable<Chars<'_>>) -> String {
     word
 }
 
+/// Appends a character to `word`. A backslash is combined with the next character of `text`.
 fn push(word: &mut String, character: char, text: &mut Peekable<Chars<'_>>) {
     match text.next_if(|_| character == '\\') {
         None => word.push(character),

@@ -1,4 +1,5 @@
-//! The directives that cannot restrict access, and nginx's units.
+//! Lists the nginx directives that cannot restrict access, so that the proxy can safely accept them
+//! in an Ingress's annotation without implementing them. Also parses nginx's sizes and durations.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use super::Parsed;
 
 /// Directives that tune nginx itself, or request what the proxy does anyway.
 #[rustfmt::skip] // a list
-const SATISFIED: &[&str] = &[
+const NO_ACTION_NEEDED: &[&str] = &[
     "access_log", "chunked_transfer_encoding", "client_body_buffer_size", "client_header_buffer_size", "client_header_timeout", "error_log",
     "grpc_buffer_size", "grpc_connect_timeout", "grpc_socket_keepalive", "keepalive_requests", "keepalive_timeout",
     "large_client_header_buffers", "log_not_found", "port_in_redirect", "proxy_buffer_size", "proxy_buffering", "proxy_buffers",
@@ -14,7 +15,8 @@ const SATISFIED: &[&str] = &[
     "proxy_http_version", "proxy_max_temp_file_size", "proxy_no_cache", "proxy_pass_header", "proxy_socket_keepalive", "rewrite_log",
     "sendfile", "server_tokens", "tcp_nodelay", "tcp_nopush",
 ];
-/// Prefixes of directives that the proxy lacks, but that an application works without.
+/// The name prefixes of directives that the proxy does not implement, but without which an
+/// application still works.
 #[rustfmt::skip] // a list
 const OPTIONAL: &[&str] = &[
     "absolute_redirect", "brotli", "charset", "etag", "expires", "gzip", "http2_", "proxy_cache", "proxy_cookie_", "proxy_ignore_",
@@ -25,7 +27,7 @@ pub(super) const TIMEOUTS: &[&str] = &[
     "client_body_timeout", "grpc_read_timeout", "grpc_send_timeout", "proxy_read_timeout", "proxy_send_timeout", "send_timeout",
 ];
 
-pub(super) fn is_satisfied(words: &[&str]) -> bool {
+pub(super) fn needs_no_action(words: &[&str]) -> bool {
     match words {
         [
             "proxy_ssl_verify" | "ignore_invalid_headers" | "proxy_intercept_errors",
@@ -33,7 +35,7 @@ pub(super) fn is_satisfied(words: &[&str]) -> bool {
         ]
         | ["underscores_in_headers", "on"] => true,
         [name, "off"] if is_optional(name) => true,
-        [name, ..] => SATISFIED.contains(name),
+        [name, ..] => NO_ACTION_NEEDED.contains(name),
         [] => false,
     }
 }

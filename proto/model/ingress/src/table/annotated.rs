@@ -1,7 +1,9 @@
-//! Applies annotations to a request that has matched a rule. They can yield the proxy's own
-//! response, a new path, and header edits.
+//! Applies ingress-nginx's annotations to a request that has matched a rule. They can yield a
+//! response from the proxy itself, a new path, and header edits.
 //!
-//! In nginx's order: the host's snippets, the rule's snippet, `app-root` and redirects, `rewrite-target`.
+//! They run in nginx's order: the host's `server-snippet`s, the rule's `configuration-snippet`,
+//! `app-root` and redirects, and then `rewrite-target`. A *snippet* is nginx configuration in an
+//! annotation, and a *guard* is an annotation that restricts access.
 
 use std::hash::{BuildHasher as _, RandomState};
 
@@ -19,9 +21,10 @@ use crate::template::Variables;
 
 /// The limit on internal redirects, as in nginx.
 const MAX_REROUTES: usize = 10;
-/// The work that is charged for routing a rewritten path. Routing has its own allowance, so a
-/// request may only do it a few times.
-const LOOKUP: usize = 80_000;
+/// The part of a request's CPU allowance (`Work`) that is charged for routing a rewritten path.
+/// Each lookup in the table starts with a fresh allowance of its own, so this high charge limits a
+/// request to a few lookups.
+const LOOKUP_COST: usize = 80_000;
 const MAX_REQUEST_ID: usize = 256;
 static REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
@@ -35,7 +38,8 @@ struct Outcome<'a> {
     content_type: Option<HeaderValue>,
 }
 
-/// The request's path must be [resolved](caravel_gateway::path::resolved).
+/// For all these methods, the request's path must be [free of dot
+/// segments](caravel_gateway::path::resolved).
 impl<'a> Route<'a> {
     /// Whether any annotation applies. If not, the following methods have nothing to do.
     pub fn is_annotated(&self) -> bool {
@@ -49,14 +53,16 @@ impl<'a> Route<'a> {
     /// The proxy's own response, if any. The request must then not reach a backend.
     ///
     /// # Errors
-    /// A match or a text is too large, or a snippet rewrites the path to that of a rule with other guards.
+    /// Matching takes too long, an expanded text is too large, or a snippet rewrites the path to
+    /// that of a rule with different guards.
     pub fn answer(&self, request: &Variables<'_>) -> Result<Option<Response<String>>, Refusal> {
         if self.has_snippets() {
             let mut work = Work::default();
             for target in readings(request) {
                 let outcome = self.run(request, &target, &mut work)?;
                 if let Flow::Respond(status, mut text) = outcome.flow {
-                    // Otherwise a path such as `//other.test` would name a host.
+                    // Make the URL absolute. Otherwise a browser would take a path such as
+                    // `//other.test` for another host.
                     if status.is_redirection() && text.starts_with('/') {
                         text = format!("{}://{}{text}", request.scheme(), request.authority);
                     }
@@ -144,6 +150,8 @@ impl<'a> Route<'a> {
             .map_or(self.backend, |outcome| outcome.route.backend)
     }
 
+    /// The header edits for the request and its response.
+    ///
     /// # Errors
     /// As [`Route::answer`].
     pub fn edits(&self, request: &Variables<'_>) -> Result<Edits, Refusal> {
@@ -162,7 +170,8 @@ impl<'a> Route<'a> {
         Ok(edits)
     }
 
-    /// `default-backend`, for when the rule's Service has no endpoints.
+    /// The backend from the annotation `default-backend`, which is used when the rule's Service has
+    /// no endpoints.
     pub fn fallback(&self) -> Option<&'a Backend> {
         self.rules
             .backends
@@ -218,14 +227,14 @@ impl<'a> Route<'a> {
         target: &str,
         work: &mut Work,
     ) -> Result<Outcome<'a>, Refusal> {
-        let mut of_host = Vec::new();
+        let mut host_snippets = Vec::new();
         for host in self.hosts().filter(|_| self.has_host_snippets) {
-            of_host.extend(
+            host_snippets.extend(
                 self.table
                     .host_snippets(&self.backend.ingress.namespace, host)?,
             );
         }
-        let uses_id = of_host
+        let uses_id = host_snippets
             .iter()
             .copied()
             .chain(self.snippet())
@@ -237,7 +246,7 @@ impl<'a> Route<'a> {
             self.values(request.host, id.clone().unwrap_or_default()),
             work,
         );
-        let (mut flow, route) = self.run_snippets(&of_host, request.host, &mut run)?;
+        let (mut flow, route) = self.run_snippets(&host_snippets, request.host, &mut run)?;
         if run.is_denied && !matches!(flow, Flow::Respond(..)) {
             flow = Flow::Respond(StatusCode::FORBIDDEN, String::new());
         }
@@ -256,12 +265,12 @@ impl<'a> Route<'a> {
 
     fn run_snippets(
         &self,
-        of_host: &[&Snippet],
+        host_snippets: &[&Snippet],
         host: &str,
         run: &mut Run<'_>,
     ) -> Result<(Flow, Self), Refusal> {
         let mut is_denied = false;
-        for snippet in of_host {
+        for snippet in host_snippets {
             if let response @ Flow::Respond(..) = run.host_snippet(snippet, self.path())? {
                 return Ok((response, *self));
             }
@@ -283,7 +292,7 @@ impl<'a> Route<'a> {
                 return Ok((flow, route));
             }
             run.edits.clone_from(&inherited);
-            for snippet in of_host {
+            for snippet in host_snippets {
                 if let Some(response @ Flow::Respond(..)) = run.locations(snippet, "")? {
                     return Ok((response, route));
                 }
@@ -298,7 +307,7 @@ impl<'a> Route<'a> {
     /// Routes a rewritten path. The caller enforces only the original rule's guards, limits and
     /// protocol, so a new rule with different ones is refused.
     fn reroute(&self, host: &str, run: &mut Run<'_>) -> Result<Self, Refusal> {
-        let is_covered = |other: &Self| {
+        let is_compatible = |other: &Self| {
             let options = &other.backend.options;
             let has_limits = options
                 .features
@@ -314,17 +323,20 @@ impl<'a> Route<'a> {
         };
         let path = normal(run.url().0).into_owned();
         let others = other_readings(&path);
-        run.spend(LOOKUP * (1 + others.len()))?;
-        let are_covered = others
+        run.spend(LOOKUP_COST * (1 + others.len()))?;
+        let are_compatible = others
             .iter()
             .filter_map(|other| self.table.find(host, other))
-            .all(|other| is_covered(&other));
+            .all(|other| is_compatible(&other));
         let route = self.table.find(host, &path);
         route
-            .filter(|route| are_covered && is_covered(route) && route.backend.index != NO_SERVICE)
+            .filter(|route| {
+                are_compatible && is_compatible(route) && route.backend.index != NO_SERVICE
+            })
             .ok_or(Refusal::Closed)
     }
 
+    /// The values of the built-in variables of snippets, such as `$namespace`.
     fn values(&self, host: &str, id: String) -> Values {
         let is_exact = !self.named.is_empty() && !self.named.starts_with('*');
         let server_name = if is_exact { self.named } else { host };
@@ -351,8 +363,8 @@ impl<'a> Route<'a> {
     }
 }
 
-/// The request's target, followed by its variants with each other spelling of the path that a
-/// snippet may name.
+/// The request's target, followed by the other ways in which a backend might interpret its path.
+/// Snippets run for each, so that an odd spelling cannot bypass them.
 fn readings(request: &Variables<'_>) -> Vec<String> {
     let sent = request.head.uri.path();
     let query = request.target().get(sent.len()..).unwrap_or_default();

@@ -1,4 +1,7 @@
-//! Routing with the annotations of ingress-nginx: regular expressions, rewrites and canaries.
+//! Tests routing with the annotations of ingress-nginx: regular expressions, rewrites and canaries.
+//!
+//! A *guard* is an annotation that restricts access, and a rule without one is *open*. URLs are
+//! written without a scheme, so `a/x` is the path `/x` on the host `a`.
 
 use super::*;
 use crate::rewrite::Rewritten;
@@ -6,7 +9,8 @@ use crate::template::Variables;
 use caravel_gateway::path::normal;
 use serde_json::{Map, json};
 
-/// `name` is `NAMESPACE/DAY`. Each rule is a host with its path, and a Service. Annotations are `NAME=VALUE`.
+/// Builds an Ingress. `name` is `NAMESPACE/NUMBER`, and a lower number makes it older. Each
+/// annotation is `NAME=VALUE`, and each rule is a URL and a Service.
 pub(super) fn ingress(name: &str, annotations: &[&str], rules: &[(&str, &str)]) -> Ingress {
     let (namespace, day) = name.split_once('/').unwrap();
     let rules = rules.iter().map(|(url, service)| {
@@ -22,6 +26,8 @@ pub(super) fn ingress(name: &str, annotations: &[&str], rules: &[(&str, &str)]) 
     serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
 }
 
+/// Checks pairs of a URL and its result: the Service, `404`, or the reason for a refusal, such as
+/// `Closed` for a 403.
 pub(super) fn check(table: &Table, cases: &[(&str, &str)]) {
     for (url, expected) in cases {
         let (host, path) = url.split_at(url.find('/').unwrap());
@@ -70,8 +76,8 @@ fn the_longest_expression_wins_for_every_spelling_of_a_path() {
 
 #[test]
 fn expressions_that_differ_by_a_last_slash_conflict_only_if_one_gets_no_requests() {
-    // Columns: the older path, the newer one and its guard, who gets `/v1` and `/v1/`, and whether
-    // they conflict.
+    // Columns: the older path, the newer path, the newer Ingress's guard, the Service for `/v1`,
+    // the Service for `/v1/`, and whether a conflict is reported.
     #[rustfmt::skip] // a table
     let cases = [
         ("a/v[0-9]", "a/v[0-9]/", "", "old", "new", false),
@@ -114,7 +120,7 @@ fn a_guarded_prefix_is_also_read_as_an_expression() {
 }
 
 #[test]
-fn a_costly_expression_is_refused_and_opens_nothing() {
+fn an_invalid_or_costly_expression_does_not_expose_a_guarded_path() {
     let broken = [
         ("a/big/(a{100}){100}", "big"),
         ("a/look/(?!public)", "look"),
@@ -139,6 +145,7 @@ fn a_costly_expression_is_refused_and_opens_nothing() {
     }
 }
 
+/// Between namespaces an expression counts only as its literal prefix.
 #[test]
 fn an_expression_takes_only_its_literal_segments_from_other_namespaces() {
     for host in ["", "a"] {
@@ -169,6 +176,7 @@ fn an_expression_takes_only_its_literal_segments_from_other_namespaces() {
 
 #[test]
 fn targets_are_rewritten_as_by_nginx() {
+    // Columns: the rule's path, `rewrite-target`, the request's target, and the result.
     for (path, target, sent, expected) in [
         ("/app(/|$)(.*)", "/$2", "/App/a/b?c=d", "/a/b?c=d"),
         ("/app(/|$)(.*)", "/$2", "/app", "/"),
@@ -210,6 +218,7 @@ fn targets_are_rewritten_as_by_nginx() {
 fn a_redirected_request_reaches_no_backend() {
     const ROOT: &[&str] = &["app-root=/pub/", "rewrite-target=/public/$2"];
     const MOVED: &str = "permanent-redirect=https://b.test$request_uri";
+    // Columns: the annotations, the request's target, and the response.
     #[rustfmt::skip] // a table
     let cases: &[(&[&str], &str, &str)] = &[
         (ROOT, "/", "302 https://a.test:8443/pub/"),
@@ -237,6 +246,8 @@ fn a_canary_needs_a_main_ingress_in_its_namespace_with_its_guards() {
     for host in ["", "a"] {
         let urls = ["/p", "/r/.*", "/alone"].map(|path| format!("{host}{path}"));
         let rules = |service| urls.each_ref().map(|url| (&**url, service));
+        // Columns: the canary's name, the guards of the main Ingress and of the canary, and why the
+        // canary is ignored, if it is.
         for (name, main_guard, canary_guard, expected) in [
             ("n/1", GUARD, "", ""),
             ("n/1", GUARD, GUARD, ""),

@@ -1,4 +1,5 @@
-//! A canary's rule routes nothing by itself. It offers a second backend to the same rule of a main Ingress in its namespace.
+//! Finds the canary for a rule. A rule of a canary Ingress routes nothing by itself. It offers a
+//! second backend to the rule with the same host and path in a *main* Ingress of its namespace.
 
 use super::Table;
 use super::index::{Scope, Slot};
@@ -7,8 +8,9 @@ use crate::problem::Problem;
 use crate::rules::{Backend, Item, Rules};
 
 impl Table {
-    /// The backend of a rule's oldest canary. The main Ingress's options apply to it, so a canary
-    /// with different guards is not used.
+    /// The backend of a rule's oldest canary. Its requests get the options of the main Ingress. So
+    /// a canary with different *guards* (access restrictions) is not used, because they would not
+    /// be enforced.
     pub fn canary(&self, route: &Route<'_>) -> Option<&Backend> {
         if self.with_canaries == 0 {
             return None;
@@ -23,6 +25,7 @@ impl Table {
         (!options.is_guarded() || options.has_guards_of(&route.backend.options)).then_some(canary)
     }
 
+    /// Explains why `item`, a rule of the canary Ingress `rules`, gets no requests, if that is so.
     pub(super) fn canary_problem(&self, rules: &Rules, item: &Item) -> Option<Problem> {
         let (namespace, rule) = (&rules.name.namespace, item.kind.rule()?);
         let first = self.index.first(item.slot(namespace))?;

@@ -1,5 +1,9 @@
 //! Reports the rules of an Ingress that lose to others, and finds the Ingresses whose conflicts a
 //! change may affect.
+//!
+//! An *item* is one part of an Ingress on one host, such as a path. Items compete in the *slots* of
+//! the index, and a *claimant* is an item in a slot. The lowest *rank*, which is the earliest,
+//! wins. A *guard* is an annotation that restricts access.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -11,18 +15,21 @@ use crate::problem::Problem;
 use crate::rules::{ANY, Item, Kind, MAX_PROBLEMS, Rules, wildcard_of};
 
 impl Table {
-    /// The first few parts of an Ingress that have no effect. No message names another namespace.
+    /// The first few parts of an Ingress that have no effect. No message reveals the name of
+    /// another namespace.
     pub fn problems(&self, ingress: &ObjectName) -> Vec<Problem> {
         let Some(rules) = self.get(ingress) else {
             return Vec::new();
         };
-        let mut users = HashMap::new();
+        let mut namespaces = HashMap::new();
         let conflicts = rules.items.iter().filter_map(|item| {
-            let users = users.entry(&item.host).or_insert_with(|| {
+            let namespaces = namespaces.entry(&item.host).or_insert_with(|| {
                 let owner = self.owner(&item.host);
-                owner.map(|owner| self.users(owner)).unwrap_or_default()
+                owner
+                    .map(|owner| self.served_namespaces(owner))
+                    .unwrap_or_default()
             });
-            self.conflict(rules, item, users)
+            self.conflict(rules, item, namespaces)
         });
         let all = self
             .closed_hosts(rules)
@@ -31,9 +38,11 @@ impl Table {
         all.chain(conflicts).take(MAX_PROBLEMS).collect()
     }
 
-    fn conflict(&self, rules: &Rules, item: &Item, users: &[&str]) -> Option<Problem> {
+    /// The problem of an item that loses to another. `namespaces` are those whose rules are served
+    /// on its host.
+    fn conflict(&self, rules: &Rules, item: &Item, namespaces: &[&str]) -> Option<Problem> {
         let (namespace, host) = (rules.name.namespace.as_str(), &*item.host);
-        let has_host = host == ANY || users.contains(&namespace);
+        let has_host = host == ANY || namespaces.contains(&namespace);
         if item.kind == Kind::Host && !has_host {
             return Some(Problem {
                 reason: Problem::HOST_CONFLICT,
@@ -49,8 +58,8 @@ impl Table {
         let winner = if host == ANY {
             self.winner(item.slot(namespace), &self.prefixes(path))
         } else {
-            let mut users = users.iter();
-            users.find_map(|user| self.index.first(item.slot(user)))
+            let mut namespaces = namespaces.iter();
+            namespaces.find_map(|served| self.index.first(item.slot(served)))
         };
         let why = match winner {
             Some(winner) if std::ptr::eq(winner.item, item) => return None,
@@ -112,7 +121,10 @@ impl Table {
     fn contested(&self, namespace: &str, item: &Item) -> Option<Key> {
         let is_foreign = |other: Claimant<'_>| other.namespace() != namespace;
         let has_foreign = |slot: Key| self.index.contenders(slot).any(is_foreign);
-        // Whether a wildcard or `/` reserves what is below it depends on who came first there.
+        // A wildcard or the hostless prefix `/`, the `catch_all`, reserves the hosts or paths below
+        // it only if its namespace was the first among them. The slot `space` lists all Ingresses
+        // with such hosts or paths. They are all affected if this item is the catch-all or the
+        // first.
         let decides = |space: Slot<'_>, catch_all: Key| {
             let is_first = (self.index.first(space)).is_none_or(|first| item.rank <= first.rank);
             item.slot(namespace) == catch_all || is_first && self.index.first(catch_all).is_some()
@@ -134,8 +146,9 @@ impl Table {
     }
 }
 
-/// Whether two rules of one slot both get requests. Expressions share a slot if they differ by a last slash, and without a host if they
-/// have the same literal segments.
+/// Whether two rules in one slot both get requests, so that there is no conflict. Different regular
+/// expressions share a slot if they differ only by a trailing slash, or if they have no host and
+/// begin with the same literal segments.
 fn are_distinct(winner: Claimant<'_>, rules: &Rules, item: &Item) -> bool {
     if winner.item.kind.rule() != item.kind.rule() {
         return true;
@@ -148,6 +161,7 @@ fn are_distinct(winner: Claimant<'_>, rules: &Rules, item: &Item) -> bool {
         (false, true) => (rules, winner.rules),
         _ => return false,
     };
-    // A guard takes the requests of an open rule for the same path.
+    // The rule without the slash also matches the other's requests. It takes them only if it has a
+    // guard and the other has none.
     narrow.options.is_guarded() || !wide.options.is_guarded()
 }

@@ -1,4 +1,9 @@
-//! Requests that a guard covers in ingress-nginx beyond its own rule.
+//! Tests that a *guard*, an annotation that restricts access, protects at least the requests that
+//! it would protect in ingress-nginx.
+//!
+//! A rule without a guard is *open*. The result `Closed` means that the request gets 403. Ingresses
+//! are named `NAMESPACE/NUMBER`, and a lower number is older. The URL `a/x` is the path `/x` on the
+//! host `a`.
 
 use k8s_openapi::api::networking::v1::Ingress;
 
@@ -8,7 +13,7 @@ use super::*;
 const SPECIFIC: &str = "ImplementationSpecific";
 const REWRITE: &str = "rewrite-target=/";
 
-fn typed(path_type: &str, mut ingress: Ingress) -> Ingress {
+fn with_path_type(path_type: &str, mut ingress: Ingress) -> Ingress {
     for rule in ingress.spec.as_mut().unwrap().rules.iter_mut().flatten() {
         rule.http.as_mut().unwrap().paths[0].path_type = path_type.into();
     }
@@ -16,8 +21,10 @@ fn typed(path_type: &str, mut ingress: Ingress) -> Ingress {
 }
 
 #[test]
-fn what_a_guarded_rule_matches_in_ingress_nginx_passes_no_wider_rule() {
-    #[rustfmt::skip] // a table: the guarded rule; the open Ingress's annotation and its path beside `/`; the request
+fn a_request_that_ingress_nginx_would_guard_does_not_reach_an_open_rule() {
+    // Columns: the guarded rule's path type and path, the open Ingress's annotation, the path that
+    // it serves in addition to `/`, the request's path, and the Service that gets it.
+    #[rustfmt::skip] // a table
     let cases = [
         (SPECIFIC, "/admin", "", "/x", "/admin.php", "guarded"),
         (SPECIFIC, "/admin", "", "/x", "/ADMIN", "open"),
@@ -43,7 +50,7 @@ fn what_a_guarded_rule_matches_in_ingress_nginx_passes_no_wider_rule() {
         for (host, guard) in [("a", GUARD), ("", GUARD), ("a", "temporal-redirect=/")] {
             let [path, root, other] = [path, "/", other].map(|path| format!("{host}{path}"));
             let table = Table::build(&[
-                typed(path_type, ingress("n/2", &[guard], &[(&path, "guarded")])),
+                with_path_type(path_type, ingress("n/2", &[guard], &[(&path, "guarded")])),
                 ingress("n/1", &[annotation], &[(&root, "open"), (&other, "open")]),
             ]);
             if table.route("a", sent).unwrap().service != expected {
@@ -68,6 +75,8 @@ fn only_a_guard_widens_a_rule_and_only_in_its_namespace() {
 
 #[test]
 fn a_guard_of_a_whole_host_closes_the_namespace_s_other_rules_there() {
+    // Columns: an annotation that the proxy may not support, and the result for the other rules of
+    // its namespace on that host.
     for (annotation, expected) in [
         ("auth-tls-secret=n/ca", "Closed"),
         ("server-snippet=auth_request /a;", "Closed"),
@@ -119,7 +128,7 @@ fn a_guard_holds_however_its_rule_is_spelled() {
 }
 
 #[test]
-fn a_rule_that_is_left_out_keeps_its_guard_in_its_namespace() {
+fn a_guarded_rule_that_is_not_served_still_blocks_requests_in_its_namespace() {
     let long = format!("a.t/admin{}", "n".repeat(2000));
     for (name, guard, expected) in [
         ("n/2", GUARD, "Closed"),
@@ -140,6 +149,9 @@ fn a_rule_that_is_left_out_keeps_its_guard_in_its_namespace() {
             &[guard],
             &Vec::from_iter(urls.iter().map(|url| (&**url, "admin"))),
         );
+        // Columns: an Ingress whose rule for a.t/admin is not served, and whether it still owns the
+        // host. The first three exceed the budget, the fourth has too long a path, and the fifth
+        // has a backend that is not a Service.
         for (left_out, claims_host) in [
             (limited(with("a.t/admin"), 0), false),
             (limited(with("a.t/adm.*"), 1), false),
@@ -153,7 +165,9 @@ fn a_rule_that_is_left_out_keeps_its_guard_in_its_namespace() {
                     &ingress("n/1", &[], &[(wider, "open"), ("c.u/", "other")]),
                     &left_out,
                 ]);
-                // Without recorded claims, no wider rule reserves a.t. If the other namespace owns it, that keeps its requests.
+                // These Ingresses have no recorded ranks, so a wildcard or `/` does not reserve a.t
+                // for the namespace `n`. If the namespace `m` owns a.t, its requests do not fall
+                // back to those rules, and get 404.
                 let is_taken = claims_host && name == "m/2" && wider != "a.t/";
                 check(
                     &table,
@@ -173,8 +187,8 @@ fn a_guarded_rule_does_not_lose_its_path_to_an_open_one() {
     for path_type in ["Exact", "Prefix"] {
         for (older, expected) in [("", "newer"), ("denylist-source-range=192.0.2.1", "older")] {
             let table = Table::build(&[
-                typed(path_type, ingress("n/1", &[older], &[("a/p", "older")])),
-                typed(path_type, ingress("n/2", &[GUARD], &[("a/p", "newer")])),
+                with_path_type(path_type, ingress("n/1", &[older], &[("a/p", "older")])),
+                with_path_type(path_type, ingress("n/2", &[GUARD], &[("a/p", "newer")])),
             ]);
             check(&table, &[("a/p", expected)]);
             assert_eq!(
@@ -186,7 +200,7 @@ fn a_guarded_rule_does_not_lose_its_path_to_an_open_one() {
 }
 
 #[test]
-fn expressions_cost_no_other_namespace_its_requests() {
+fn costly_expressions_do_not_fail_the_requests_of_other_namespaces() {
     let mut owner = ingress("n/1", &[REGEX], &[("a/(a?){50}b", "costly"); 8]);
     owner
         .metadata

@@ -1,11 +1,17 @@
-//! Keeps requests from bypassing a guard through a wider rule. In ingress-nginx a guarded rule
-//! often matches more than it does here:
+//! Keeps requests from bypassing a *guard*, an annotation that restricts access, through a less
+//! specific rule without one. In ingress-nginx a guarded rule often matches more than the Ingress
+//! API requires, and those requests must stay guarded here:
 //!
 //! ```text
-//! /admin (guarded, ImplementationSpecific) and / (open): /administrator goes to /admin
+//! /admin (guarded, ImplementationSpecific) and / (unguarded): /administrator goes to /admin
 //! ```
 //!
-//! Only rules of one namespace are compared, so a guard takes nothing from another tenant.
+//! A request is refused with `Closed` (403) in two further cases. Its host may have a guard that
+//! the proxy cannot enforce. Or it may match a guarded rule that is *left out*: not served, because
+//! it is invalid or exceeds the namespace's budget.
+//!
+//! Only rules of one namespace are compared, so a guard never affects another tenant. The lookups
+//! use the table's index, in which a `Slot` lists the Ingresses with some property.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -22,13 +28,19 @@ use crate::problem::Problem;
 use crate::rules::left_out::SEVERAL_HOSTS;
 use crate::rules::{ANY, Guarded, Item, Kind, Rules, wildcard_of};
 
-/// The most `LeftOut` items of one namespace on one host. With more, the host is closed.
+/// The most left-out rules of one namespace that are checked for a request. If there are more, the
+/// request is refused.
 const MAX_LEFT_OUT: usize = 1024;
 
 impl Table {
     /// The final route for a request that has matched `found`: that rule, a narrower guarded one,
     /// or a refusal.
-    pub(super) fn guard<'a>(&'a self, found: Route<'a>, host: &str, path: &str) -> Route<'a> {
+    pub(super) fn apply_guards<'a>(
+        &'a self,
+        found: Route<'a>,
+        host: &str,
+        path: &str,
+    ) -> Route<'a> {
         // Let ACME challenges through, or the host would still lack a certificate after its guard
         // is repaired.
         if found.item.is_solver() && found.item.kind.text() == path {
@@ -59,7 +71,8 @@ impl Table {
         }
     }
 
-    /// Whether a guarded rule that is not served may have matched in place of `found`, for this path or for any.
+    /// Whether a guarded rule that is left out might have matched in place of `found`. If `path` is
+    /// `None`, any path counts.
     pub(super) fn is_left_out(&self, found: &Route<'_>, host: &str, path: Option<&str>) -> bool {
         let namespace = &found.backend.ingress.namespace;
         if self.index.first(Slot::HasLeftOut(namespace)).is_none() {
@@ -71,14 +84,14 @@ impl Table {
         let mut hosts = vec![SEVERAL_HOSTS, host];
         hosts.extend(wildcard.as_deref().filter(|_| *found.item.host != *host));
         hosts.extend((!found.has_host()).then_some(ANY));
-        let members = hosts
+        let claimants = hosts
             .into_iter()
             .flat_map(|host| self.index.all(Slot::LeftOut(Scope::own(namespace, host))));
-        members.enumerate().any(|(number, member)| {
-            let Kind::LeftOut(rule) = &member.item.kind else {
+        claimants.enumerate().any(|(number, claimant)| {
+            let Kind::LeftOut(rule) = &claimant.item.kind else {
                 return false;
             };
-            let is_closer_host = *found.item.host != *host && found.item.host != member.item.host;
+            let is_closer_host = *found.item.host != *host && found.item.host != claimant.item.host;
             let covers = |path: &[u8]| {
                 path.get(..rule.start.len())
                     .is_some_and(|start| start.eq_ignore_ascii_case(&rule.start))
@@ -88,21 +101,24 @@ impl Table {
                             .max(usize::from(found.item.path().is_some()))
                             <= rule.length)
             };
-            // The other rules of its own Ingress have the same guards.
+            // Ignore the left-out rules of the Ingress that `found` belongs to, because `found` has
+            // the same guards.
             number >= MAX_LEFT_OUT
-                || member.rules.name != found.rules.name
+                || claimant.rules.name != found.rules.name
                     && host.as_bytes().ends_with(&rule.host_end)
                     && path.as_deref().is_none_or(covers)
         })
     }
 
+    /// Replaces `found` by the guarded rule that ingress-nginx would choose, if its guards differ.
     fn preferred<'a>(&'a self, found: Route<'a>, path: &str) -> Route<'a> {
         if found.refusal.is_some() {
             return found;
         }
         let namespace = &found.backend.ingress.namespace;
         let (named, host) = (found.named, &*found.item.host);
-        // The default backend of the rules without a host also serves named hosts.
+        // The default backend of the rules without a host also serves named hosts. In that case,
+        // look for guarded rules on the request's host.
         let is_default = matches!(found.item.kind, Kind::Default(_));
         let is_routed = || {
             self.index
@@ -120,8 +136,9 @@ impl Table {
             .unwrap_or(found)
     }
 
-    /// The guarded rule that ingress-nginx would prefer to `found`: the longest, and of equal ones the oldest.
-    /// If there is none and `found` is open, a later rule for the same path that has a guard.
+    /// The guarded rule that ingress-nginx would prefer to `found`: the longest one that matches,
+    /// and among equally long ones the oldest. If there is none and `found` is unguarded, it
+    /// returns a newer guarded rule for the same path.
     fn narrower_guard(
         &self,
         found: &Route<'_>,
@@ -133,9 +150,9 @@ impl Table {
         let is_regex_host = self.index.first(Slot::RegexHost(scope)).is_some();
         let (path, mut work) = (decoded(sent), Work::default());
         let (mut best, mut to_beat) = (None::<Route<'_>>, order(found.item));
-        for member in self.index.all(Slot::Guarded(scope)) {
-            for guarded in &member.rules.guarded {
-                let item = &member.rules.items[guarded.item];
+        for claimant in self.index.all(Slot::Guarded(scope)) {
+            for guarded in &claimant.rules.guarded {
+                let item = &claimant.rules.items[guarded.item];
                 let is_same = item.kind.rule() == found.item.kind.rule();
                 let competes = || {
                     if is_same {
@@ -155,7 +172,7 @@ impl Table {
                 };
                 if matches != Ok(false) {
                     let refusal = matches.err();
-                    best = Route::new(self, member.rules, item)
+                    best = Route::new(self, claimant.rules, item)
                         .map(|route| Route { refusal, ..route });
                     to_beat = order(item);
                 }
@@ -169,7 +186,8 @@ impl Table {
         self.index.first(slot).is_some()
     }
 
-    /// A problem for each host on which another Ingress closes these rules.
+    /// A problem for each host on which these rules get 403, because another Ingress has a guard
+    /// for the whole host that the proxy cannot enforce.
     pub(super) fn closed_hosts<'a>(&'a self, rules: &'a Rules) -> impl Iterator<Item = Problem> {
         let may_be_closed = self.with_guards > 0 && !rules.options.is_closed;
         let routed = rules
@@ -209,6 +227,7 @@ impl Guarded {
     }
 }
 
+/// The precedence of a rule in ingress-nginx: a longer path wins, and then the older rule.
 fn order(item: &Item) -> (usize, Reverse<Rank>) {
     let length = match &item.kind {
         Kind::Pattern(pattern, _) => decoded(&pattern.text).len(),

@@ -1,4 +1,10 @@
-//! The annotations that apply to a whole host.
+//! Tests the annotations that apply to a whole host, such as `server-alias`, `server-snippet` and
+//! `ssl-passthrough`.
+//!
+//! A *guard* is an annotation that restricts access. The URL `a/x` is the path `/x` on the host
+//! `a`. An outcome is the Service and the target that it gets, the proxy's own response, or
+//! `Closed` if a guard refuses the request. The *solver* is cert-manager's Service for ACME
+//! challenges.
 
 use super::annotation_tests::{GUARD, ingress, problems};
 use super::snippet_tests::outcome;
@@ -37,6 +43,7 @@ fn an_alias_has_the_rules_and_the_guards_of_its_host() {
 
 #[test]
 fn a_host_without_paths_redirects_and_its_solver_is_served() {
+    // Columns: the annotation of the Ingress without paths, and the outcomes for `/` and `/p`.
     for (annotation, root, other) in [
         ("permanent-redirect=https://b/", "301 https://b/", "web /p"),
         ("rewrite-target=https://b/", "302 https://b/", "web /p"),
@@ -62,6 +69,7 @@ fn a_host_without_paths_redirects_and_its_solver_is_served() {
 
 #[test]
 fn each_different_snippet_of_a_host_applies_up_to_a_limit() {
+    // Columns: how many different snippets the nine Ingresses have, and the outcome for `/7`.
     for (different, expected) in [(1, "web /7"), (8, "403"), (9, "Closed")] {
         let with_snippet = |day: usize| {
             let snippet = format!(
@@ -81,7 +89,9 @@ fn each_different_snippet_of_a_host_applies_up_to_a_limit() {
 }
 
 #[test]
-fn tls_is_passed_through_only_where_no_guard_would_lapse() {
+fn tls_is_passed_through_only_where_no_guard_would_be_bypassed() {
+    // Columns: the URL of the passthrough rule, a further annotation on its Ingress, an annotation
+    // on another Ingress of the host, and whether TLS is passed through.
     for (url, own, neighbour, expected) in [
         ("a/", "", "", true),
         ("a/", GUARD, GUARD, true),

@@ -1,5 +1,9 @@
-//! The settings that one Ingress applies to all rules of its namespace on a host: aliases, snippets
-//! and `ssl-passthrough`.
+//! The settings that one Ingress applies to all rules of its namespace on a host: aliases (further
+//! hosts from `server-alias` or `from-to-www-redirect`), `server-snippet` and `ssl-passthrough`.
+//!
+//! A `Claimant` is an Ingress's entry in a `Slot` of the table's index, and the *owner* is the
+//! claimant whose namespace has the host. A *guard* is an annotation that restricts access. A
+//! *solver* is a rule that cert-manager adds for an ACME challenge.
 
 use super::Table;
 use super::index::{Claimant, Scope, Slot};
@@ -10,12 +14,13 @@ use crate::problem::Problem;
 use crate::rules::{Kind, Rules};
 use crate::snippet::Snippet;
 
-/// The most distinct server snippets of one namespace on one host. With more, the host is closed.
+/// The most distinct server snippets of one namespace on one host. With more, every request gets
+/// 403.
 const MAX_SNIPPETS: usize = 8;
 
 impl Table {
-    /// The alias item for the owner's host. As in ingress-nginx, a host with rules of its own is
-    /// not an alias; an ACME solver's rules do not count.
+    /// The entry that makes the owner's host an alias, if there is one. As in ingress-nginx, a host
+    /// with rules of its own is not an alias. A solver does not count as such a rule.
     pub(super) fn alias(&self, owner: Claimant<'_>) -> Option<Claimant<'_>> {
         let scope = Scope::own(owner.namespace(), &owner.item.host);
         let alias = self.index.first(Slot::Alias(scope))?;
@@ -25,11 +30,11 @@ impl Table {
     pub(super) fn has_own_rules(&self, scope: Scope<'_>) -> bool {
         self.index
             .all(Slot::Routed(scope))
-            .any(|member| !member.item.is_solver())
+            .any(|claimant| !claimant.item.is_solver())
     }
 
-    /// Routes a request through an alias. It is followed only once, and reaches another namespace
-    /// only if the target host is shared with that.
+    /// Routes a request for an alias by the rules of its target host. An alias of an alias is not
+    /// followed. The request reaches another namespace only if the target host is shared with it.
     pub(super) fn follow<'a>(&'a self, claimant: Claimant<'a>, path: &str) -> Option<Route<'a>> {
         let host = match &claimant.item.kind {
             Kind::Alias(alias) if !alias.redirects => &*alias.of,
@@ -39,18 +44,19 @@ impl Table {
         let owner = self
             .owner(host)
             .filter(|owner| owner.namespace() == namespace);
-        let users = owner.map_or_else(|| vec![namespace], |owner| self.users(owner));
+        let namespaces =
+            owner.map_or_else(|| vec![namespace], |owner| self.served_namespaces(owner));
         let route = self
-            .match_path(&users, host, path)
-            .or_else(|| self.default_of(&users, host))?;
+            .match_path(&namespaces, host, path)
+            .or_else(|| self.default_of(&namespaces, host))?;
         Some(Route {
             named: host,
             ..route
         })
     }
 
-    /// All server snippets of a host, oldest first. ingress-nginx would run only the first, and
-    /// ignore the others' guards.
+    /// All server snippets of a host, oldest first. ingress-nginx would run only the first, but the
+    /// others may restrict access too.
     pub(super) fn host_snippets(
         &self,
         namespace: &str,
@@ -59,7 +65,11 @@ impl Table {
         let different = self
             .index
             .contenders(Slot::Snippets(Scope::own(namespace, host)));
-        let mut all = Vec::from_iter(different.take(MAX_SNIPPETS + 1).map(|member| member.rules));
+        let mut all = Vec::from_iter(
+            different
+                .take(MAX_SNIPPETS + 1)
+                .map(|claimant| claimant.rules),
+        );
         if all.len() > MAX_SNIPPETS {
             return Err(Refusal::Closed);
         }
@@ -72,7 +82,9 @@ impl Table {
 
     /// The rule that gets the TLS connections for a server name. The caller checks its `refusal` and its address lists.
     ///
-    /// The proxy cannot see requests in such a connection, so on a host with any other guard it terminates TLS.
+    /// The proxy cannot see the requests in such a connection, so it can enforce only the rule's
+    /// address lists. If the host has any other guard, this returns `None` and the proxy terminates
+    /// TLS.
     pub fn passthrough(&self, host: &str) -> Option<Route<'_>> {
         if self.with_passthrough == 0 {
             return None;

@@ -1,8 +1,13 @@
 //! An index of the items of all Ingresses. Adding an Ingress touches only its own entries.
 //!
-//! A *slot* is something that items compete for, such as a host or one path on it. A *claimant* is
-//! an item in a slot. Entries are sorted by slot and then by rank, so the earliest claimant is the
-//! first. Some slots are only lists, with one entry for each Ingress that has some property.
+//! - An *item* is one part of an Ingress on one host, such as a path or a certificate.
+//! - A *slot* is something that items compete for, such as a host or one path on it. Some slots are
+//!   only lists, with one entry for each Ingress that has some property.
+//! - A *claimant* is an item in a slot. Its *rank* says when it was added, usually as a revision.
+//! - A *hostless* rule names no host, and a *guard* is an annotation that restricts access.
+//!
+//! Entries are sorted by slot and then by rank, so the earliest claimant is the first. Here the
+//! Ingress shop/web has named a.test at revision 5, before blog/web:
 //!
 //! ```text
 //! Host("a.test")                     r5 shop/web, r9 blog/web
@@ -26,7 +31,7 @@ use crate::rules::{ANY, Item, Kind, MAX_PATH, Rules, wildcard_of};
 /// cause a collision.
 #[derive(Clone, Copy, Hash)]
 pub(super) enum Slot<'a> {
-    /// See [`Slot::host`].
+    /// A host that is not a wildcard. [`Slot::host`] chooses between this variant and the next.
     Host(&'a str),
     /// A wildcard host, by its parent domain.
     Wildcard(&'a str),
@@ -44,21 +49,22 @@ pub(super) enum Slot<'a> {
     RegexHost(Scope<'a>),
     /// Lists the Ingresses with guarded paths.
     Guarded(Scope<'a>),
-    /// Lists the Ingresses that close the whole host.
+    /// Lists the Ingresses with a guard for the whole host that the proxy cannot enforce.
     Closed(Scope<'a>),
-    /// Lists the Ingresses with a server snippet. The rank is the snippet's hash, so equal snippets
-    /// are one contender.
+    /// Lists the Ingresses with a `server-snippet`. The rank is the snippet's hash, so
+    /// [`Index::contenders`] yields equal snippets only once.
     Snippets(Scope<'a>),
     /// Lists a namespace's Ingresses that [have guards](Rules::has_guards).
     Guards(&'a str),
     /// Lists a namespace's Ingresses with guarded rules that are not served.
     HasLeftOut(&'a str),
+    /// Those guarded rules on one host.
     LeftOut(Scope<'a>),
     Alias(Scope<'a>),
     /// A catch-all item. The flag says whether the Ingress has paths on that host.
     Unmatched(Scope<'a>, bool),
-    /// A pattern with a host. A hostless one competes as the prefix of its literal segments
-    /// instead.
+    /// A regular expression in a rule with a host. A hostless expression competes in the slot of a
+    /// prefix instead, which consists of the literal segments that it begins with.
     Pattern(Scope<'a>, Claim<'a>),
     Canary(Scope<'a>, Claim<'a>),
     Exact(Scope<'a>, &'a str),
@@ -66,11 +72,12 @@ pub(super) enum Slot<'a> {
     Prefixes(Scope<'a>),
     Default(Scope<'a>),
     Certificate(Scope<'a>),
-    /// Lists a namespace's Ingresses that share their claim in another slot.
+    /// Lists a namespace's Ingresses that let other namespaces use the host or path in the slot
+    /// with this key.
     Sharing(&'a str, Key),
 }
 
-/// A host within one namespace. The rules without a host are one scope for all namespaces.
+/// A namespace and a host. The hostless rules of all namespaces form a single scope.
 #[derive(Clone, Copy, Hash)]
 pub(super) struct Scope<'a>(&'a str, &'a str);
 
@@ -96,7 +103,8 @@ impl<'a> Slot<'a> {
             .map_or(Self::Host(name), Self::Wildcard)
     }
 
-    /// The slots in which a rule with this text may be.
+    /// All slots that can hold a rule with this path, whether it is literal or a regular
+    /// expression.
     pub fn rivals(scope: Scope<'a>, rule: Claim<'a>) -> Vec<Key> {
         let (literal, text) = match rule {
             Claim::ExactPath(text) => (Slot::Exact(scope, text).into(), text),
@@ -124,7 +132,8 @@ impl<'a> Scope<'a> {
     /// The slots of the prefixes that match `path`, the shortest first.
     pub fn prefixes(self, path: &str) -> impl Iterator<Item = Key> {
         let start = (Key::from(Slot::Prefixes(self)), 0);
-        // A normal path has no empty segment, and up to three bytes for each of the rule's.
+        // Stop where no rule can match any more. A rule's path has at most `MAX_PATH` bytes, and so
+        // half as many segments. Percent-encoding makes it at most three times as long.
         path.split('/')
             .take(MAX_PATH / 2 + 1)
             .scan(start, |(key, length), segment| {
@@ -202,10 +211,11 @@ pub(super) fn segment_of(path: &str) -> Slot<'_> {
 struct Entry {
     key: Key,
     rank: Rank,
-    /// `None` sorts before all Ingresses.
+    /// The entry's Ingress. It is `None` in a search key, which then sorts before all Ingresses.
     rules: Option<Arc<Rules>>,
     item: u32,
-    /// Only for searching: sorts after all Ingresses of the namespace.
+    /// Set only in a search key, which then sorts after all Ingresses of the same rank and
+    /// namespace.
     is_end: bool,
 }
 
@@ -288,14 +298,16 @@ impl Index {
         self.walk(slot.into(), true)
     }
 
+    /// Iterates over a slot. With `is_end`, each step skips the rest of the same rank and
+    /// namespace.
     fn walk(&self, key: Key, is_end: bool) -> impl Iterator<Item = Claimant<'_>> {
         let next = move |last: &Entry| {
             let mut after = Entry::clone(last);
             (after.item, after.is_end) = (after.item + 1, is_end);
             self.0.get_next(&after).filter(|next| next.key == key)
         };
-        // Step lazily: most callers stop at the first entry, and a step writes to a reference count
-        // that all cores share.
+        // Advance only on demand. Most callers stop at the first entry, and each further step
+        // clones an `Arc`, whose reference count all cores contend for.
         let mut last = None;
         std::iter::from_fn(move || {
             let entry = last.map_or_else(|| self.start(key), next)?;
@@ -342,8 +354,9 @@ fn entries(rules: &Arc<Rules>) -> impl Iterator<Item = Entry> {
         .options
         .host_snippet()
         .map(|snippet| Rank::Revision(Key::of(&snippet.text).0));
-    // An alias gets these settings from its target host. If the alias is ignored, they must not
-    // reach the rules of its own name.
+    // An alias, a further host from `server-alias`, gets the snippet and the host's guards from its
+    // target host. They are not indexed under the alias's name. If that name has rules of its own,
+    // the alias is ignored, and those rules must not be affected.
     let aliases = rules
         .items
         .iter()

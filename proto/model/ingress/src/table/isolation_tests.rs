@@ -1,5 +1,10 @@
-//! A seeded property: whatever Ingresses, Gateways and routes other namespaces create later, they get no request for a namespace's
-//! host, nor one that it serves at a node's address. The first namespace is `own`.
+//! Seeded property tests of tenant isolation. The namespace `own` first serves a host, or paths at
+//! a node's IP address. Whatever Ingresses, Gateways and routes other namespaces create later, they
+//! must not get those requests.
+//!
+//! An Ingress is written as its name and a list of words, as `Cluster::write` describes. For
+//! example, `m/1 x.s.t/a tls=x.s.t` is the Ingress `1` in the namespace `m`, with the prefix `/a`
+//! and a certificate for the host `x.s.t`. A path that ends in `$` is exact.
 
 use std::sync::Arc;
 
@@ -23,7 +28,7 @@ fn pick(random: &mut StdRng, all: &[&'static str]) -> &'static str {
     all.choose(random).unwrap()
 }
 
-/// A write of another namespace, in the words of `Cluster::write`.
+/// A random write of an Ingress in another namespace.
 fn intrusion(random: &mut StdRng) -> String {
     let mut line = pick(random, &["m/1", "m/2", "n/1"]).to_owned();
     for _ in 0..random.random_range(0..4) {
@@ -73,7 +78,9 @@ fn later_namespaces_take_neither_a_host_nor_an_address_from_an_ingress() {
         for _ in 0..12 {
             let line = intrusion(random);
             cluster.write(&line);
-            // A Gateway or a route also claims a hostname on the shared ports.
+            // A Gateway or a route also asks for a hostname on ports 80 and 443, which it shares
+            // with Ingresses. `YIELDING` marks a wildcard that loses to Ingresses for hosts below
+            // it.
             let claimed = [pick(random, &HOSTS), ADDRESS][usize::from(random.random_ratio(1, 4))];
             let yields = claimed.starts_with('*') && random.random();
             let revision = cluster.revision + if yields { YIELDING } else { 0 };
@@ -93,6 +100,7 @@ fn later_namespaces_take_neither_a_host_nor_an_address_from_an_ingress() {
 
 #[test]
 fn later_ingresses_take_neither_a_host_nor_an_address_from_a_gateway() {
+    // Columns: the hostname of the owner's route, and the request's host.
     let owners = [("x.s.t", "x.s.t"), ("*.s.t", "x.s.t"), ("", ADDRESS)];
     for seed in 0..SEEDS {
         let random = &mut StdRng::seed_from_u64(seed);
@@ -115,7 +123,9 @@ fn later_ingresses_take_neither_a_host_nor_an_address_from_a_gateway() {
     }
 }
 
-/// A namespace that a listener admits can add paths to its hostnames, as the Gateway API demands. It gains nothing by other names.
+/// The Gateway API lets every namespace that a listener admits add paths to the same hostname, so
+/// that case is excluded. Routes for other hostnames or listeners must not get the owner's
+/// requests.
 #[test]
 fn routes_for_other_listeners_or_hostnames_take_nothing_from_a_route() {
     let route =

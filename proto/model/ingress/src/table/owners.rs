@@ -1,17 +1,20 @@
-//! Decides which namespace owns a host or a hostless path: the one that claimed it first, unless
-//! another's cover reserved it.
+//! Decides which namespace owns a host, or a path in a *hostless* rule (one without a host).
+//!
+//! A *claim* is such a host or path in an Ingress. Its *rank* says when it was made, and the lowest
+//! rank wins. In the index, all claims to the same thing are the *claimants* of one *slot*.
 //!
 //! A *cover* is a wildcard or prefix that also matches a narrower claim. It *reserves* that claim
-//! for its own namespace against later ones:
+//! for its own namespace, against claims that other namespaces make later:
 //!
 //! ```text
 //! a claims *.test, then b claims x.test: a serves x.test
 //! b claims x.test, then a claims *.test: b serves x.test, and *.test reserves nothing
 //! ```
 //!
-//! A wildcard or the prefix `/` reserves nothing where another namespace was first, or one tenant
-//! could close a shared domain. Nor does it take anything over when that namespace leaves: a claim
-//! that it could not block is ranked before it.
+//! As the second line shows, a wildcard or the prefix `/` reserves nothing if another namespace was
+//! below it first. Otherwise one tenant could block a shared domain for all others. Such a cover is
+//! *idle*. It would start to reserve once b deletes its Ingress, and take the hosts that others
+//! have claimed in the meantime. To prevent that, those claims are ranked just before the cover.
 
 use caravel_gateway::path::normal;
 
@@ -21,8 +24,9 @@ use crate::claims::{Claim, Rank};
 use crate::rules::wildcard_of;
 
 impl Table {
-    /// The rank for a namespace's new claim, if it already has or has reserved that claim. This
-    /// lets it move a host from one Ingress to another while a second namespace waits for it.
+    /// The rank that a namespace's new claim inherits, if the namespace already has or has reserved
+    /// that claim. This lets it move a host from one Ingress to another while a second namespace
+    /// waits for that host.
     pub fn inherited(&self, namespace: &str, claim: Claim<'_>) -> Option<Rank> {
         let hostless = Scope::HOSTLESS;
         let path = match claim {
@@ -50,8 +54,8 @@ impl Table {
         rank.or_else(|| self.before_idle_covers(namespace, claim, slot, &covers))
     }
 
-    /// For a claim that nobody contests and that is served at once: the rank just before the first wildcard or prefix of another
-    /// namespace that could come to reserve it.
+    /// The rank just before the earliest idle cover of another namespace. Returns `None` if there
+    /// is no such cover, if the slot already has a claimant, or if a cover blocks the claim.
     fn before_idle_covers(
         &self,
         namespace: &str,
@@ -87,7 +91,7 @@ impl Table {
 
     /// The namespace that has a host, by its name or by a wildcard.
     pub fn namespace_of(&self, host: &str) -> Option<&str> {
-        Some(self.named(host).next()?.namespace())
+        Some(self.host_owners(host).next()?.namespace())
     }
 
     pub(super) fn owner(&self, host: &str) -> Option<Claimant<'_>> {
@@ -97,9 +101,10 @@ impl Table {
             .map_or(Some(first), |cover| self.winner(slot, &[cover]))
     }
 
-    /// The namespaces whose rules for a host are served: the owner's, then those with which it shares.
-    pub(super) fn users<'a>(&'a self, owner: Claimant<'a>) -> Vec<&'a str> {
-        let mut users = vec![owner.namespace()];
+    /// The namespaces whose rules for a host are served: the owner's, and then those that the owner
+    /// shares the host with.
+    pub(super) fn served_namespaces<'a>(&'a self, owner: Claimant<'a>) -> Vec<&'a str> {
+        let mut namespaces = vec![owner.namespace()];
         if let Some(sharing) = self.sharing(&owner) {
             let others = self
                 .index
@@ -108,9 +113,9 @@ impl Table {
             let is_guest = |other: &&str| {
                 *other != owner.namespace() && sharing.rules.shared_with.contains(other)
             };
-            users.extend(others.filter(is_guest));
+            namespaces.extend(others.filter(is_guest));
         }
-        users
+        namespaces
     }
 
     /// The served hostless prefixes that match `path`, the shortest first.
@@ -152,8 +157,8 @@ impl Table {
         first.is_some_and(|first| first.namespace() == cover.namespace())
     }
 
-    /// Whether the cover lets the claimant through. Claims from older releases, which reserved
-    /// nothing, always pass.
+    /// Whether the cover allows this narrower claim. A claim that an older release stored is always
+    /// allowed, because covers reserved nothing in that release.
     fn admits(&self, cover: &Claimant<'_>, claimant: &Claimant<'_>) -> bool {
         matches!(claimant.rank, Rank::Created(_)) || self.is_open_to(cover, claimant.namespace())
     }
@@ -163,6 +168,7 @@ impl Table {
         cover.namespace() == namespace || self.sharing(cover).is_some_and(is_shared)
     }
 
+    /// The owner's Ingress that shares this claim with other namespaces through `shared-with`.
     pub(super) fn sharing(&self, owner: &Claimant<'_>) -> Option<Claimant<'_>> {
         let slot = Slot::Sharing(owner.namespace(), owner.key);
         self.index.first(slot)

@@ -1,4 +1,5 @@
-//! Sequences of writes, as the API server records them, and the namespaces that requests then reach.
+//! Tests which namespace owns a host or a path. Each test applies a sequence of Ingress writes as
+//! the API server would, and checks which namespace a request then reaches.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +19,14 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// `NAMESPACE/NAME WORD...`: a word is a rule (`host/prefix`, `host/exact$`, or `host` without paths), `default` for a default backend,
-    /// `tls=HOST`, `share=NAMESPACES`, `alias=HOST`, `forge=RECORD`, or `old` for an older release's write. Without a word, the Ingress is deleted.
+    /// Applies one write of the form `NAMESPACE/NAME WORD...`. Without a word, it deletes the
+    /// Ingress. A word is one of these:
+    ///
+    /// - `HOST/PREFIX` or `HOST/EXACT$` is a rule, whose host may be empty. `HOST` has no paths.
+    /// - `default` adds a default backend, and `tls=HOST` a certificate.
+    /// - `share=NAMESPACES` and `alias=HOST` set `shared-with` and `server-alias`.
+    /// - `forge=VALUE` tries to forge the annotation that records who had a host first.
+    /// - `old` writes as an older release, which does not record that annotation.
     pub fn write(&mut self, line: &str) -> ObjectName {
         let mut words = line.split_whitespace();
         let (namespace, name) = words.next().unwrap().split_once('/').unwrap();
@@ -128,7 +135,7 @@ fn hosts_and_paths_stay_with_the_namespace_that_had_them_first() {
         ("b/1 /b; a/1 /; c/1 /c", "h/c", "c", ""),
         ("b/1 /b; a/1 /; c/1 /c; b/1", "h/c", "c", ""),
         ("b/1 /b; a/1 /; d/1 /c/x; c/1 /c", "h/c/x", "d", ""),
-        // What an older release served.
+        // Ingresses that an older release stored.
         ("a/1 *.t/ old; b/1 x.t/ old; a/1 *.t/; b/1 x.t/ y.t/", "x.t/", "b", "b/1"),
         ("a/1 / old; b/1 /b old; a/2 /b/x", "h/b/x", "b", "a/2"),
         ("b/0 b.t/ old; a/1 a.t/ old; b/1 a.t/ old; b/0 a.t/", "a.t/", "a", "b/0 b/1"),
@@ -158,7 +165,7 @@ fn a_claimed_host_falls_back_only_to_namespaces_with_which_it_is_shared() {
         ("a/1 default tls=x.t; b/1 b.u/ alias=*.t", "x.t/", "a"),
         ("a/1 x.t tls=x.t; b/1 *.t/", "x.t/", "404"),
         ("b/1 *.t/ share=a; a/1 x.t tls=x.t", "x.t/", "404"),
-        // Its rules without a host, whether they are earlier or later.
+        // Another namespace's rules without a host, whether they are older or newer.
         ("a/1 default tls=x.t; b/1 /", "x.t/", "a"),
         ("a/1 default tls=x.t; b/1 /", "y.t/", "b"),
         ("a/1 default tls=x.t; b/1 /login$", "x.t/login", "a"),
@@ -169,7 +176,7 @@ fn a_claimed_host_falls_back_only_to_namespaces_with_which_it_is_shared() {
         ("b/1 /; a/1 / tls=x.t", "x.t/", "a"),
         ("b/1 /b; a/1 / tls=x.t", "x.t/b", "a"),
         ("b/1 default; a/1 default tls=x.t", "x.t/", "a"),
-        // The guests of the owner's other hosts.
+        // Namespaces with which the owner shares other hosts.
         ("a/1 x.t; a/2 *.t/ share=b; b/1 *.t/b", "x.t/b", "a"),
         ("a/1 x.t; a/2 a.u/ alias=*.t share=b; b/1 a.u/b", "x.t/b", "404"),
         // The owner's other Ingresses, and the namespaces with which it shares the host.
@@ -190,7 +197,7 @@ fn a_claimed_host_falls_back_only_to_namespaces_with_which_it_is_shared() {
 }
 
 #[test]
-fn changes_give_the_table_of_a_rebuild_and_name_all_whom_they_affect() {
+fn incremental_updates_match_a_rebuild_and_list_all_affected_ingresses() {
     let (random, mut cluster) = (&mut StdRng::seed_from_u64(1), Cluster::default());
     let urls = ["x.t/", "x.t/a", "y.t/", "*.t/", "/", "/a", "/a/b", "/b"];
     let extras = [

@@ -1,7 +1,17 @@
-//! Routing on a host that has regular expressions. As in ingress-nginx, the longest text that matches wins, and case is ignored.
+//! Routes requests on a host that has rules with regular expressions. As in ingress-nginx, case is
+//! ignored, and the matching rule with the longest path text wins.
 //!
-//! The rules of one namespace are compared one by one. Between namespaces only literal segments count, so that an expression
-//! takes no more from another tenant than a prefix could, however long or costly it is.
+//! That order applies only within one namespace. Several namespaces can share a host, and one could
+//! then take all requests of the others with a very long expression. So between namespaces, an
+//! expression counts only as the prefix that its leading literal segments form:
+//!
+//! ```text
+//! namespace a has /shop, and namespace b has /(.*){1,9}, which counts as /
+//! a request for /shop/cart goes to a
+//! ```
+//!
+//! The lookups use the table's index. A `Slot` in it lists the Ingresses with some property, and a
+//! `Claimant` is one entry of a slot. A *hostless* rule is one without a host.
 
 use caravel_gateway::path::decoded;
 use caravel_gateway::pattern::{Shares, Work, is_literal};
@@ -21,38 +31,44 @@ impl Table {
                 .is_some()
     }
 
-    /// Searches the rules of each of `users` on a host. Of equal matches, the earlier namespace
-    /// wins.
-    pub(super) fn search_host(&self, users: &[&str], host: &str, path: &str) -> Option<Route<'_>> {
+    /// Searches the rules that each of `namespaces` has on a host. Each namespace gets its own CPU
+    /// allowance. If two matches are equally specific, the one from the first namespace wins.
+    pub(super) fn search_host(
+        &self,
+        namespaces: &[&str],
+        host: &str,
+        path: &str,
+    ) -> Option<Route<'_>> {
         let mut shares = Shares::default();
-        let found =
-            Vec::from_iter(users.iter().filter_map(|user| {
-                shares.charge(*user, |work| self.search(user, host, path, work))
-            }));
+        let found = Vec::from_iter(namespaces.iter().filter_map(|namespace| {
+            shares.charge(*namespace, |work| self.search(namespace, host, path, work))
+        }));
         let bytes = decoded(path);
-        // A refusal may come from an expression for another path.
-        let reach = |route: &Route<'_>| {
+        // A namespace also yields a route if it could not evaluate an expression, in order to
+        // refuse the request. That expression may be for an unrelated path, so prefer the routes
+        // whose literal prefix matches.
+        let specificity = |route: &Route<'_>| {
             (
                 starts_with(&bytes, route.path()),
                 matches!(route.item.kind, Kind::Exact(..)),
                 route.path().len(),
             )
         };
-        found.into_iter().rev().max_by_key(reach)
+        found.into_iter().rev().max_by_key(specificity)
     }
 
-    /// Searches the hostless rules. `covers` are the served rules whose literal segments match, the
-    /// closest first.
+    /// Searches the hostless rules. `candidates` are the rules whose literal prefix matches the
+    /// path, the most specific first. The namespace of each is searched in that order.
     pub(super) fn search_hostless<'a>(
         &'a self,
-        covers: impl Iterator<Item = Claimant<'a>>,
+        candidates: impl Iterator<Item = Claimant<'a>>,
         path: &str,
     ) -> Option<Route<'a>> {
         let mut searched = Vec::new();
-        for cover in covers {
-            let namespace = cover.namespace();
+        for candidate in candidates {
+            let namespace = candidate.namespace();
             if !self.has_patterns(namespace, ANY) {
-                return cover.route(self);
+                return candidate.route(self);
             }
             if !searched.contains(&namespace) {
                 searched.push(namespace);
@@ -73,8 +89,13 @@ impl Table {
     ) -> Option<Route<'_>> {
         let path = decoded(sent);
         let mut best: Option<Route<'_>> = None;
-        for member in self.index.all(Slot::Routed(Scope::own(namespace, host))) {
-            for item in member.rules.items.iter().filter(|item| *item.host == *host) {
+        for claimant in self.index.all(Slot::Routed(Scope::own(namespace, host))) {
+            for item in claimant
+                .rules
+                .items
+                .iter()
+                .filter(|item| *item.host == *host)
+            {
                 if best.is_some_and(|best| precedence(item) <= precedence(best.item)) {
                     continue;
                 }
@@ -91,7 +112,7 @@ impl Table {
                 };
                 if matches != Ok(false) {
                     let refusal = matches.err();
-                    best = Route::new(self, member.rules, item)
+                    best = Route::new(self, claimant.rules, item)
                         .map(|route| Route { refusal, ..route });
                 }
             }
@@ -100,8 +121,8 @@ impl Table {
     }
 }
 
-/// The sort key of a rule: the highest wins, and of equal ones the oldest. A prefix counts with its
-/// trailing slash.
+/// The sort key of a rule within a namespace. The highest key wins, and on a tie the oldest rule.
+/// Exact paths come first, and then longer ones. The length of a prefix includes a trailing slash.
 fn precedence(item: &Item) -> (bool, usize, &str) {
     match &item.kind {
         Kind::Exact(text, _) => (true, 0, text),

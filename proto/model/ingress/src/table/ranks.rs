@@ -1,4 +1,8 @@
-//! The claims with which Ingresses compete against a Gateway on a shared port.
+//! Tells since when Ingresses have had a host, so that they can compete for it with a Gateway that
+//! shares ports 80 and 443.
+//!
+//! A *claim* is a host that an Ingress names, or a *hostless* rule, which matches any host. Its
+//! *rank* says when it was made, and the lowest rank wins.
 
 use super::Table;
 use super::index::{Scope, Slot};
@@ -6,9 +10,10 @@ use crate::claims::Rank;
 use crate::rules::Rules;
 
 impl Table {
-    /// The rank and namespace of the owner of a host, by its name or by a wildcard.
+    /// The rank and the namespace of the winning claim to a host, which names the host itself or
+    /// its wildcard.
     pub fn host_claim(&self, host: &str) -> Option<(Rank, &str)> {
-        let owner = self.named(host).next()?;
+        let owner = self.host_owners(host).next()?;
         Some((owner.rank, owner.namespace()))
     }
 
@@ -19,9 +24,10 @@ impl Table {
         firsts.map(|first| (first.rank, first.namespace())).min()
     }
 
-    /// Whether only a wildcard has the host, and lets the namespace take it.
+    /// Whether the host is claimed only through a wildcard, and that wildcard belongs to
+    /// `namespace` or is shared with it.
     pub(crate) fn wildcard_admits(&self, host: &str, namespace: &str) -> bool {
-        let owner = self.named(host).next();
+        let owner = self.host_owners(host).next();
         owner.is_some_and(|owner| *owner.item.host != *host && self.is_open_to(&owner, namespace))
     }
 }

@@ -8,12 +8,14 @@ use crate::rules::{ANY, Backend, Item, Rules};
 pub struct Route<'a> {
     /// The backend. Its `service` is empty if [`Route::answer`] responds to every request.
     pub backend: &'a Backend,
-    /// If set, the request must not be served.
+    /// Why the request must be refused, if it must.
     pub refusal: Option<Refusal>,
     pub(super) table: &'a Table,
     pub(super) rules: &'a Rules,
     pub(super) item: &'a Item,
-    /// The request's host as the rules name it, or the host for which that is an alias. The rule's own may be wider.
+    /// The host in the Ingresses that the request was matched to: its own host, the wildcard for
+    /// it, or the target if it is an alias. The matched rule's own host may be less specific, or
+    /// empty.
     pub(super) named: &'a str,
     pub(super) has_host_snippets: bool,
 }
@@ -35,7 +37,8 @@ impl<'a> Route<'a> {
         })
     }
 
-    /// The rule's path in normal form, or the literal segments of its expression. Empty for `/` and for a default backend.
+    /// The rule's normalized path, or for a regular expression the literal segments that it begins
+    /// with. It is empty for the prefix `/` and for a default backend.
     pub fn path(&self) -> &'a str {
         self.item.path().unwrap_or_default()
     }

@@ -1,5 +1,6 @@
-//! A fast path for the usual case, in which one small Ingress has a whole host or all hostless
-//! rules. Its paths are compared without hashing.
+//! A fast path for routing in the usual case, in which a single small Ingress has all rules of the
+//! request's host, or all rules without a host. Its paths are then compared one by one, which
+//! avoids a hash lookup in the index for each segment of the request's path.
 
 use std::cmp::Reverse;
 
@@ -10,10 +11,12 @@ use super::index::Slot;
 use super::route::Route;
 use crate::rules::{ANY, Kind};
 
+/// The most paths, hosts and certificates that an Ingress may have to use the fast path.
 const MAX_ITEMS: usize = 32;
 
 impl Table {
-    /// Returns what [`Table::matched`] would, or `None` if the fast path cannot tell.
+    /// Returns the same route as the full lookup in [`Table::matched`], or `None` if the fast path
+    /// does not apply.
     pub(super) fn shortcut(&self, host: &str, path: &str) -> Option<Route<'_>> {
         let name = Some(host).filter(|host| !is_address(host));
         if name.is_some_and(|name| self.wildcard(name).is_some()) {
@@ -23,6 +26,7 @@ impl Table {
             Some(owner) => (owner, host),
             None => (self.index.first(Slot::Hostless)?, ANY),
         };
+        // If the first Ingress for the host is also the last, it is the only one.
         if first.rules.items.len() > MAX_ITEMS || !self.index.is_last(first) {
             return None;
         }

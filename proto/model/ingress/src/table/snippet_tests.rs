@@ -1,4 +1,5 @@
-//! Snippets and the other annotations that respond to requests or change headers.
+//! Tests snippets (nginx configuration in an annotation), and the other annotations that respond to
+//! requests or change headers. The URL `a/x` is the path `/x` on the host `a`.
 
 use caravel_gateway::path::normal;
 use http::{HeaderMap, StatusCode};
@@ -8,7 +9,9 @@ use super::*;
 use crate::rewrite::Rewritten;
 use crate::template::Variables;
 
-/// The proxy's response, or the Service and the target that it gets.
+/// Describes how a request is handled: the proxy's own response, or the Service and the target that
+/// it gets, or the reason for a refusal. `Closed` means that an access restriction refuses it, or
+/// that the Ingress has one that the proxy cannot enforce.
 pub(super) fn outcome(table: &Table, url: &str) -> String {
     let (host, target) = url.split_at(url.find('/').unwrap());
     let head = http::Request::get(target)
@@ -45,6 +48,7 @@ pub(super) fn outcome(table: &Table, url: &str) -> String {
 #[test]
 fn snippets_answer_and_rewrite_as_in_nginx() {
     const HIDDEN: &str = "location ~* \"^/(?:config|lib)/\" { deny all; } # a comment; {\n location ^~ /lib/a { return 200 'a\\n'; }";
+    // Each case is a snippet, the request's target, and the outcome.
     #[rustfmt::skip] // a table
     let cases = [
         (HIDDEN, "/configure", "web /configure"), (HIDDEN, "//%43onfig%2fa", "403"), (HIDDEN, "/config;a/b", "403"),
@@ -91,7 +95,7 @@ fn snippets_answer_and_rewrite_as_in_nginx() {
 }
 
 #[test]
-fn a_snippet_that_is_not_understood_or_too_large_opens_nothing() {
+fn an_unsupported_or_oversized_snippet_refuses_requests() {
     let growing = format!(
         "set $a {}; {}",
         "a".repeat(4000),
@@ -99,6 +103,7 @@ fn a_snippet_that_is_not_understood_or_too_large_opens_nothing() {
     );
     #[rustfmt::skip] // a table
     let cases = [
+        // Each case is a snippet, the outcome, and a part of the reported problem.
         ("location /a { proxy_pass http://b; }", "Closed", "\"proxy_pass http://b\" is not supported"),
         ("access_by_lua_block { }", "Closed", "not supported"), ("proxy_ssl_verify on;", "Closed", "not supported"),
         ("set $proxy_upstream_name b;", "Closed", "not supported"), ("set $a $uri;", "Closed", "not supported"),
@@ -130,8 +135,10 @@ fn headers(lines: &str) -> HeaderMap {
 
 #[test]
 fn headers_are_edited() {
-    #[rustfmt::skip] // a table: annotations or a snippet; the status, or 0 for the request; the headers before and after
+    #[rustfmt::skip] // a table
     let cases = [
+        // Columns: a snippet or annotations, the response's status or 0 to edit the request, and
+        // the headers before and after. `|` separates annotations and headers.
         ("more_set_headers 'A: $req_id' \"B: c;\nd\"; more_clear_headers C;", 500, "a: 1|c: 1", "a: id|b: c; d"),
         ("add_header A 2; add_header B 2; proxy_hide_header B;", 200, "a: 1|b: 1", "a: 1|a: 2|b: 2"),
         ("add_header A 1; add_header B 1 always; add_header Content-Length 1 always;", 404, "", "b: 1"),

@@ -1,4 +1,4 @@
-//! Requests and the Services that they reach.
+//! Tests which Service and which TLS Secret the Ingress routing table selects for a request.
 
 use super::*;
 use crate::rules::MAX_PATH;
@@ -8,7 +8,8 @@ fn backend(service: &str) -> Value {
     json!({"service": {"name": service, "port": {"number": 80}}})
 }
 
-/// Each rule is a host, a path type, a path and a Service.
+/// Builds an Ingress named `i{day}` that was created on that day of one month. Each rule is a host,
+/// a path type, a path and a Service.
 fn ingress(namespace: &str, day: u8, rules: &[[&str; 4]], mut spec: Value) -> Ingress {
     let rule = |[host, kind, path, service]: &[&str; 4]| json!({"host": host, "http": {"paths": [{"pathType": kind, "path": path, "backend": backend(service)}]}});
     spec["rules"] = rules.iter().map(rule).collect();
@@ -26,6 +27,7 @@ fn service<'a>(table: &'a Table, url: &str) -> &'a str {
         .map_or("404", |backend| &backend.service)
 }
 
+/// The name of the Ingress and the reason for each reported problem.
 fn problems(table: &Table) -> Vec<(&str, &str)> {
     let mut all = Vec::new();
     for rules in table.ingresses() {
