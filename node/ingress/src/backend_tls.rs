@@ -34,7 +34,7 @@ pub(crate) struct BackendTls {
 
 #[derive(Debug)]
 struct Verifier {
-    /// `None` accepts any certificate.
+    /// The trusted CAs. If this is `None`, any certificate is accepted.
     roots: Option<Arc<RootCertStore>>,
     /// The policy without its CA bundle, which is parsed into `roots`.
     policy: config::BackendTls,

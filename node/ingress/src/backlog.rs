@@ -1,7 +1,11 @@
-//! Charges a client's account for a body's *backlog*: the data that is buffered in the proxy.
+//! Accounts for a body's *backlog*: its data that is buffered in the proxy.
 //!
-//! Data piles up behind a frame only while that frame has not been written. So the frames own the
-//! charge, which is released with the last of them, and an idle stream costs nothing.
+//! The proxy's memory is divided among its clients. An [`Account`] tracks how much one connection
+//! uses, and a [`Charge`] is an amount in that account, which is released when it is dropped.
+//!
+//! The libraries do not tell how much they buffer, so the most that they could buffer is charged.
+//! Data piles up only while an earlier frame has not been written. So the unwritten frames own the
+//! charge together, it is released with the last of them, and an idle stream costs nothing.
 
 use std::sync::{Arc, Weak};
 
@@ -11,11 +15,13 @@ use http::Version;
 use crate::shares::{Account, Charge, FREE_BUFFER, Full, MAX_BUFFER, STREAM_WINDOW};
 
 pub(crate) struct Backlog {
+    /// The account that is charged.
     client: Arc<Account>,
     /// The account of the connection on which the body arrives.
     source: Arc<Account>,
     /// The most bytes that can be buffered for one body.
     capacity: usize,
+    /// The charge that the unwritten frames own, if there are any.
     charge: Weak<Charge>,
     /// A charge that is held until the body is first read.
     unread: Option<Arc<Charge>>,
@@ -62,7 +68,7 @@ impl Backlog {
     /// Returns `data` with the charge attached. `rest` is the remaining length of the body, if
     /// known.
     pub fn attach(&mut self, data: Bytes, rest: Option<u64>) -> Result<Bytes, Full> {
-        self.source.parsed();
+        self.source.note_parsed();
         let charge = self.charge(rest.map(|rest| rest.saturating_add(data.len() as u64)))?;
         Ok(Bytes::from_owner(Charged(data, charge)))
     }

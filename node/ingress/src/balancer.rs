@@ -9,8 +9,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// While one request tests a failed pod again, the others keep avoiding it for this long.
-const TRIAL: Duration = Duration::from_secs(3);
+/// While one request tests a failed pod again, the other requests keep avoiding it for this long.
+const RETEST_PERIOD: Duration = Duration::from_secs(3);
 /// A request that waits for its response checks this often whether its pod's node has become unreachable.
 const RECHECK: Duration = Duration::from_millis(250);
 
@@ -23,10 +23,11 @@ pub(crate) struct Pods<'a> {
     pub preference: Option<Preference>,
 }
 
+/// The pod that session affinity selects for a request.
 #[derive(Clone, Copy)]
 pub(crate) struct Preference {
     pub pod: SocketAddr,
-    /// No other pod may get the request.
+    /// Whether the request must go to this pod even if it has failed.
     pub is_strict: bool,
 }
 
@@ -91,7 +92,7 @@ impl Failures {
         let (mut pods, now) = (self.avoided_until.lock(), Instant::now());
         match pods.get_mut(&pod) {
             Some(until) if now < *until => return false,
-            Some(until) => *until = now + TRIAL,
+            Some(until) => *until = now + RETEST_PERIOD,
             None => {}
         }
         true
@@ -108,9 +109,9 @@ impl<'a> Pods<'a> {
         }
     }
 
-    /// Returns the index of the next pod to try after those in `tried`. `turn` is a counter that
-    /// differs for each request.
-    pub fn choose(&self, turn: u64, tried: &[usize]) -> Option<usize> {
+    /// Returns the index of the next pod to try after those in `tried`. `sequence` is a counter
+    /// that differs for each request.
+    pub fn choose(&self, sequence: u64, tried: &[usize]) -> Option<usize> {
         /// The most pods that are considered for one attempt.
         const CANDIDATES: u64 = 32;
         let is_healthy = |index: &usize| {
@@ -123,24 +124,26 @@ impl<'a> Pods<'a> {
         {
             return Some(index);
         }
-        // Scramble the counter, or Services that are requested alternately would each use only some
-        // of their pods. The steps are primes, so they visit every pod, and they spread a failed
-        // node's requests over all other pods.
+        // All Services share the counter, so it is scrambled. Otherwise two Services that are
+        // requested alternately would each use only half of their pods. The step is a large prime,
+        // so it visits every pod. It varies, so that a failed pod's requests do not all go to the
+        // same next one.
         let count = u64::try_from(self.addresses.len())
             .ok()
             .filter(|count| *count > 0)?;
-        let start = turn.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33;
-        let step = [2_147_483_647, 1_000_000_007, 998_244_353, 104_395_303][(turn % 4) as usize];
+        let start = sequence.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33;
+        let step =
+            [2_147_483_647, 1_000_000_007, 998_244_353, 104_395_303][(sequence % 4) as usize];
         let mut candidates =
             (0..count.min(CANDIDATES)).map(|number| ((start + number * step) % count) as usize);
         let untried = || candidates.clone().filter(|index| !tried.contains(index));
-        let is_elsewhere = |index: &usize| {
+        let is_on_another_node = |index: &usize| {
             tried
                 .iter()
                 .all(|other| self.nodes.get(*other) != self.nodes.get(*index))
         };
         let best = untried()
-            .filter(is_elsewhere)
+            .filter(is_on_another_node)
             .find(is_healthy)
             .or_else(|| untried().find(is_healthy))
             .or_else(|| tried.iter().copied().find(is_healthy))
@@ -161,7 +164,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_retry_goes_to_a_healthy_pod_on_another_node() {
         let addresses = addresses();
-        // The pods that failed earlier, those tried for this request, whether a cookie names pod 0 and is strict, and the choices.
+        // Columns: the pods that failed earlier, the pods already tried for this request,
+        // `is_strict` if a cookie names pod 0, and the pods that may be chosen.
         #[rustfmt::skip] // a table
         let cases = [
             (&[][..], &[][..], None, &[0, 1, 2, 3][..]),
@@ -177,7 +181,7 @@ mod tests {
         for (failed, tried, is_strict, expected) in cases {
             let failures = Failures::default();
             for pod in failed {
-                failures.add(addresses[*pod], TRIAL);
+                failures.add(addresses[*pod], RETEST_PERIOD);
             }
             let preference = is_strict.map(|is_strict| Preference {
                 pod: addresses[0],
@@ -189,7 +193,8 @@ mod tests {
                 failures: Some(&failures),
                 preference,
             };
-            let chosen = BTreeSet::from_iter((0..100).filter_map(|turn| pods.choose(turn, tried)));
+            let chosen =
+                BTreeSet::from_iter((0..100).filter_map(|sequence| pods.choose(sequence, tried)));
             assert_eq!(
                 Vec::from_iter(chosen),
                 expected,

@@ -1,4 +1,5 @@
-//! Wrappers for streamed bodies, which enforce a size limit and an idle timeout. A body is idle only while the other direction is too.
+//! Wrappers for streamed HTTP bodies, which enforce a size limit and an idle timeout. A body counts
+//! as idle only if neither the request's nor the response's body has made progress.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -40,6 +41,7 @@ pub(crate) struct Progress {
     pub has_response: bool,
     /// Whether the proxy is waiting for the body's sender, rather than for its receiver.
     pub awaits_sender: bool,
+    /// Why a body was aborted, if one was.
     pub cut: Option<Cut>,
 }
 
@@ -51,12 +53,14 @@ impl Progress {
 }
 
 pub(crate) struct Limits {
+    /// How many more bytes the body may have.
     pub bytes: u64,
     pub timeout: Duration,
     pub progress: Arc<Mutex<Progress>>,
+    /// Charges the body's buffered data to the client's memory limit.
     pub backlog: Backlog,
-    /// A request's body ends before its trailers. Some backends merge them into the headers, where they would bypass every check and
-    /// change of the head.
+    /// Whether this is a request's body, whose trailers are dropped. Some backends merge trailers
+    /// into the headers, which would bypass the proxy's checks and edits of those headers.
     pub is_request: bool,
 }
 
@@ -69,6 +73,7 @@ struct Limited<B, T> {
     timer: Option<Pin<Box<Sleep>>>,
     /// An error to return from the next poll.
     error: Option<BoxError>,
+    /// Guards that must live as long as the body.
     _held: T,
 }
 
@@ -164,7 +169,9 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin, T> Limited
             ready!(timer.as_mut().poll(context));
             let progress = *limits.progress.lock();
             let mut deadline = since.max(progress.last_frame) + limits.timeout;
-            // A silent backend is for the response's timer to notice, and a client has longer to read.
+            // Once the response has begun, the upload gets extra time. If the backend is silent,
+            // the timer of the response's body should fire first. If the client has stopped
+            // reading, it is allowed `STALL` beyond the timeout.
             if limits.is_request && progress.has_response {
                 deadline += STALL;
             }

@@ -56,6 +56,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_upload_that_is_too_large_to_buffer_arrives_whole_without_a_length() {
+        // Columns: the size of the upload and the memory for all clients, in MiB, and whether the
+        // upload gets a `Content-Length`.
         for (mib, pool, has_length) in [(16, 160, true), (17, 160, false), (3, 2, false)] {
             let account = Clients::new(1, pool << 20)
                 .admit([192, 0, 2, 1].into())

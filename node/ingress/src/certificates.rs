@@ -1,5 +1,5 @@
-//! Receives the API server's stream of certificates and password hashes. The last ones stay in use
-//! while it is interrupted.
+//! Receives the API server's stream of TLS certificates and basic-auth password hashes. While the
+//! stream is interrupted, those that were last received stay in use.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,10 +19,14 @@ const RETRY: Duration = Duration::from_secs(1);
 
 pub(crate) type Certificates = Arc<HashMap<ObjectName, Arc<CertifiedKey>>>;
 /// The current certificates, or `None` until the first complete set has arrived.
-pub(crate) type Loaded = watch::Sender<Option<Certificates>>;
+pub(crate) type LoadedCertificates = watch::Sender<Option<Certificates>>;
 
-/// Never returns.
-pub(crate) async fn follow(client: kube::Client, loaded: Loaded, passwords: Arc<Passwords>) {
+/// Keeps `loaded` and `passwords` current, and reconnects when the stream fails. Never returns.
+pub(crate) async fn follow(
+    client: kube::Client,
+    loaded: LoadedCertificates,
+    passwords: Arc<Passwords>,
+) {
     loop {
         if let Err(error) = stream(&client, &loaded, &passwords).await {
             tracing::debug!(%error, "the stream of certificates was interrupted");
@@ -33,7 +37,7 @@ pub(crate) async fn follow(client: kube::Client, loaded: Loaded, passwords: Arc<
 
 async fn stream(
     client: &kube::Client,
-    loaded: &Loaded,
+    loaded: &LoadedCertificates,
     passwords: &Passwords,
 ) -> anyhow::Result<()> {
     let request = http::Request::get(PATH).body(Vec::new())?;

@@ -1,8 +1,8 @@
 //! Compiles Ingresses as the watch delivers them, and keeps only the latest version of each until
 //! it is applied to the routing table.
 //!
-//! So a namespace that keeps changing its Ingresses builds up no backlog, and costs each update of
-//! the table at most its budget.
+//! So a namespace that keeps changing its Ingresses builds up no queue. One update of the table
+//! handles each Ingress at most once, and the namespace's memory budget bounds their total size.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -38,7 +38,7 @@ struct Pending {
 }
 
 impl Changes {
-    /// Never returns.
+    /// Watches all Ingresses and records their changes. Never returns.
     pub async fn follow(self: Arc<Self>, client: kube::Client) {
         let paged = Config::default().page_size(PAGE_SIZE);
         let mut events = caravel_endpoints::events(Api::all(client).watcher(paged));

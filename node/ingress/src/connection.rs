@@ -14,7 +14,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::access_log::AccessLog;
 use crate::body::Progress;
-use crate::certificates::Loaded;
+use crate::certificates::LoadedCertificates;
 use crate::gateway::{Frontend, Mirrors};
 use crate::headers::{self, Client};
 use crate::shares::Account;
@@ -33,15 +33,16 @@ pub(crate) struct Shared {
     pub access_log: AccessLog,
     pub challenges: crate::http01::Challenges,
     pub failures: crate::failure_log::FailureLog,
-    pub certificates: Loaded,
+    pub certificates: LoadedCertificates,
     pub passwords: Arc<crate::guards::basic::Passwords>,
     pub egress: Arc<crate::guards::egress::Egress>,
     pub mirrors: Mirrors,
+    /// The requests that wait for a Service that is scaled to zero.
     pub held: crate::hold::Queue,
 }
 
 impl Shared {
-    pub fn new(current: Current, certificates: Loaded) -> Self {
+    pub fn new(current: Current, certificates: LoadedCertificates) -> Self {
         Self {
             current,
             certificates,
@@ -59,7 +60,7 @@ impl Shared {
     }
 }
 
-/// The owner of the TLS settings with which a connection was accepted.
+/// Whether the TLS handshake of a connection used the settings of the Ingresses or of a Gateway.
 pub(crate) enum Handshake {
     Ingress,
     /// A Gateway's port, with the name of the listener that the SNI selected.
@@ -77,6 +78,7 @@ pub(crate) struct Connection {
     may_release_buffers: AtomicBool,
     pub worker: Arc<Worker>,
     pub shared: Arc<Shared>,
+    /// The memory that this connection uses, which counts against its client's limit.
     pub account: Arc<Account>,
     requests: Mutex<Requests>,
     _open: TaskTrackerToken,
@@ -150,8 +152,9 @@ impl Connection {
         self.is_closing.load(Relaxed)
     }
 
-    /// Whether the HTTP/1 buffers are released when the connection is next idle. That is allowed at its start and once after each
-    /// activity check, so a busy connection rarely pays for new ones.
+    /// Whether the HTTP/1 buffers may be released when the connection is next idle. That is allowed
+    /// once after the connection is opened, and then once after each periodic activity check. So a
+    /// busy connection rarely has to allocate new buffers.
     pub fn may_release_buffers(&self) -> bool {
         self.may_release_buffers.load(Relaxed)
     }
@@ -162,14 +165,14 @@ impl Connection {
 
     /// Records that a request has arrived, and returns the current time.
     pub fn note_request(&self) -> Instant {
-        self.account.parsed();
+        self.account.note_parsed();
         *self.requests.lock().last_busy.insert(Instant::now())
     }
 
     /// Starts tracking a request's progress. It counts as open until the last reference to the
     /// result is dropped.
     pub fn track(&self, timeout: Duration) -> Arc<Mutex<Progress>> {
-        self.account.stall_limit.follow(timeout);
+        self.account.stall_limit.extend_for(timeout);
         let progress = Arc::new(Mutex::new(Progress {
             last_frame: Instant::now(),
             has_response: false,
@@ -184,7 +187,8 @@ impl Connection {
 
     pub fn activity(&self, now: Instant) -> Activity {
         let mut requests = self.requests.lock();
-        // The time at which a request has ended is not recorded, so the connection is idle from now on.
+        // The end of a request is not timestamped. So if one was open since the last check, the
+        // connection counts as busy until now.
         if !requests.open.is_empty() {
             requests.last_busy = Some(now);
         }
@@ -207,7 +211,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_response_that_nobody_takes_is_noticed() {
+    async fn a_response_that_the_client_does_not_read_stalls_the_connection() {
         let client = Client {
             ip: [192, 0, 2, 1].into(),
             is_tls: true,

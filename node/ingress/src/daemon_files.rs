@@ -1,5 +1,5 @@
-//! Polls the files in which the node's daemon describes its paths to the other nodes. They are in
-//! the parent of the proxy's run directory.
+//! Polls the files in which the node's daemon describes how to reach the other nodes. The files are
+//! in the parent of the proxy's run directory.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use crate::backend_tls::BackendTls;
 use crate::traffic::Counter;
-use crate::upstreams::Slot;
+use crate::upstreams::UpstreamSlot;
 
 pub(crate) struct Destination<'a> {
-    pub upstream: &'a Slot,
+    /// The current pods behind the port.
+    pub upstream: &'a UpstreamSlot,
+    /// The request metrics of this route and Service.
     pub counter: &'a Arc<Counter>,
     pub tls: Option<BackendTls>,
     /// Whether to use HTTP/2 to the pods, regardless of the Service's `appProtocol`.

@@ -27,14 +27,17 @@ pub(crate) enum Target {
 #[derive(Default)]
 pub(crate) struct ExternalNames {
     pub are_allowed: bool,
-    /// The DNS cache of each namespace. Its lock makes a hanging nameserver block only one thread.
+    /// The DNS cache of each namespace. It is locked during a lookup, so a hanging nameserver
+    /// blocks only one thread per namespace.
     resolved: HashMap<String, Weak<Mutex<Resolved>>>,
 }
 
 impl PartialEq for External {
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Host(host, port, _), Self::Host(other, at, _)) => (host, port) == (other, at),
+            (Self::Host(host, port, _), Self::Host(other, other_port, _)) => {
+                (host, port) == (other, other_port)
+            }
             (Self::Forbidden, Self::Forbidden) => true,
             _ => false,
         }
@@ -45,7 +48,7 @@ impl Eq for External {}
 
 impl External {
     /// # Errors
-    /// The text of a 503.
+    /// The name is not allowed or has no usable address. The error is the body of the 503 response.
     pub async fn addresses(&self, egress: &Egress) -> Result<Arc<[SocketAddr]>, &'static str> {
         let Self::Host(host, port, resolved) = self else {
             return Err("ExternalName backends are not allowed\n");

@@ -68,6 +68,8 @@ mod tests {
         let annotations = json!({"ingress.caravel.io/trusted-proxies": "10.0.0.0/8"});
         let class = json!({"metadata": {"name": "caravel", "annotations": annotations}, "spec": {"controller": "caravel.io/ingress"}});
         let trusted = Settings::of(&from_value(class).unwrap()).0.trusted_proxies;
+        // Columns: the peer, its `X-Forwarded-*` headers, and the resulting client's address, TLS
+        // flag and port.
         #[rustfmt::skip] // a table
         let cases: &[(&str, &Headers, &str)] = &[
             ("192.0.2.1", &[("for", "192.0.2.9")], "untrusted"),

@@ -17,7 +17,7 @@ use caravel_ingress_rules::traffic::{self, Traffic};
 
 use crate::backend_tls::BackendTls;
 use crate::traffic::Counter;
-use crate::upstreams::{Slot, Upstreams};
+use crate::upstreams::{UpstreamSlot, Upstreams};
 pub(crate) use configs::Configs;
 pub(crate) use mirror::Mirrors;
 
@@ -56,13 +56,14 @@ pub(crate) struct Frontend {
     pub uid: String,
     pub port: config::Port,
     client_certificate: Option<ObjectName>,
-    /// The TLS configurations for TLS listeners (0) and HTTPS listeners (1), built on first use.
+    /// The TLS configurations, which are built on first use. Index 0 is for listeners with the
+    /// protocol TLS, and index 1 for HTTPS listeners.
     tls: [OnceLock<Option<Arc<rustls::ServerConfig>>>; 2],
 }
 
 /// One of a route's Services.
 pub(crate) struct Target {
-    pub upstream: Slot,
+    pub upstream: UpstreamSlot,
     /// The request counter, which all ports of one Service share.
     pub counter: Arc<Counter>,
     pub tls: Option<BackendTls>,
@@ -86,11 +87,11 @@ impl Builder {
         services: &ServiceIndex,
     ) {
         let old_route = self.current.routes.remove(&name);
-        let mut has_other_ports = self.frontends.remove(&name).is_some();
+        let mut ports_have_changed = self.frontends.remove(&name).is_some();
         match config {
             Some(Config::Gateway(gateway)) => {
                 self.frontends.insert(name, frontends(gateway));
-                has_other_ports = true;
+                ports_have_changed = true;
             }
             Some(Config::Route(route)) => {
                 let kept = old_route.as_deref().map(counters).unwrap_or_default();
@@ -115,7 +116,7 @@ impl Builder {
                 upstreams.release_port(&service.name, &Port::Number(service.port.into()));
             }
         }
-        if has_other_ports {
+        if ports_have_changed {
             let all = self.frontends.values().flatten();
             self.current.ports = Arc::new(
                 all.map(|frontend| (frontend.port.node_port, frontend.clone()))
@@ -144,7 +145,8 @@ fn counters(route: &Compiled<Vec<Target>>) -> BTreeMap<ObjectName, Arc<Counter>>
         .collect()
 }
 
-/// Acquires the route's backends. A Service that is in `counters` keeps its request counts.
+/// Builds a target for each of the route's Services, and registers its use in `upstreams`, which
+/// tracks its pods. A Service that is in `counters` keeps its request counts.
 fn targets(
     route: &Route,
     mut counters: BTreeMap<ObjectName, Arc<Counter>>,

@@ -63,7 +63,8 @@ impl Client {
 /// Resolves the dot segments of the path, and returns the host that the request is for.
 ///
 /// # Errors
-/// The text of a 400, for a request that a backend could interpret differently from the router.
+/// A backend could interpret the request differently than the proxy does. The error is the body of
+/// the 400 response.
 pub(crate) fn check(head: &mut Parts) -> Result<Authority, &'static str> {
     let headers = &head.headers;
     if head.method == Method::CONNECT || !head.uri.path().starts_with('/') {
@@ -85,8 +86,8 @@ pub(crate) fn check(head: &mut Parts) -> Result<Authority, &'static str> {
         return Err("the length of the body is ambiguous\n");
     }
     let mut hosts = headers.get_all(header::HOST).iter();
-    // Health checks send HTTP/1.0 without a host. No rule has the host `_`, so rules without one
-    // apply.
+    // Health checks send HTTP/1.0 without a host. They get the host `_`, which no rule can name, so
+    // only the rules without a host apply.
     let is_hostless = named.is_none() && !headers.contains_key(header::HOST);
     if is_hostless && head.version == Version::HTTP_10 {
         return Ok(Authority::from_static("_"));
@@ -99,8 +100,8 @@ pub(crate) fn check(head: &mut Parts) -> Result<Authority, &'static str> {
         .ok_or("the request must have one valid Host header\n")
 }
 
-/// Whether the authority is a host with at most a numeric port (RFC 9110, 7.2). `Authority` also admits `a.test:b.test`, which a
-/// backend might take for another host than the router does.
+/// Whether the authority is a host with at most a numeric port (RFC 9110, 7.2). `Authority` also
+/// accepts `a.test:b.test`, from which a backend might read a different host than the proxy.
 fn is_host_and_port(authority: &Authority) -> bool {
     let (text, host) = (authority.as_str(), authority.host());
     let is_host = match host.strip_prefix('[') {
@@ -119,8 +120,8 @@ fn is_host_and_port(authority: &Authority) -> bool {
     is_host && text.strip_prefix(host).is_some_and(is_port)
 }
 
-/// Whether a load balancer in front claims to have terminated TLS. A client that forges this only
-/// avoids its own redirect.
+/// Whether a load balancer in front claims to have terminated TLS. A client that forges this header
+/// gains nothing but not being redirected to HTTPS.
 pub(crate) fn claims_https(head: &Parts) -> bool {
     let claimed = head.headers.get("x-forwarded-proto");
     claimed.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"https"))
@@ -267,7 +268,7 @@ fn is_forwarding_header(name: &str) -> bool {
 /// Turns a backend's response headers into those for the client.
 ///
 /// # Errors
-/// The text of a 502.
+/// The response has an unknown transfer encoding. The error is the body of the 502 response.
 pub(crate) fn forward_response(headers: &mut HeaderMap) -> Result<(), &'static str> {
     if let Some(encoding) = headers.get(header::TRANSFER_ENCODING) {
         // The header is removed below, so the client would mistake an encoded body for the content.

@@ -1,4 +1,9 @@
-//! Holds the requests for a Service that its autoscaler has scaled to zero, until a pod accepts connections (ADR 62).
+//! Holds the requests for a Service that its autoscaler has scaled to zero, until a pod accepts
+//! connections (ADR 62).
+//!
+//! A [`Load`] is the shared state of one Service port, with its current pods and its waiting
+//! requests. Its `can_sleep` says that the Service scales to zero, and is scaled up when a request
+//! waits.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,8 +16,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::load::{Load, Loads};
 
-/// The most held requests in total, and per Service port. Most of the proxy's connections stay free
-/// for other requests.
+/// The most held requests in total, and per Service port. The limits leave most of the proxy's
+/// connections free for other requests.
 const MAX_HELD: usize = 2048;
 const MAX_HELD_OF_SERVICE: u64 = 1024;
 /// The longest hold, regardless of the route's timeout.
@@ -47,7 +52,8 @@ impl Refusal {
 
 pub(crate) struct Queue {
     pub loads: Arc<Loads>,
-    /// The slots for held requests, shared between namespaces.
+    /// One permit for each held request. When none is left, the namespace with the most is refused,
+    /// or has a permit revoked in favour of another namespace.
     held: Pool<String>,
 }
 
@@ -124,7 +130,7 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    fn asleep(namespace: &str) -> Arc<Load> {
+    fn scaled_to_zero(namespace: &str) -> Arc<Load> {
         let load = Load::of(&ObjectName::new(namespace, "web"));
         load.publish(true, &[]);
         load
@@ -136,22 +142,22 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn requests_wait_until_a_ready_pod_listens_and_only_one_probes() {
-        let (queue, load, probes) = (Queue::default(), asleep("a"), AtomicU32::new(0));
+        let (queue, load, probes) = (Queue::default(), scaled_to_zero("a"), AtomicU32::new(0));
         let accepts = |_| ready(probes.fetch_add(1, SeqCst) == 3);
         let requests = join_all((0..100).map(|_| queue.hold(&load, MINUTE, accepts)));
-        let wake = async {
+        let scale_up = async {
             sleep(MINUTE / 2).await;
             assert!(queue.loads.is_urgent.load(SeqCst));
             load.publish(true, &[pod()]);
         };
-        let (results, ()) = tokio::join!(requests, wake);
+        let (results, ()) = tokio::join!(requests, scale_up);
         assert_eq!(results, vec![Ok([pod()].into()); 100]);
         assert_eq!((probes.load(SeqCst), load.waiting.load(SeqCst)), (4, 0));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn requests_are_released_when_the_service_no_longer_wakes() {
-        let (queue, load) = (Queue::default(), asleep("a"));
+    async fn held_requests_fail_when_scaling_from_zero_is_turned_off() {
+        let (queue, load) = (Queue::default(), scaled_to_zero("a"));
         let disable = async {
             sleep(MINUTE / 2).await;
             load.publish(false, &[]);
@@ -162,19 +168,19 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_flood_for_pods_that_never_start_leaves_room_for_another_namespace() {
-        let (queue, other) = (Queue::default(), asleep("other"));
-        let flooded = [(); 4].map(|()| asleep("flooded"));
+        let (queue, other) = (Queue::default(), scaled_to_zero("other"));
+        let flooded = [(); 4].map(|()| scaled_to_zero("flooded"));
         let hold = |load| queue.hold(load, MINUTE, |_| ready(true));
         let flood = join_all((0..10_000).map(|number| hold(&flooded[number / 2500])));
         let neighbour = async {
             sleep(MINUTE / 4).await;
             let waiting = flooded.each_ref().map(|load| load.waiting.load(SeqCst));
             assert_eq!(waiting, [1024, 1024, 0, 0]);
-            let wake = async {
+            let scale_up = async {
                 sleep(MINUTE / 4).await;
                 other.publish(true, &[pod()]);
             };
-            tokio::join!(hold(&other), wake).0
+            tokio::join!(hold(&other), scale_up).0
         };
         let (results, neighbour) = tokio::join!(flood, neighbour);
         assert!(neighbour.is_ok());

@@ -1,8 +1,9 @@
 //! Answers the HTTP-01 challenges of the cluster's ACME account, before any route, redirect or
 //! access rule applies. Requests for other tokens are routed normally.
 //!
-//! The challenges are listed when a request for one arrives, rather than watched. So the CA can
-//! never ask before this node knows the challenge, and an idle proxy does no work.
+//! The leader publishes the challenges in ConfigMaps. They are listed when a request for one
+//! arrives, rather than watched. So the CA's request can never arrive before this node knows the
+//! challenge, and an idle proxy does no work.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -34,7 +35,7 @@ pub(crate) struct Challenges {
     last: Mutex<Option<Read>>,
 }
 
-/// The start time of a list, and its result unless it was cancelled.
+/// The start time of a list request, and its result unless it was cancelled.
 type Read = (Instant, Option<Arc<[Challenge]>>);
 
 impl Challenges {
@@ -145,7 +146,7 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(10)).await;
             stored()
         };
-        // Clients that hang up at once.
+        // These clients disconnect at once.
         for _ in 0..100 {
             assert!(challenges.current(read).now_or_never().is_none());
         }
@@ -156,6 +157,9 @@ mod tests {
         assert_eq!(reads.get(), 2);
         tokio::time::advance(Duration::from_millis(1)).await;
         let hangs = challenges.current(std::future::pending).await;
-        assert!(hangs.is_empty(), "an earlier read must not answer");
+        assert!(
+            hangs.is_empty(),
+            "the result of an earlier list must not be reused"
+        );
     }
 }

@@ -26,7 +26,7 @@ struct Queue {
 }
 
 impl Informational {
-    /// Enables informational responses for a request that has passed its guards.
+    /// Enables informational responses for a request that has passed its access checks.
     pub fn begin(&self, head: &Parts) {
         let mut queue = self.0.lock();
         queue.bytes_left = if head.version == Version::HTTP_10 {
@@ -40,7 +40,8 @@ impl Informational {
         }
     }
 
-    /// Queues the informational responses that a backend sends for `request`. Each counts as progress.
+    /// Queues the informational responses that a backend sends for `request`. Each resets the
+    /// request's idle timeout.
     pub fn collect<B>(&self, request: &mut Request<B>, progress: &Arc<Mutex<Progress>>) {
         let (queue, progress) = (self.0.clone(), Arc::downgrade(progress));
         hyper::ext::on_informational(request, move |sent| {

@@ -80,7 +80,7 @@ pub const SHARED_FILES: &[&str] = &[
 /// When a worker thread or the fallback certificate cannot be created.
 pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow::Result<()> {
     let current = state::Current::default();
-    let certificates = certificates::Loaded::default();
+    let certificates = certificates::LoadedCertificates::default();
     let threads = (0..config.workers).map(|_| DedicatedThread::start("proxy"));
     let threads = threads.collect::<Result<Vec<_>, _>>()?;
     let runtimes = Vec::from_iter(threads.iter().map(|thread| thread.handle().clone()));

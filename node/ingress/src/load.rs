@@ -20,16 +20,21 @@ pub(crate) struct Load {
     pub is_listening: AtomicBool,
     /// Held by the one waiting request that tries to connect to a pod.
     pub probe: tokio::sync::Mutex<()>,
+    /// The requests that have arrived since the last sample.
     pub requests: AtomicU64,
+    /// The requests in flight.
     pub open: AtomicU64,
+    /// The requests that wait for the Service to be scaled up from zero.
     pub waiting: AtomicU64,
-    /// Whether the reporter samples it, or is about to.
+    /// Whether the reporter, the task that sends load reports to the node's daemon, samples this
+    /// port or is about to.
     pub is_sampled: AtomicBool,
 }
 
 /// The latest endpoints, for requests that wait.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Pods {
+    /// Whether the Service scales to zero, and is scaled up when a request waits for it.
     pub can_sleep: bool,
     pub addresses: Arc<[SocketAddr]>,
 }

@@ -5,8 +5,9 @@ use http::{HeaderValue, Response, StatusCode, header};
 use crate::body::{self, Body, Cut};
 
 /// A response that the proxy gives in place of a backend's.
-pub(crate) type Early = Box<Response<Body>>;
+pub(crate) type LocalResponse = Box<Response<Body>>;
 
+/// An error page: a status with a fixed text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Page {
     status: StatusCode,
@@ -86,7 +87,7 @@ impl From<Cut> for Page {
     }
 }
 
-impl From<Page> for Early {
+impl From<Page> for LocalResponse {
     fn from(page: Page) -> Self {
         let mut response = Response::new(body::full(page.text));
         *response.status_mut() = page.status;
@@ -105,8 +106,8 @@ impl From<Page> for Early {
     }
 }
 
-pub(crate) fn redirect(status: StatusCode, url: String) -> Early {
-    let mut response = Early::from(Page::new(status, ""));
+pub(crate) fn redirect(status: StatusCode, url: String) -> LocalResponse {
+    let mut response = LocalResponse::from(Page::new(status, ""));
     let location = HeaderValue::try_from(url).map(|url| (header::LOCATION, url));
     response.headers_mut().extend(location);
     response

@@ -1,8 +1,8 @@
 //! One worker's connection pool to pods. A failed request is retried on another pod if it was not
 //! sent, or if it is safe to repeat and got no response.
 //!
-//! Connections are charged to the route's namespace, so a backend that hangs takes no connections
-//! from other namespaces.
+//! The memory of each connection is charged to the route's namespace, in an [`Account`]. So a
+//! backend that hangs cannot use up the connections of other namespaces.
 
 mod dial;
 mod failure;
@@ -39,9 +39,11 @@ pub(crate) struct Target<'a> {
     pub pods: Pods<'a>,
     pub tls: Option<&'a BackendTls>,
     pub is_http2: bool,
-    /// If true, NetworkPolicies do not recognize the connection as the proxy's. Only for HTTP/1.1.
+    /// Whether to omit the mark by which NetworkPolicies recognize the proxy's connections. This is
+    /// supported only for HTTP/1.1.
     pub is_anonymous: bool,
-    /// The request's timeout, if it may be longer than the default.
+    /// The request's timeout, so that the connection's own timeouts can be extended to match. Zero
+    /// keeps their defaults.
     pub timeout: Duration,
 }
 
@@ -50,7 +52,8 @@ pub(crate) struct Pool {
     backends: Backends,
     idle: Arc<http1::Idle>,
     shared: http2::Connections,
-    turn: AtomicU64,
+    /// Counts the requests, so that load balancing starts at a different pod for each.
+    sequence: AtomicU64,
 }
 
 impl<'a> Target<'a> {
@@ -98,7 +101,7 @@ impl Pool {
             backends,
             idle: Arc::default(),
             shared: http2::Connections::default(),
-            turn: caravel_host::random::value::<u64>().into(),
+            sequence: caravel_host::random::value::<u64>().into(),
         }
     }
 
@@ -114,13 +117,13 @@ impl Pool {
         } else {
             http1::set_framing(&mut request);
         }
-        let (turn, mut tried) = (self.turn.fetch_add(1, Relaxed), Vec::new());
+        let (sequence, mut tried) = (self.sequence.fetch_add(1, Relaxed), Vec::new());
         // Each attempt takes the request, and puts it back if it may be sent again.
         let mut request = Some(request);
         loop {
             let index = target
                 .pods
-                .choose(turn, &tried)
+                .choose(sequence, &tried)
                 .ok_or(Failure::NoEndpoints)?;
             let pod = target.peer(index);
             let open = self.requests.begin(pod.address.ip());
@@ -153,7 +156,7 @@ impl Pool {
             target.record_outcome(pod, sent.as_ref().err());
             match sent {
                 Ok((response, account, link)) => {
-                    account.parsed();
+                    account.note_parsed();
                     return Ok(response.map(|incoming| PodBody {
                         incoming,
                         link,
@@ -178,11 +181,11 @@ impl Pool {
         target: &Target<'_>,
     ) -> Result<(Box<dyn Io>, Arc<Account>, OpenRequest), Failure> {
         let account = self.backends.admit(target.namespace)?;
-        let (turn, mut tried) = (self.turn.fetch_add(1, Relaxed), Vec::new());
+        let (sequence, mut tried) = (self.sequence.fetch_add(1, Relaxed), Vec::new());
         loop {
             let index = target
                 .pods
-                .choose(turn, &tried)
+                .choose(sequence, &tried)
                 .ok_or(Failure::NoEndpoints)?;
             let pod = target.peer(index);
             let opened = pod.connect(None, &account).await;

@@ -1,6 +1,6 @@
 //! Handles a request to an Ingress or a Gateway (ADR 77). The steps are numbered in the code:
-//! identify the client, validate the host and path, match a route, apply its guards, count the
-//! request, call the backend, and edit the response.
+//! identify the client, validate the host and path, match a route, check access and limits, count
+//! the request for metrics, call the backend, and edit the response.
 
 mod access;
 mod affinity;
@@ -22,7 +22,7 @@ use crate::body::{self, Body};
 use crate::connection::Connection;
 use crate::destination::Destination;
 use crate::informational::Informational;
-use crate::page::{Early, Page, TIMED_OUT};
+use crate::page::{LocalResponse, Page, TIMED_OUT};
 use crate::state::State;
 use crate::{forwarded, headers};
 use exchange::Exchange;
@@ -34,7 +34,7 @@ pub(crate) async fn handle(
     state: &State,
     informational: &Informational,
     request: Request<Body>,
-) -> Result<Response<Body>, Early> {
+) -> Result<Response<Body>, LocalResponse> {
     let (mut head, body) = request.into_parts();
     let started = connection.note_request();
 
@@ -84,7 +84,7 @@ pub(crate) async fn handle(
     };
     let mut response = serve(&exchange, destination, head, body)
         .await
-        .unwrap_or_else(|early| *early);
+        .unwrap_or_else(|local| *local);
 
     // 7. The response, from the backend or from the proxy itself.
     let status = response.status();
@@ -108,26 +108,26 @@ pub(crate) async fn handle(
 
 async fn serve(
     exchange: &Exchange<'_>,
-    destination: Result<Destination<'_>, Early>,
+    destination: Result<Destination<'_>, LocalResponse>,
     head: Parts,
     body: Body,
-) -> Result<Response<Body>, Early> {
-    // 4. Guards. A response that the rule itself gives needs no authentication, but the client's
-    //    address must be allowed.
+) -> Result<Response<Body>, LocalResponse> {
+    // 4. Access and limits. If the rule responds itself, as with a redirect, `destination` is that
+    // response. It needs no authentication, but the client's address must be allowed.
     guards::admit(exchange, &head)?;
     let destination = destination?;
     let admission = guards::reserve(exchange, &head, &body)?;
     let granted = access::check(exchange, &admission.account, &head).await?;
 
-    // 5. Counting.
-    let counted = exchange.connection.worker.tallies.of(destination.counter);
-    let arrival = counted.arrival(exchange.started);
+    // 5. Metrics. A tally holds this worker's request counts for the route and Service.
+    let tally = exchange.connection.worker.tallies.of(destination.counter);
+    let arrival = tally.arrival(exchange.started);
 
     // 6. The backend.
     let call = backend::Call {
         exchange,
         destination: &destination,
-        tally: &counted,
+        tally: &tally,
         granted: granted.as_deref(),
     };
     let sent = match exchange.route.deadline.map(|limit| Instant::now() + limit) {
@@ -138,7 +138,7 @@ async fn serve(
                 .map(|response| response.map(|body| body::until(body, deadline)))
         }
     };
-    let mut response = sent.unwrap_or_else(|page| *Early::from(page));
+    let mut response = sent.unwrap_or_else(|page| *LocalResponse::from(page));
     arrival.answered(response.status());
     if let Some(granted) = granted {
         granted.change_response(response.status(), response.headers_mut());

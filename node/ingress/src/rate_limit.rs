@@ -11,8 +11,8 @@ use caravel_ingress_rules::Limits;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The size of each of the two generations of buckets, `recent` and `older`. A client that is in
-/// neither starts with an empty bucket.
+/// The capacity of the maps `recent` and `older`. When `recent` is full, it replaces `older`, which
+/// evicts the inactive clients. A client that is in neither map starts with an empty bucket.
 const MAX_CLIENTS: usize = 7000;
 
 #[derive(Default)]

@@ -2,7 +2,8 @@
 //! requests wait for a Service that is scaled to zero, traffic rises sharply, or a pod becomes
 //! busy.
 //!
-//! Only Services with recent requests are sampled, so an idle proxy samples nothing.
+//! The load of a Service port is sampled once per *tick*, but only while the port has had recent
+//! requests. So an idle proxy samples nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -34,14 +35,18 @@ struct Sampled {
 }
 
 impl Sampled {
-    /// Whether to report the Service as in use. That lasts as long as it is sampled, and so until a
-    /// scrape has seen its last request, which would otherwise scale it up again.
+    /// Whether to report the Service as in use, which keeps it from being scaled to zero. Only
+    /// Services that can scale to zero are reported, for as long as they are sampled. That is
+    /// longer than the interval between two scrapes, so the last request is scraped before the
+    /// Service is scaled down. Otherwise the scrape would scale it up again.
     fn is_in_use(&self) -> bool {
         self.load.pods.borrow().can_sleep
     }
 
-    /// Whether to keep sampling. A concurrent request is either seen here, or adds the load again.
-    fn stays(&self) -> bool {
+    /// Returns whether to keep sampling the port, and otherwise marks it as not sampled. A request
+    /// that arrives at the same moment is not lost: either it is seen here, or it sees the cleared
+    /// mark and registers the port again.
+    fn keep_or_retire(&self) -> bool {
         if self.idle_ticks < REMEMBERED_TICKS {
             return true;
         }
@@ -57,6 +62,7 @@ struct Reporter {
     requests: Vec<OpenRequests>,
     /// The busy pods of the last report. A pod that becomes idle does not trigger a new one.
     reported_busy: BTreeSet<IpAddr>,
+    /// Whether a report should be sent at once.
     has_news: bool,
 }
 
@@ -93,7 +99,7 @@ impl Reporter {
             self.has_news |= is_in_use && !sampled.was_in_use;
             sampled.was_in_use = is_in_use;
         }
-        self.sampled.retain(Sampled::stays);
+        self.sampled.retain(Sampled::keep_or_retire);
         let busy = busy_pods(&self.requests);
         self.has_news |= busy.iter().any(|pod| !self.reported_busy.contains(pod));
     }

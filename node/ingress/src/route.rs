@@ -15,12 +15,13 @@ use caravel_ingress_rules::{Edits, Features, Options};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 
 use crate::destination::Destination;
-use crate::page::{Early, Page};
+use crate::page::{LocalResponse, Page};
 
 pub(crate) struct Route<'a> {
     /// The Ingress or Gateway API route. Connections to pods are charged to its namespace.
     pub owner: &'a ObjectName,
-    /// The rule's own path, if it is literal.
+    /// The path of the matched Ingress rule, or the literal start of its regular expression. It is
+    /// empty for a Gateway API route.
     pub path: &'a str,
     /// The address lists, authentication, rate limits, affinity and body limits.
     pub options: &'a Options,
@@ -36,8 +37,8 @@ pub(crate) struct Route<'a> {
     pub changes: Vec<Change<'a>>,
 }
 
-/// A route, with either its backend or the response that it gives itself.
-pub(crate) type Matched<'a> = (Route<'a>, Result<Destination<'a>, Early>);
+/// A route, with either its backend or a response that the proxy gives itself, such as a redirect.
+pub(crate) type Matched<'a> = (Route<'a>, Result<Destination<'a>, LocalResponse>);
 
 /// A change to the request or response. Changes apply in order, after the proxy's own headers.
 pub(crate) enum Change<'a> {

@@ -12,7 +12,7 @@ use caravel_ingress_rules::traffic::Traffic;
 use caravel_ingress_rules::{Backend, Rules, Table};
 
 use crate::traffic::Counter;
-use crate::upstreams::{Slot, Upstreams};
+use crate::upstreams::{UpstreamSlot, Upstreams};
 
 /// A snapshot of the routes. Clones share their structure, and are cheap.
 #[derive(Clone, Default)]
@@ -24,7 +24,7 @@ pub(crate) struct Routes {
 }
 
 pub(crate) struct Target {
-    pub upstream: Slot,
+    pub upstream: UpstreamSlot,
     /// The request counter, which all ports of one Service share.
     pub counter: Arc<Counter>,
 }

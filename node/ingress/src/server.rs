@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::busy::OpenRequests;
-use crate::certificates::Loaded;
+use crate::certificates::LoadedCertificates;
 use crate::connection::{Connection, Shared};
 use crate::headers::Client;
 use crate::shares::{Backends, Clients};
@@ -65,6 +65,7 @@ pub struct Config {
 
 pub(crate) struct Server {
     pub shared: Arc<Shared>,
+    /// The limits on connections and memory, which are shared fairly among client addresses.
     clients: Clients,
     /// Tracks the clients' connections. It is closed from the start, so that `wait` completes
     /// whenever no connection is open.
@@ -79,7 +80,8 @@ pub(crate) struct Server {
 #[derive(Default)]
 struct Stop {
     token: CancellationToken,
-    /// Whether the ports stay open until another proxy has them too.
+    /// Whether a new proxy process replaces this one. The ports then stay open until it listens
+    /// too.
     has_successor: AtomicBool,
 }
 
@@ -91,7 +93,7 @@ impl Server {
     /// Creates a server with one worker for each of `runtimes`.
     pub fn new(
         current: Current,
-        certificates: Loaded,
+        certificates: LoadedCertificates,
         runtimes: Vec<Handle>,
         backends: &Backends,
     ) -> anyhow::Result<Self> {
@@ -157,7 +159,7 @@ impl Server {
         serving.count().await;
     }
 
-    /// Serves a port until it is not wanted any more, or until `stop`.
+    /// Serves a port until no Ingress or Gateway needs it, or until `stop`.
     async fn port(self: &Arc<Self>, number: u16, config: &Config, stop: &Stop) {
         let ended = || {
             stop.token
@@ -210,7 +212,8 @@ impl Server {
                 accepted = listener.accept() => accepted,
             };
             let Ok((stream, peer)) = accepted else {
-                // Out of file descriptors, for example.
+                // The process may be out of file descriptors, for example, so pause before trying
+                // again.
                 sleep(Duration::from_millis(50)).await;
                 continue;
             };
@@ -235,8 +238,8 @@ impl Server {
         }
     }
 
-    /// Reads the PROXY protocol header, and then admits the connection. Until then, it is charged
-    /// to the load balancer's address.
+    /// Reads the PROXY protocol header, and then admits the connection. Until the client's address
+    /// is known, the connection counts against the limits of the load balancer's address.
     fn admit_proxied(self: &Arc<Self>, mut stream: TcpStream, peer: Client) {
         let Ok(account) = self.clients.admit(peer.ip) else {
             return;
@@ -270,8 +273,8 @@ impl Server {
         });
     }
 
-    /// Hands the connection to the least loaded worker. One that exceeds the limits is closed at
-    /// once, because no error can be sent before TLS.
+    /// Hands the connection to the least loaded worker. A connection that exceeds the limits is
+    /// closed at once, because no error can be sent before the TLS handshake.
     fn admit(self: &Arc<Self>, stream: TcpStream, client: Client, port: u16) -> Option<()> {
         let account = self.clients.admit(client.ip).ok()?;
         let worker = Worker::least_loaded(&self.workers)?;

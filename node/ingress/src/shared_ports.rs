@@ -1,5 +1,9 @@
-//! Decides whether a Gateway or the Ingresses serve a host, when they share ports 80 and 443 (ADR
-//! 81). Pure.
+//! Decides whether a Gateway or the Ingresses serve a host, when they share ports 80 and 443
+//! (ADR 81). It does no I/O.
+//!
+//! A *claim* is a hostname that an Ingress, a Gateway or a route asks for, and the earliest claim
+//! gets the host. A [`Frontend`] is one port of a Gateway, which is also served on a node port of
+//! its own.
 
 use std::sync::{Arc, LazyLock};
 
@@ -9,11 +13,12 @@ use caravel_ingress_rules::shared_ports::Owner;
 use crate::gateway::{Frontend, frontends};
 use crate::state::State;
 
-/// Returns the Gateway's port that serves `host`, or `None` for the Ingresses. `port` accepted the
-/// connection, and `host` is its SNI or the request's host, in lower case.
+/// Returns the Gateway's port that serves `host`, or `None` for the Ingresses. `port` is the port
+/// that accepted the connection, and `host` is its SNI or the request's host, in lower case.
 pub(crate) fn frontend<'a>(state: &'a State, port: u16, host: &str) -> Option<&'a Arc<Frontend>> {
     let (shared, ingresses) = (&state.shared_ports, &state.routes.table);
-    // No Ingress is served on a node port, because a tenant controls the Service in front of it.
+    // A Gateway's node port never serves Ingresses. A tenant controls the Service in front of it,
+    // so other namespaces' traffic must not pass through it.
     let own = state.gateways.ports.get(&port);
     if own.is_some() || !shared.is_in_use() {
         return own;
@@ -27,13 +32,18 @@ pub(crate) fn frontend<'a>(state: &'a State, port: u16, host: &str) -> Option<&'
             // On a port that the Gateway does not use, Ingresses may serve the host if they are in
             // the claim's namespace, or if the claim names no host.
             let is_own = ingresses.namespace_of(host) == Some(&claim.source.namespace);
-            let is_left = node_port.is_none() && (claim.is_hostless || is_own);
-            if is_left { None } else { closed(port) }
+            let is_left_to_ingresses = node_port.is_none() && (claim.is_hostless || is_own);
+            if is_left_to_ingresses {
+                None
+            } else {
+                closed(port)
+            }
         }),
     }
 }
 
-/// Returns a placeholder port without routes and certificates, which serves nothing.
+/// Returns a placeholder port without routes and certificates. It refuses a host that belongs to a
+/// Gateway, so that no Ingress serves it.
 fn closed(port: u16) -> Option<&'static Arc<Frontend>> {
     static CLOSED: LazyLock<Vec<Arc<Frontend>>> = LazyLock::new(|| {
         frontends(Gateway {
@@ -64,8 +74,10 @@ mod tests {
 
     use super::*;
 
-    /// Returns a state with one Ingress, and a Gateway in the namespace `own` that has shared port
-    /// 443 since revision 812.
+    /// Returns a state with one Ingress, and a Gateway in the namespace `own` that shares port 443.
+    /// At revision 812, the Gateway has claimed `a.test`, `*.wild.test`, any host, and
+    /// `*.idle.test`. That last claim loses to every Ingress that names a matching host. `rank`
+    /// says when the Ingress made its claim: `r` and a revision, or `t` and a creation time.
     fn state(namespace: &str, host: &str, rank: &str) -> State {
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
         let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);
@@ -102,7 +114,7 @@ mod tests {
         #[rustfmt::skip] // a table
         let cases = [
             // Columns: the Ingress's namespace, host and rank, the request's host, and who serves
-            // it.
+            // it on each of the three ports.
             ("other", "a.test", "r811", "a.test", "ingress ingress gateway"),
             ("other", "a.test", "t1767225600", "a.test", "ingress ingress gateway"),
             ("other", "a.test", "r812", "a.test", "closed gateway gateway"),
@@ -135,6 +147,7 @@ mod tests {
     fn an_upgraded_route_without_hostnames_keeps_its_hosts_from_other_namespaces() {
         for (namespace, expected) in [("other", true), ("own", false)] {
             let mut state = state(namespace, "b.test", "r813");
+            // Revision 0 marks a claim that release 0.4.0 already served.
             let record = from_value(json!({"hosts": {"": 0}})).unwrap();
             let source = ObjectName::new("own", "HTTPRoute/web");
             state.shared_ports.set("route", Some((source, record)));

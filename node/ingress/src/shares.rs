@@ -25,7 +25,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::timeouts::StallLimit;
 
-/// The most client connections. One that keeps its buffers takes about 36 KiB with TLS.
+/// The most client connections. A TLS connection that has not released its buffers takes about 36
+/// KiB.
 const CONNECTIONS: usize = 10_240;
 /// The memory for requests, and for the data that their clients or backends have not read yet.
 const CLIENT_BYTES: usize = 160 << 20;
@@ -67,10 +68,11 @@ pub(crate) struct Clients {
     bytes: Arc<Memory>,
 }
 
-/// A pool of bytes. Optional uses that only make requests faster are allowed while at most half of
-/// it is used.
+/// A pool of bytes. Optimizations that cost memory, such as idle connections and wide HTTP/2
+/// windows, are allowed only while at most half of it is used.
 struct Memory {
     pool: Pool<Holder>,
+    /// Half of the pool's size, in bytes.
     half: usize,
     /// Whether at most half was used after the last change. It can be read without a lock.
     has_spare: AtomicBool,
@@ -82,17 +84,19 @@ pub(crate) struct Backends(Arc<Memory>);
 /// One connection's part of the pools.
 pub(crate) struct Account {
     /// Cancelled when the connection must close, which stops every task that serves it.
-    pub end: CancellationToken,
+    pub close_token: CancellationToken,
+    /// How long the peer may stop reading before the connection is closed.
     pub stall_limit: StallLimit,
     memory: Arc<Memory>,
     holder: Holder,
     bytes: Permit<Holder>,
-    /// The connection's slot. Only a client's connection has one, and only it keeps a reserve.
+    /// The permit from the pool of client connections. Only a client's connection has one, and only
+    /// such a connection keeps a [`RESERVE`].
     slot: Option<Permit<Holder>>,
     buffers: Mutex<Buffers>,
 }
 
-/// Upper bounds for the buffers of hyper and rustls, which do not expose their sizes.
+/// Estimates the buffers of hyper and rustls from above, since they do not expose their sizes.
 #[derive(Default)]
 struct Buffers {
     /// The bytes read since the last head or frame was parsed. `most_unparsed` is its maximum,
@@ -106,6 +110,7 @@ struct Buffers {
     all_heads: usize,
     /// The largest head sent. The buffer in which heads are encoded never shrinks either.
     largest_head: usize,
+    /// The bytes that are currently charged for these buffers.
     charged: usize,
     /// Bytes that are taken from the pool, but not in use.
     reserve: usize,
@@ -134,11 +139,11 @@ impl Clients {
             IpAddr::V6(address) => IpAddr::V6((address.to_bits() >> 64 << 64).into()),
             IpAddr::V4(_) => address,
         });
-        let end = CancellationToken::new();
+        let close_token = CancellationToken::new();
         let slot = self
             .connections
-            .take_cancelling(holder.clone(), 1, end.clone())?;
-        self.bytes.account(holder, 0, end, Some(slot))
+            .take_cancelling(holder.clone(), 1, close_token.clone())?;
+        self.bytes.account(holder, 0, close_token, Some(slot))
     }
 }
 
@@ -176,15 +181,15 @@ impl Memory {
         self: &Arc<Self>,
         holder: Holder,
         bytes: usize,
-        end: CancellationToken,
+        close_token: CancellationToken,
         slot: Option<Permit<Holder>>,
     ) -> Result<Arc<Account>, Full> {
         let bytes = self
             .pool
-            .take_cancelling(holder.clone(), bytes, end.clone())?;
+            .take_cancelling(holder.clone(), bytes, close_token.clone())?;
         self.changed();
         Ok(Arc::new(Account {
-            end,
+            close_token,
             stall_limit: StallLimit::default(),
             memory: self.clone(),
             holder,
@@ -206,7 +211,7 @@ impl Account {
         self.memory.account(
             Holder::Namespace(namespace.into()),
             0,
-            self.end.clone(),
+            self.close_token.clone(),
             None,
         )
     }
@@ -250,7 +255,7 @@ impl Account {
         }
     }
 
-    pub fn received(&self, bytes: usize) {
+    pub fn note_received(&self, bytes: usize) {
         self.update(|buffers| {
             if !buffers.is_upgraded {
                 buffers.unparsed = buffers.unparsed.saturating_add(bytes);
@@ -259,12 +264,13 @@ impl Account {
         });
     }
 
-    pub fn parsed(&self) {
+    /// Records that a head or frame was parsed, which has emptied the read buffer.
+    pub fn note_parsed(&self) {
         self.buffers.lock().unparsed = 0;
     }
 
     /// Stops counting received bytes, because a tunnel's buffers have a fixed size.
-    pub fn upgraded(&self) {
+    pub fn note_upgraded(&self) {
         self.buffers.lock().is_upgraded = true;
     }
 
@@ -276,7 +282,7 @@ impl Account {
         self.update(|buffers| buffers.is_blocked = is_blocked);
     }
 
-    pub fn sent_head(&self, bytes: usize, is_http2: bool) {
+    pub fn note_sent_head(&self, bytes: usize, is_http2: bool) {
         self.update(|buffers| {
             if is_http2 {
                 buffers.all_heads = buffers.all_heads.saturating_add(bytes);
@@ -295,7 +301,7 @@ impl Account {
         if size < before {
             self.shrink(before - size);
         } else if size > before && self.grow(size - before).is_err() {
-            self.end.cancel();
+            self.close_token.cancel();
         }
     }
 }
@@ -370,11 +376,11 @@ mod tests {
     #[test]
     fn large_heads_and_blocked_writes_close_only_connections_of_the_largest_holder() {
         let floods: [fn(&Account); 3] = [
-            |account| account.sent_head(MAX_BUFFER, false),
-            |account| account.received(MAX_BUFFER),
+            |account| account.note_sent_head(MAX_BUFFER, false),
+            |account| account.note_received(MAX_BUFFER),
             |account| {
                 account.set_blocked(true);
-                account.sent_head(1000, true);
+                account.note_sent_head(1000, true);
             },
         ];
         for flood in floods {
@@ -386,10 +392,10 @@ mod tests {
             };
             let greedy = Vec::from_iter((0..50).map(|host| connect(format!("fd00::{host}"))));
             let other = connect("fd01::1".into());
-            assert!(!other.end.is_cancelled());
+            assert!(!other.close_token.is_cancelled());
             let open = greedy
                 .iter()
-                .filter(|account| !account.end.is_cancelled())
+                .filter(|account| !account.close_token.is_cancelled())
                 .count();
             assert!((8..=11).contains(&open), "{open}");
             drop((greedy, other));

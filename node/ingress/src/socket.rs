@@ -1,5 +1,7 @@
-//! A TCP connection to a client or a pod. It reports reads and blocked writes to its account, which
-//! estimates the buffers of hyper and rustls from them, and passes the account's stall limit to the kernel.
+//! A TCP connection to a client or a pod. It reports reads and blocked writes to its [`Account`],
+//! which estimates the connection's memory use from them. It also passes the account's *stall
+//! limit* to the kernel. That is how long the peer may stop reading before the connection is
+//! closed.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -13,7 +15,7 @@ use tokio::net::TcpStream;
 use crate::shares::{Account, MAX_BUFFER};
 use crate::timeouts::{self, UNRESPONSIVE};
 
-/// Up to this size, a copy and `send` cost less than `writev`.
+/// Up to this size, copying the slices into one buffer for `send` is faster than `writev`.
 const MAX_COPIED: usize = 1024;
 
 pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -27,14 +29,14 @@ pub(crate) struct Socket {
     stream: TcpStream,
     account: Arc<Account>,
     is_blocked: bool,
-    /// The limit that the kernel has.
+    /// The stall limit that was last set on the socket.
     stall_limit: Duration,
 }
 
 impl Socket {
     pub fn new(stream: TcpStream, account: Arc<Account>) -> Self {
-        // Limit unsent data, or the kernel would buffer megabytes for a peer that does not read,
-        // which count against the process's memory limit.
+        // Limit the unsent data. Otherwise the kernel would buffer megabytes for a peer that does
+        // not read, and they would count against the process's memory limit.
         _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_BUFFER as u32);
         Self {
             stream,
@@ -45,7 +47,7 @@ impl Socket {
         }
     }
 
-    fn wrote(
+    fn after_write(
         &mut self,
         written: Poll<io::Result<usize>>,
         length: usize,
@@ -75,7 +77,7 @@ impl AsyncRead for Socket {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        self.account.received(buffer.filled().len() - before);
+        self.account.note_received(buffer.filled().len() - before);
         Poll::Ready(Ok(()))
     }
 }
@@ -87,7 +89,7 @@ impl AsyncWrite for Socket {
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(context, data);
-        self.wrote(written, data.len())
+        self.after_write(written, data.len())
     }
 
     fn poll_write_vectored(
@@ -105,7 +107,7 @@ impl AsyncWrite for Socket {
             return self.poll_write(context, &buffer[..length]);
         }
         let written = Pin::new(&mut self.stream).poll_write_vectored(context, data);
-        self.wrote(written, length)
+        self.after_write(written, length)
     }
 
     /// If this were false, hyper would copy frames into its own buffer, which is not charged.
@@ -136,6 +138,9 @@ mod tests {
         let stream = stream.await.unwrap();
         timeouts::detect_dead_peer(&socket2::SockRef::from(&stream)).unwrap();
         let mut socket = Socket::new(stream, Backends::default().admit("a").unwrap());
+        // Columns: a request's timeout, and the socket's `TCP_USER_TIMEOUT` afterwards, in seconds.
+        // It is a minute more than the longest timeout so far, at least 120, and unset if very
+        // long.
         for (timeout, expected) in [
             (5, Some(120)),
             (600, Some(660)),
@@ -145,7 +150,7 @@ mod tests {
             socket
                 .account
                 .stall_limit
-                .follow(Duration::from_secs(timeout));
+                .extend_for(Duration::from_secs(timeout));
             socket.write_all(b"x").await.unwrap();
             let options = socket2::SockRef::from(&socket.stream);
             let limit = options.tcp_user_timeout().unwrap();

@@ -15,7 +15,7 @@ use k8s_openapi::api::networking::v1::IngressClass;
 use kube::runtime::watcher::Config;
 use tokio::time::{Instant, sleep_until};
 
-use crate::certificates::Loaded;
+use crate::certificates::LoadedCertificates;
 use crate::changes::Changes;
 use crate::daemon_files::DaemonFile;
 use crate::gateway::{self, Configs};
@@ -25,7 +25,7 @@ use crate::upstreams::Upstreams;
 
 /// The minimum time between two published states. The first change after a pause is applied at
 /// once.
-const GATHER: Duration = Duration::from_millis(20);
+const MIN_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The compiled routes of Ingresses and Gateways. The API objects themselves are not kept.
 #[derive(Default)]
@@ -54,12 +54,12 @@ impl Ingresses {
     }
 }
 
-/// Never returns.
+/// Applies changes in batches, and publishes each new state in `current`. Never returns.
 pub(crate) async fn follow(
     source: Source,
     changes: Arc<Changes>,
     current: Current,
-    certificates: Loaded,
+    certificates: LoadedCertificates,
     run_dir: PathBuf,
 ) {
     let mut bridges = DaemonFile::bridge_addresses(&run_dir);
@@ -106,7 +106,7 @@ pub(crate) async fn follow(
                         current.send_replace(Some(Arc::new(state)));
                     }
                 });
-                earliest = Instant::now() + GATHER;
+                earliest = Instant::now() + MIN_INTERVAL;
                 continue;
             }
         }
@@ -121,7 +121,7 @@ mod tests {
     use serde_json::{from_value, json};
 
     #[test]
-    fn a_change_keeps_the_counts_and_a_new_list_removes_what_it_lacks() {
+    fn an_update_keeps_the_request_counts_and_a_relist_removes_deleted_ingresses() {
         let ingress = |name: &str, host: &str| {
             let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
             let spec = json!({"ingressClassName": "caravel", "defaultBackend": backend, "rules": [{"host": host}]});

@@ -5,8 +5,9 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use crate::shares::Account;
-use crate::wakes::rarely;
+use crate::wakes::poll_when_woken;
 
+/// Spawns a detached task that belongs to a connection.
 pub(crate) fn connection(work: impl Future<Output = ()> + Send + 'static) {
     drop(caravel_host::spawn(work));
 }
@@ -19,15 +20,16 @@ pub(crate) fn on(
     drop(runtime.spawn(work));
 }
 
-/// Like [`connection`], but the task also stops when its account is revoked.
+/// Like [`connection`], but the task also stops when the connection that `account` describes must
+/// close, for example to free memory for another client.
 pub(crate) fn serving(account: Arc<Account>, work: impl Future + Send + 'static) {
     // The future is boxed, or the task would store it twice.
     let work = Box::pin(work);
     connection(async move {
-        let revoked = pin!(account.end.cancelled());
+        let revoked = pin!(account.close_token.cancelled());
         tokio::select! {
             biased;
-            () = rarely(revoked) => {}
+            () = poll_when_woken(revoked) => {}
             _ = work => {}
         }
     });

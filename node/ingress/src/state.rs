@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use crate::gateway::Gateways;
 use crate::routes::Routes;
 
-/// `None` until the cluster has been read once.
+/// The latest state, or `None` until the cluster has been read once.
 pub(crate) type Current = watch::Sender<Option<Arc<State>>>;
 
 #[derive(Default)]
@@ -18,7 +18,8 @@ pub(crate) struct State {
     pub routes: Routes,
     pub gateways: Gateways,
     pub shared_ports: SharedPorts,
-    /// Whether the class and one of its Ingresses exist, or a Gateway shares ports 80 and 443.
+    /// Whether ports 80 and 443 are needed: the built-in IngressClass has an Ingress, or a Gateway
+    /// shares those ports.
     pub has_ingresses: bool,
     pub settings: Settings,
 }

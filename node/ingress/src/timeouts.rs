@@ -1,5 +1,8 @@
-//! The timeouts of a whole connection, to a client or to a pod. They follow the longest timeout of the requests that it has carried, so
-//! that neither the kernel nor a ping ends a request that the manual lets wait.
+//! The timeouts of a whole connection, to a client or to a pod.
+//!
+//! A connection's *stall limit* is how long its peer may stop reading before it is closed. The
+//! limit grows with the longest timeout of any request that the connection has carried. So neither
+//! the kernel nor an HTTP/2 ping aborts a request before its own timeout.
 
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -9,7 +12,8 @@ use socket2::{Socket, TcpKeepalive};
 
 /// How long a peer may leave data unread, beyond the request's own timeout.
 pub(crate) const STALL: Duration = Duration::from_secs(60);
-/// The stall limit with the default timeout. It is also the time that keepalive probes take to find a dead peer.
+/// The smallest stall limit, which results from the default request timeout. It is also the time
+/// that keepalive probes take to find a dead peer.
 pub(crate) const UNRESPONSIVE: Duration = Duration::from_secs(120);
 /// Linux gives up on data that is not acknowledged after about this time (`tcp_retries2`).
 const KERNEL_LIMIT: Duration = Duration::from_secs(15 * 60);
@@ -22,7 +26,8 @@ pub(crate) struct StallLimit {
 }
 
 impl StallLimit {
-    pub fn follow(&self, timeout: Duration) {
+    /// Raises the limit as far as a request with this timeout needs.
+    pub fn extend_for(&self, timeout: Duration) {
         let seconds = u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX);
         if seconds > self.longest.load(Relaxed) {
             self.longest.fetch_max(seconds, Relaxed);
@@ -45,8 +50,12 @@ pub(crate) fn detect_dead_peer(socket: &Socket) -> io::Result<()> {
     set_stall_limit(socket, UNRESPONSIVE)
 }
 
-/// `TCP_USER_TIMEOUT` does not tell a peer that reads nothing from one that has vanished, and it overrides the count of keepalive
-/// probes. So a long limit is left to the proxy's own timers, and the kernel's defaults then still find a dead peer.
+/// Sets `TCP_USER_TIMEOUT`, or clears it if the limit is long.
+///
+/// That option cannot distinguish a peer that has stopped reading from one that has vanished, and
+/// it overrides the number of keepalive probes. A long value would therefore keep dead connections
+/// open. So a long limit is enforced only by the proxy's own timers, and the kernel's defaults
+/// still find a dead peer.
 pub(crate) fn set_stall_limit(socket: &Socket, limit: Duration) -> io::Result<()> {
     socket.set_tcp_user_timeout(Some(limit).filter(|limit| *limit <= KERNEL_LIMIT))
 }

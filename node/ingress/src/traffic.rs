@@ -17,11 +17,12 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixListener;
 use tokio::time::Instant;
 
-const WITHIN: Duration = Duration::from_secs(2);
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a request for a Service without ready pods counts as in flight.
 const REFUSED_IN_FLIGHT: Duration = Duration::from_secs(1);
 
-/// The request counts of one Ingress or route to one Service: a base, plus the workers' tallies.
+/// The request counts of one Ingress or route to one Service. They are the sum of the tallies that
+/// were already merged, and of the workers' current tallies.
 #[derive(Default)]
 pub(crate) struct Counter(Mutex<(Counts, Vec<Arc<Tally>>)>);
 
@@ -38,9 +39,12 @@ pub(crate) struct Tally(Mutex<Running>);
 #[derive(Clone, Copy, Default)]
 struct Counts {
     received: u64,
+    /// The responses by status class, from 1xx to 5xx.
     requests: [u64; 5],
+    /// The total time until the response headers, in microseconds.
     micros: u64,
-    /// The sum of all requests' durations. Unlike a gauge, it misses no request between two samples.
+    /// The sum of all requests' durations. Its growth over time gives the average concurrency, and
+    /// unlike a gauge it includes the requests between two samples.
     in_flight: Duration,
 }
 
@@ -63,6 +67,7 @@ impl Counts {
 }
 
 impl Running {
+    /// Adds the time since the last call to `in_flight`, once for each open request.
     fn advance(&mut self) -> &mut Self {
         let now = Instant::now();
         if let Some(until) = self.until.replace(now) {
@@ -138,8 +143,9 @@ impl Tallies {
         tally.clone()
     }
 
-    /// Moves the tallies without open requests into their counters, so that an idle route takes no memory of the workers.
-    pub fn clear(&self) {
+    /// Merges the tallies without open requests into their counters, so that an idle route takes no
+    /// memory in the workers.
+    pub fn merge_idle(&self) {
         self.0.lock().retain(|_, (counter, tally)| {
             // This map and the counter hold one reference each.
             let is_in_use = Arc::strong_count(tally) > 2;
@@ -191,11 +197,11 @@ pub(crate) async fn serve(run_dir: &Path, read: impl Fn() -> Vec<Traffic>) {
     let listener = bind(&run_dir.join(SOCKET)).await;
     loop {
         let Ok((mut stream, _)) = listener.accept().await else {
-            tokio::time::sleep(WITHIN).await;
+            tokio::time::sleep(SOCKET_TIMEOUT).await;
             continue;
         };
         let json = caravel_host::blocking(|| serde_json::to_vec(&read())).unwrap_or_default();
-        _ = tokio::time::timeout(WITHIN, stream.write_all(&json)).await;
+        _ = tokio::time::timeout(SOCKET_TIMEOUT, stream.write_all(&json)).await;
     }
 }
 
@@ -208,7 +214,7 @@ mod tests {
         let counter = Arc::<Counter>::default();
         let workers = [Tallies::default(), Tallies::default()];
         let after = async |seconds| {
-            workers.iter().for_each(Tallies::clear);
+            workers.iter().for_each(Tallies::merge_idle);
             tokio::time::sleep(Duration::from_secs(seconds)).await;
             let traffic = counter.read(&ObjectName::default(), "");
             traffic.in_flight_seconds as u32
@@ -223,16 +229,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_counts_also_if_its_client_gives_up() {
+    async fn a_request_is_counted_even_if_its_client_disconnects() {
         let counter = Arc::<Counter>::default();
         let tally = Tallies::default().of(&counter);
-        for patience in [2, 9] {
+        for client_timeout in [2, 9] {
             let request = async {
                 let arrival = tally.arrival(Instant::now());
                 tokio::time::sleep(Duration::from_secs(4)).await;
                 arrival.answered(StatusCode::OK);
             };
-            _ = tokio::time::timeout(Duration::from_secs(patience), request).await;
+            _ = tokio::time::timeout(Duration::from_secs(client_timeout), request).await;
         }
         let traffic = counter.read(&ObjectName::default(), "");
         assert_eq!(

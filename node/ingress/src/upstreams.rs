@@ -26,8 +26,9 @@ pub(crate) struct Upstream {
     pub nodes: Box<[u32]>,
     /// Whether the pods speak HTTP/2 without TLS.
     pub h2c: bool,
-    /// Whether an autoscaler starts a pod when a request waits for one.
+    /// Whether the Service scales to zero, so that an autoscaler starts a pod when a request waits.
     pub can_sleep: bool,
+    /// The state that outlives changes of the pods: request counts and recent failures.
     pub load: Arc<Load>,
     /// The destination of an ExternalName Service, used in place of `addresses`.
     pub external: Option<External>,
@@ -52,22 +53,23 @@ impl Upstream {
     }
 }
 
-/// The current upstream of one Service port, shared by all routes to it.
-pub(crate) type Slot = Arc<RwLock<Arc<Upstream>>>;
+/// The *slot* of one Service port, which all routes to it share. It holds the current upstream, so
+/// the pods can be replaced without changing the routing table.
+pub(crate) type UpstreamSlot = Arc<RwLock<Arc<Upstream>>>;
 
 #[derive(Default)]
 pub(crate) struct Upstreams {
     /// The slots by Service and port, each with the number of backends that use it.
-    slots: HashMap<ObjectName, HashMap<Port, (Slot, usize)>>,
+    slots: HashMap<ObjectName, HashMap<Port, (UpstreamSlot, usize)>>,
     /// The Services in `slots` that are of type ExternalName.
-    aliases: HashSet<ObjectName>,
+    external_name_services: HashSet<ObjectName>,
     names: ExternalNames,
 }
 
 impl Upstreams {
     /// Returns the backend's slot, which is kept current until [`Upstreams::release`]. The port is
     /// resolved only if no other backend uses it yet.
-    pub fn acquire(&mut self, backend: &Backend, index: &ServiceIndex) -> Slot {
+    pub fn acquire(&mut self, backend: &Backend, index: &ServiceIndex) -> UpstreamSlot {
         let service = ObjectName::new(&backend.ingress.namespace, &backend.service);
         self.acquire_port(&service, &backend.port, index)
     }
@@ -77,8 +79,9 @@ impl Upstreams {
         service: &ObjectName,
         port: &Port,
         index: &ServiceIndex,
-    ) -> Slot {
-        (self.aliases).extend(external_name::of(index, service).map(|_| service.clone()));
+    ) -> UpstreamSlot {
+        (self.external_name_services)
+            .extend(external_name::of(index, service).map(|_| service.clone()));
         let names = &mut self.names;
         let resolve = || {
             (
@@ -107,7 +110,7 @@ impl Upstreams {
         }
         if ports.is_empty() {
             self.slots.remove(service);
-            self.aliases.remove(service);
+            self.external_name_services.remove(service);
         }
     }
 
@@ -121,8 +124,9 @@ impl Upstreams {
             was_allowed != allows_external_names
                 || target.is_some_and(|service| changed.contains(&service))
         };
-        let aliases = Vec::from_iter(self.aliases.iter().filter(follows).cloned());
-        changed.extend(aliases);
+        let external_name_services =
+            Vec::from_iter(self.external_name_services.iter().filter(follows).cloned());
+        changed.extend(external_name_services);
         for service in changed {
             let Some(ports) = self.slots.get(&service) else {
                 continue;
@@ -132,8 +136,8 @@ impl Upstreams {
                 *slot.write() = upstream;
             }
             match external_name::of(index, &service) {
-                Some(_) => self.aliases.insert(service),
-                None => self.aliases.remove(&service),
+                Some(_) => self.external_name_services.insert(service),
+                None => self.external_name_services.remove(&service),
             };
         }
     }
@@ -148,7 +152,8 @@ fn resolve(
     let mut unreachable = Vec::new();
     let upstream = match names.target(index, &load.service, port) {
         None => upstream(index, &load.service, port, &mut unreachable).unwrap_or_default(),
-        // Requests are counted for the ExternalName Service, so they cannot scale up its target.
+        // Requests are counted for the ExternalName Service and not for its target. They would
+        // never scale the target up from zero, so they must not wait for that.
         Some(Target::Service(service, port)) => Upstream {
             can_sleep: false,
             ..upstream(index, &service, &port, &mut unreachable).unwrap_or_default()
@@ -194,9 +199,9 @@ fn upstream(
         .slices(service_name)
         .filter(|slice| slice.address_type == family.name())
     {
-        let sleep = annotation(&slice.metadata, SCALE_TO_ZERO);
-        can_sleep |= sleep.is_some();
-        if sleep == Some(ASLEEP) {
+        let scale_to_zero = annotation(&slice.metadata, SCALE_TO_ZERO);
+        can_sleep |= scale_to_zero.is_some();
+        if scale_to_zero == Some(ASLEEP) {
             continue;
         }
         let mut ports = slice.ports.iter().flatten();
@@ -213,7 +218,7 @@ fn upstream(
                 )
             });
             let conditions = endpoint.conditions.clone().unwrap_or_default();
-            if sleep.is_some() && conditions.terminating == Some(true) {
+            if scale_to_zero.is_some() && conditions.terminating == Some(true) {
                 continue;
             }
             let is_ready = conditions.ready != Some(false);
@@ -222,6 +227,7 @@ fn upstream(
             }
         }
     }
+    // The rank is whether the pod's node is reachable, and then whether the pod is ready.
     let best = candidates.iter().map(|(rank, _)| *rank).max();
     let mut pods = Vec::new();
     for (rank @ (is_reachable, _), pod) in candidates {
@@ -323,7 +329,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn pods_on_an_unreachable_node_are_used_only_as_the_last() {
+    async fn pods_on_an_unreachable_node_are_used_only_if_there_are_no_others() {
         let mut index = ServiceIndex::default();
         apply(&mut index, service(0, 80), true);
         for host in [1, 2] {
@@ -334,6 +340,7 @@ mod tests {
         let mut upstreams = Upstreams::default();
         let slot = upstreams.acquire(&routes([(0, 80)].into_iter())[0], &index);
         let first = slot.read().clone();
+        // Columns: the unreachable nodes, one digit each, and how many pods are used.
         for (nodes, used) in [("", 2), ("2", 1), ("12", 2), ("2", 1), ("", 2)] {
             index.set_unreachable_nodes(nodes.chars().map(String::from).collect());
             upstreams.update(&mut index, false);
@@ -357,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_lead_to_the_upstreams_that_a_rebuild_gives() {
+    fn incremental_updates_give_the_same_upstreams_as_a_rebuild() {
         let mut random = StdRng::seed_from_u64(1);
         let mut draw = |below: u32| random.random_range(0..below);
         let mut index = ServiceIndex::default();

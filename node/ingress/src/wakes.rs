@@ -51,9 +51,9 @@ impl Relay {
         Context::from_waker(&self.waker)
     }
 
-    /// Whether the future was woken since the last call. If not, `task` is registered for the next
-    /// wake only.
-    pub fn is_due(&self, task: &Waker) -> bool {
+    /// Returns whether the future was woken since the last call, and clears that flag. If it was
+    /// not woken, `task` is registered to be woken once, when the future next is.
+    pub fn take_wake(&self, task: &Waker) -> bool {
         let Signal {
             is_woken,
             task: waiting,
@@ -67,10 +67,10 @@ impl Relay {
 
 /// Wraps a future that is rarely woken, so that it is not polled along with a busy one in the same
 /// task. The caller pins it, because an `async fn` would store it twice.
-pub(crate) fn rarely<F: Future + Unpin>(mut future: F) -> impl Future<Output = F::Output> {
+pub(crate) fn poll_when_woken<F: Future + Unpin>(mut future: F) -> impl Future<Output = F::Output> {
     let relay = Relay::default();
     poll_fn(move |task| {
-        if !relay.is_due(task.waker()) {
+        if !relay.take_wake(task.waker()) {
             return Poll::Pending;
         }
         relay.signal.task.register(task.waker());
@@ -86,7 +86,7 @@ mod tests {
     #[tokio::test]
     async fn a_future_is_polled_only_when_it_was_woken() {
         let ((sender, mut receiver), mut polls) = (tokio::sync::oneshot::channel(), 0);
-        let counted = rarely(poll_fn(|context| {
+        let counted = poll_when_woken(poll_fn(|context| {
             polls += 1;
             receiver.poll_unpin(context)
         }));

@@ -12,11 +12,14 @@ use crate::shares::Backends;
 use crate::spawn;
 use crate::traffic::Tallies;
 
+/// The interval at which old idle connections are closed and unused tallies are merged.
 const SWEEP: Duration = Duration::from_secs(2);
 
 pub(crate) struct Worker {
     pub runtime: Handle,
+    /// The worker's connections to pods.
     pub pool: Arc<Pool>,
+    /// The worker's own request counts, which are merged into the totals when they are idle.
     pub tallies: Tallies,
 }
 
@@ -35,7 +38,7 @@ impl Worker {
                 // Run unconstrained, or tokio's task budget would stop the sweep before it has
                 // polled every idle connection.
                 tokio::task::unconstrained(async { worker.pool.sweep() }).await;
-                worker.tallies.clear();
+                worker.tallies.merge_idle();
             }
         });
         worker

@@ -1,5 +1,5 @@
-//! Watches the ConfigMaps of Gateways and routes, and keeps only the latest version of each until
-//! it is applied to the routing table.
+//! Watches the ConfigMaps in which the leader publishes each Gateway and route. Only the latest
+//! version of each is kept until it is applied to the routing table.
 
 use std::collections::{HashMap, HashSet};
 
@@ -25,6 +25,7 @@ pub(crate) struct Configs {
     /// During a relist, the known ConfigMaps that have not appeared in it yet.
     unlisted: HashSet<String>,
     is_listed: bool,
+    /// The hosts that Gateways and routes ask for on ports 80 and 443, which Ingresses use too.
     pub shared_ports: SharedPorts,
 }
 

@@ -21,7 +21,9 @@ use crate::{headers, spawn};
 
 /// The memory limit for the heads and body chunks that mirrors have not read yet.
 const MEMORY: usize = 32 << 20;
+/// The memory that is charged for one mirrored request, in addition to its head.
 const TASK_COST: usize = 16 << 10;
+/// The most body chunks that may wait for a mirror.
 const FRAMES: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -108,7 +110,8 @@ struct Tee {
 impl Tee {
     fn pass_on(&mut self, part: Option<&Bytes>) {
         self.copy.take_if(|(sender, permit)| {
-            // Copy the data, or the mirror would keep the client's memory charge alive.
+            // Copy the data. The original buffer counts against the client's memory limit until it
+            // is dropped, and a slow mirror must not prolong that.
             let copy = part.map(|data| Bytes::copy_from_slice(data));
             permit.grow(part.map_or(0, Bytes::len)).is_err()
                 || sender.try_send(copy).is_err()

@@ -11,11 +11,11 @@ use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert, WebPkiC
 use rustls::sign::CertifiedKey;
 
 use super::Frontend;
-use crate::certificates::Loaded;
+use crate::certificates::LoadedCertificates;
 
 impl Frontend {
-    /// Whether a connection that was accepted by `earlier` is still valid. Since its handshake, the
-    /// port may have passed to another Gateway, or its client CA may have changed.
+    /// Whether a connection that was accepted with the settings `earlier` is still valid. Since its
+    /// handshake, the port may have passed to another Gateway, or its client CA may have changed.
     pub fn accepts_clients_of(&self, earlier: &Self) -> bool {
         std::ptr::eq(self, earlier)
             || self.uid == earlier.uid && self.port.client_ca == earlier.port.client_ca
@@ -23,10 +23,10 @@ impl Frontend {
 
     /// Adds the Gateway's client certificate to the backend's TLS settings. Returns `None` while
     /// that certificate has not arrived.
-    pub fn identify(
+    pub fn add_client_certificate(
         &self,
         tls: crate::backend_tls::BackendTls,
-        certificates: &Loaded,
+        certificates: &LoadedCertificates,
     ) -> Option<crate::backend_tls::BackendTls> {
         let Some(secret) = &self.client_certificate else {
             return Some(tls);
@@ -37,7 +37,7 @@ impl Frontend {
     pub fn server_config(
         &self,
         listener: &Listener,
-        certificates: &Loaded,
+        certificates: &LoadedCertificates,
     ) -> Option<Arc<ServerConfig>> {
         listener.certificates.first()?;
         let is_https = listener.mode == Mode::Https;
@@ -73,7 +73,7 @@ impl Frontend {
 
 struct Resolver {
     listeners: caravel_gateway::config::Port,
-    certificates: Loaded,
+    certificates: LoadedCertificates,
 }
 
 impl std::fmt::Debug for Resolver {

@@ -20,17 +20,18 @@ use super::hashes;
 /// Passwords are limited because SHA-crypt's time grows with their length.
 const MAX_PASSWORD: usize = 256;
 const MAX_WAIT: Duration = Duration::from_secs(10);
-/// The size of each of the two generations of the cache `verified`.
+/// The capacity of each of the two sets in the cache `verified`.
 const MAX_VERIFIED: usize = 7000;
 
-/// The htpasswd content of each Secret, by its name in the certificate stream.
+/// The htpasswd lines of each Secret, by the name under which the API server sends them.
 pub(crate) type Users = HashMap<ObjectName, Arc<str>>;
 
 pub(crate) struct Passwords {
     users: RwLock<Users>,
     hashing: FairSemaphore<String>,
-    /// A cache of successful checks, because a browser sends its password with every request. It
-    /// holds salted digests of hash and password, in a recent and an older generation.
+    /// A cache of successful checks, because a browser sends its password with every request. Each
+    /// entry is a salted digest of the stored hash and the password. When the first set is full, it
+    /// replaces the second, which evicts the entries that were not used recently.
     verified: Mutex<[HashSet<[u8; 32]>; 2]>,
     salt: [u8; 16],
 }
@@ -72,10 +73,10 @@ impl Passwords {
         if self.is_verified(key) {
             return Ok(());
         }
-        let turn = timeout(MAX_WAIT, self.hashing.acquire(&users.namespace));
-        let permit = turn.await.map_err(|_| Denial::Busy)?;
-        // Check again: a page's requests arrive together, and another may have verified the
-        // password.
+        let acquired = timeout(MAX_WAIT, self.hashing.acquire(&users.namespace));
+        let permit = acquired.await.map_err(|_| Denial::Busy)?;
+        // Check the cache again. A browser sends many requests at once, and one of them may have
+        // verified the password while this one waited.
         if self.is_verified(key) {
             return Ok(());
         }
@@ -124,6 +125,7 @@ fn credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
 mod tests {
     use super::*;
 
+    /// A cached password skips the queue until its hash changes.
     #[tokio::test(start_paused = true)]
     async fn a_known_password_needs_no_turn_and_ends_with_its_hash() {
         let (passwords, name) = (Passwords::default(), ObjectName::new("a", "users"));

@@ -1,9 +1,10 @@
-//! Restricts the destinations of `auth-url`. The proxy runs in the node's network namespace, and
-//! NetworkPolicies may admit it where they admit no tenant's pod.
+//! Restricts where the proxy sends the authentication requests of ingress-nginx's annotation
+//! `auth-url`. The proxy runs in the node's network namespace, and NetworkPolicies may admit it
+//! where they admit no tenant's pod. A tenant must not use it to bypass them.
 //!
-//! The proxy cannot tell on behalf of which pods it sends a request. So any egress policy in the
-//! Ingress's namespace, or ingress policy in the destination's, blocks the request, unless a policy
-//! in that namespace lists the URL's host in an annotation.
+//! Policies select pods, but such a request belongs to no particular pod. So it is blocked by any
+//! egress policy in the Ingress's namespace, and by any ingress policy in the destination's
+//! namespace. To allow it, one of those policies lists the URL's host in an annotation.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::ErrorKind;
@@ -30,6 +31,7 @@ use crate::changes::PAGE_SIZE;
 /// The NetworkPolicy annotation that lists, separated by commas, the `auth-url` hosts that may pass
 /// its namespace's policies.
 const AUTH_HOSTS: &str = "ingress.caravel.io/auth-hosts";
+/// The size limit of that annotation, in bytes.
 const MAX_AUTH_HOSTS: usize = 1024;
 const MAX_NAMES: usize = 256;
 const MAX_ADDRESSES: usize = 8;
@@ -59,6 +61,7 @@ pub(crate) struct Egress {
     is_needed: Notify,
     policies: Listed<Policy>,
     service_ranges: Listed<Vec<IpNet>>,
+    /// The load balancer addresses, external IPs and node ports of each Service that has any.
     exposed: Listed<Exposed>,
 }
 
@@ -69,7 +72,7 @@ struct Policy {
 }
 
 impl Egress {
-    /// Never returns.
+    /// Keeps the caches current once a request has needed them. Never returns.
     pub async fn follow(self: Arc<Self>, source: Source, network: Network) {
         self.network.get_or_init(|| network);
         self.is_needed.notified().await;
@@ -209,6 +212,7 @@ impl Egress {
         ranges.flatten().any(|range| range.contains(&ip))
     }
 
+    /// Starts the watches if necessary, and waits until this cache is filled.
     async fn listed<T>(&self, listed: &Listed<T>) {
         if listed.borrow().is_none() {
             self.is_needed.notify_one();
@@ -300,9 +304,11 @@ fn is_remote_or_public(address: SocketAddr) -> bool {
     })
 }
 
-/// Whether an IPv4 address can be a source, and so is local. A secondary address is reached from
-/// the primary one, so the default source does not reveal it. The test also connects, because with
-/// `ip_nonlocal_bind` any address can be bound.
+/// Whether this machine can send from an IPv4 address, which means that the address is its own.
+///
+/// The caller's comparison with the default source address misses a secondary address, because the
+/// kernel reaches that from the primary one. Binding alone is not enough either, because with
+/// `ip_nonlocal_bind` any address can be bound. So the socket is also connected.
 fn may_be_source(address: SocketAddr) -> bool {
     let result = UdpSocket::bind((address.ip(), 0)).and_then(|socket| socket.connect(address));
     !matches!(
@@ -316,9 +322,9 @@ mod tests {
     use super::*;
     use serde_json::{from_value, json};
 
-    /// Like a secondary address, 127.0.0.2 is reached from another one.
+    /// 127.0.0.2 stands for a secondary address: the kernel reaches it from 127.0.0.1.
     #[test]
-    fn every_own_address_has_only_the_proxys_ports() {
+    fn only_ports_80_and_443_are_allowed_on_local_addresses() {
         for (address, expected) in [
             ("127.0.0.1:8080", false),
             ("127.0.0.2:8080", false),
@@ -333,7 +339,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_that_nodes_translate_counts_as_its_service() {
+    async fn an_external_address_of_a_service_is_subject_to_its_namespaces_policies() {
         let egress = Egress::default();
         let service = |namespace, name, ip: &str, node_port: u16| {
             let ports =
@@ -364,6 +370,8 @@ mod tests {
             (ObjectName::new(namespace, "p"), policy)
         });
         egress.policies.send_replace(Some(policies.into()));
+        // Columns: the Ingress's namespace, the resolved address, the URL's host, and whether the
+        // request is allowed.
         for (from, address, host, expected) in [
             ("a", "192.0.2.1:80", "h", false),
             ("a", "192.0.2.10:80", "h", false),
@@ -382,7 +390,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_policy_on_the_way_refuses_a_host_that_it_does_not_list() {
+    async fn a_policy_at_either_end_blocks_a_host_that_it_does_not_list() {
         let policy = |namespace, limits_ingress: bool, hosts: &str| {
             let (limits_egress, auth_hosts) = (!limits_ingress, hosts.to_owned());
             (
@@ -402,6 +410,8 @@ mod tests {
             ]
             .into(),
         ));
+        // Columns: the Ingress's namespace, the destination's namespace, the URL's host, and
+        // whether the request is allowed.
         for (from, to, host, expected) in [
             ("free", Some("open"), "h", true),
             ("free", Some("out"), "h", true),

@@ -1,5 +1,6 @@
-//! Finds the addresses outside the cluster's ranges at which nodes forward to a Service's pods.
-//! Pure.
+//! Finds a Service's load balancer addresses, external IPs and node ports. The proxy uses them to
+//! recognize that an address outside the cluster's CIDRs still leads to pods, whose NetworkPolicies
+//! must then be respected.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -17,8 +18,9 @@ pub(super) struct Exposed {
 }
 
 impl Exposed {
-    /// Returns `None` if the Service has only cluster IPs, or routes to the Ingress proxies. A
-    /// tenant that fakes the latter exposes only its own pods.
+    /// Returns `None` if the Service has only cluster IPs, or if it is the load balancer of the
+    /// Ingresses or of a Gateway. A tenant could make its own Service look like a Gateway's, but
+    /// that would only weaken the protection of its own pods.
     pub fn of(service: &Service) -> Option<Self> {
         let (meta, spec) = (&service.metadata, service.spec.as_ref()?);
         let is_gateway = meta.labels.iter().any(|all| all.contains_key(GATEWAY_NAME));

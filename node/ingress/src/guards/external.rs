@@ -1,7 +1,8 @@
-//! External authentication, like nginx's `auth_request`: a service gets the request's headers, and
-//! responds with 2xx, 401 or 403.
+//! External authentication, like nginx's `auth_request`. The service at the Ingress's `auth-url`
+//! gets the request's headers, and responds with 2xx, 401 or 403.
 //!
-//! Connections to that service are charged to the Ingress's namespace, like those to backends.
+//! Connections to that service count against the memory limit of the Ingress's namespace, like
+//! those to backends. An *unguarded* rule is one that admits the client without authentication.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -32,7 +33,7 @@ const DRAIN: Duration = Duration::from_millis(50);
 
 const INVALID: Page =
     Page::bad_request("the request cannot be sent to the authentication service\n");
-const LATE: Page = Page::new(
+const TIMED_OUT: Page = Page::new(
     StatusCode::GATEWAY_TIMEOUT,
     "the authentication service did not respond in time\n",
 );
@@ -44,7 +45,7 @@ pub(crate) struct Call<'a> {
     pub request: &'a Variables<'a>,
     pub routes: &'a Routes,
     pub connection: &'a Connection,
-    /// The account that the client's request is charged to.
+    /// The client's memory account, to which this request is charged.
     pub account: &'a Arc<Account>,
 }
 
@@ -59,7 +60,7 @@ impl Call<'_> {
     pub async fn send(&self, forwarded: Parts) -> Result<(StatusCode, HeaderMap), Page> {
         timeout(DEADLINE.min(self.timeout), self.exchange(forwarded))
             .await
-            .unwrap_or(Err(LATE))
+            .unwrap_or(Err(TIMED_OUT))
     }
 
     async fn exchange(&self, mut head: Parts) -> Result<(StatusCode, HeaderMap), Page> {
@@ -70,7 +71,8 @@ impl Call<'_> {
         let (location, tls) = self.locate(&mut head).await.map_err(Page::unavailable)?;
         let (pods, is_anonymous) = match &location {
             Location::Service(upstream) => (upstream.pods(), false),
-            // Connect anonymously, because another node may forward the address to a pod, as for a
+            // Connect anonymously, which means without the mark by which NetworkPolicies recognize
+            // and admit the proxy. Another node may forward this address to a pod, as for a
             // `hostPort`.
             Location::Outside(addresses) => (Pods::at(addresses), true),
         };
@@ -151,8 +153,9 @@ impl Call<'_> {
     }
 
     /// Finds an unguarded rule of the Ingress's namespace that serves the URL. Rules of other
-    /// namespaces are never used, because anybody can name an identity provider's host in an
-    /// Ingress.
+    /// namespaces are never used, because any tenant could name an identity provider's host in an
+    /// Ingress and receive the credentials. `is_own_host` says that `host` is that of the client's
+    /// request, in which case a rule without a host counts too.
     fn own_rule(
         &self,
         host: &str,

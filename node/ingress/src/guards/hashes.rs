@@ -48,16 +48,19 @@ pub(super) fn verify(hash: &str, password: &[u8]) -> bool {
     }
 }
 
-/// The library encodes a digest only within its own parser of hashes, which refuses some salts that OpenSSL accepts.
+/// Computes and encodes a SHA-crypt digest. The library encodes digests only as part of verifying a
+/// whole hash string, and its parser refuses some salts that OpenSSL accepts.
 fn sha_crypt(password: &[u8], is_512: bool, salt: &[u8], params: Params) -> Vec<u8> {
-    let (digest, turn, last): (&[u8], usize, &[usize]) = if is_512 {
+    let (digest, rotation, last): (&[u8], usize, &[usize]) = if is_512 {
         (&sha512_crypt(password, salt, params), 1, &[63])
     } else {
         (&sha256_crypt(password, salt, params), 2, &[31, 30])
     };
-    // A group takes one byte from each third of the digest, in an order that rotates.
+    // SHA-crypt shuffles the bytes before encoding. Each group takes one byte from each third of
+    // the digest, in an order that rotates from group to group. `last` is the remaining bytes.
     let third = digest.len() / 3;
-    let group = |index: usize| [0, 1, 2].map(|place| index + (place + index * turn) % 3 * third);
+    let group =
+        |index: usize| [0, 1, 2].map(|position| index + (position + index * rotation) % 3 * third);
     let groups = Vec::from_iter((0..third).map(group));
     let groups = groups.iter().map(|group| &group[..]);
     encode(digest, groups.chain([last]))

@@ -31,6 +31,7 @@ pub(super) type Key = (SocketAddr, Option<u64>, bool);
 pub(super) struct Peer<'a> {
     pub address: SocketAddr,
     pub tls: Option<&'a BackendTls>,
+    /// Whether to omit the TTL by which NetworkPolicies recognize the proxy.
     pub is_anonymous: bool,
     /// The request's timeout.
     pub timeout: Duration,
@@ -41,7 +42,8 @@ impl Peer<'_> {
         (self.address, self.tls.map(|tls| tls.id), self.is_anonymous)
     }
 
-    /// `protocol` is offered by ALPN.
+    /// Connects, with TLS if the peer needs it. `protocol` is offered by ALPN, and the connection's
+    /// buffers are charged to `account`.
     pub async fn connect(
         self,
         protocol: Option<&[u8]>,

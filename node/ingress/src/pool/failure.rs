@@ -1,4 +1,5 @@
-//! Why a request got no response from a pod: in full for the log, and without the cluster's addresses for the client.
+//! The reasons why a request got no response from a pod. `Display` gives the details for the log.
+//! `Failure::text` gives a message for the client, which reveals no address in the cluster.
 
 use std::error::Error as _;
 use std::io::ErrorKind;
@@ -51,7 +52,8 @@ impl Failure {
     /// settings can cause do not count.
     pub(super) fn avoid_for(&self) -> Option<Duration> {
         match self {
-            // Retrying costs little, and a pod without a readiness probe may be about to listen.
+            // Avoid a pod that refuses connections only briefly. Trying it again is cheap, and a
+            // pod without a readiness probe may be about to listen.
             Self::Connect(_, error) if error.kind() == ErrorKind::ConnectionRefused => {
                 Some(Duration::from_secs(1))
             }

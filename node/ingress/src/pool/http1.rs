@@ -1,5 +1,8 @@
 //! Pooled HTTP/1.1 connections to pods. A connection has no task of its own: the request that uses
 //! it polls it (ADR 77).
+//!
+//! An [`Account`] tracks the memory of one connection. Its `close_token` is cancelled when the
+//! connection must close, for example to free memory for another namespace.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -24,7 +27,7 @@ use super::{is_repeatable, take_request};
 use crate::body::{self, Body};
 use crate::shares::{Account, Full, MAX_BUFFER, size_of_headers, size_of_target};
 use crate::spawn;
-use crate::wakes::{Relay, rarely};
+use crate::wakes::{Relay, poll_when_woken};
 
 const MAX_IDLE_PER_POD: usize = 256;
 const MAX_IDLE_TIME: Duration = Duration::from_secs(30);
@@ -44,6 +47,7 @@ struct Connection {
     /// hyper's connection future, which reads and writes. It is dropped as soon as it completes,
     /// because only that makes hyper fail or return the pending request.
     io: Option<BoxFuture<'static, ()>>,
+    /// The waker with which `io` is polled. It records whether `io` needs to be polled again.
     relay: Relay,
     account: Arc<Account>,
 }
@@ -54,6 +58,7 @@ pub(super) struct Lease {
     connection: Option<Connection>,
     idle: Arc<Idle>,
     key: Key,
+    /// Closes the connection on drop, if the pod has rejected an upload that is still being sent.
     _refused_upload: Option<DropGuard>,
 }
 
@@ -95,10 +100,10 @@ impl Idle {
                     Some(connection) => (connection, true),
                     None => (Box::pin(Connection::open(pod, admit()?)).await?, false),
                 };
-            connection.account.stall_limit.follow(pod.timeout);
+            connection.account.stall_limit.extend_for(pod.timeout);
             let response = {
                 let request = take_request(request)?;
-                connection.account.sent_head(
+                connection.account.note_sent_head(
                     size_of_target(request.uri()) + size_of_headers(request.headers()),
                     false,
                 );
@@ -156,7 +161,8 @@ impl Idle {
         }
         let is_refused = is_uploading && status.as_u16() >= 300;
         Lease {
-            _refused_upload: is_refused.then(|| connection.account.end.clone().drop_guard()),
+            _refused_upload: is_refused
+                .then(|| connection.account.close_token.clone().drop_guard()),
             connection: Some(connection),
             idle: self.clone(),
             key,
@@ -190,12 +196,12 @@ impl Connection {
             .handshake(socket)
             .await
             .map_err(|error| Failure::http(pod.address, error))?;
-        let end = account.end.clone();
+        let close_token = account.close_token.clone();
         let io = async move {
-            let revoked = pin!(end.cancelled());
+            let revoked = pin!(close_token.cancelled());
             tokio::select! {
                 biased;
-                () = rarely(revoked) => {}
+                () = poll_when_woken(revoked) => {}
                 _ = connection.with_upgrades() => {}
             }
         };
@@ -207,8 +213,8 @@ impl Connection {
         })
     }
 
-    /// Polls the connection until `result` is ready. Wakes between hyper's sender and connection
-    /// are handled in this loop, without rescheduling the task.
+    /// Polls the connection until `result` is ready. When hyper's sender and connection wake each
+    /// other, this loop polls them again, without rescheduling the task.
     fn drive<T>(
         &mut self,
         task: &Context<'_>,
@@ -216,7 +222,7 @@ impl Connection {
     ) -> Poll<T> {
         for _ in 0..MAX_POLLS {
             let result = result(&mut self.relay.context());
-            if result.is_ready() || !self.relay.is_due(task.waker()) {
+            if result.is_ready() || !self.relay.take_wake(task.waker()) {
                 return result;
             }
             self.poll_io();
@@ -252,8 +258,8 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        // Keep the connection only if the memory pool has room, so that idle ones never displace
-        // those in use.
+        // Keep the connection only while plenty of memory is free, so that idle connections never
+        // displace those in use.
         if let Some(mut connection) = self.connection.take()
             && connection.io.is_some()
             && (connection.sender.is_ready() || connection.becomes_ready())

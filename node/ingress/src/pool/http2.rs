@@ -1,5 +1,8 @@
 //! HTTP/2 connections to pods, shared by a worker's clients. When all connections to a pod are at
 //! its stream limit, another one is opened.
+//!
+//! An [`Account`] tracks the memory of one connection and its streams. Its `close_token` is
+//! cancelled when the connection must close, for example to free memory for another namespace.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -26,10 +29,11 @@ use crate::body::{self, Body};
 use crate::shares::{Account, BACKEND_COST, Charge, Full, MAX_BUFFER, STREAM_WINDOW};
 use crate::spawn;
 
-/// At the usual limit of 100 streams, this many connections carry more requests than the proxy
-/// admits.
+/// The most connections to one pod. At the usual limit of 100 streams each, they carry more
+/// requests than the proxy admits in total.
 const MAX_CONNECTIONS_PER_POD: usize = 256;
-/// The largest possible window, so that clients that do not read cannot stall a shared connection.
+/// The flow control window of a connection. It is the largest possible, so that a client that does
+/// not read cannot stall the other clients' streams.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 /// The most streams per connection, so that their windows fit into the connection's.
 const MAX_STREAMS: usize = 1024;
@@ -41,6 +45,7 @@ const LIFETIME: Duration = Duration::from_secs(30);
 /// instead of each opening their own.
 type Opening = Shared<BoxFuture<'static, Result<Arc<Connection>, Failure>>>;
 
+/// The connections to each pod, with the time at which the first was opened.
 #[derive(Default)]
 pub(super) struct Connections(Mutex<HashMap<Key, (Vec<Opening>, Instant)>>);
 
@@ -94,7 +99,7 @@ impl Connections {
         request: &mut Option<Request<Body>>,
     ) -> Result<(Response<Incoming>, Arc<Stream>), Failure> {
         let (mut sender, stream) = self.stream(pod, admit).await?;
-        stream.account.stall_limit.follow(pod.timeout);
+        stream.account.stall_limit.extend_for(pod.timeout);
         let stream = Arc::new(stream);
         let sent = sender.try_send_request(
             take_request(request)?.map(|body| body::holding(body, stream.clone())),
@@ -129,7 +134,8 @@ impl Connections {
                     .or_insert_with(|| (Vec::new(), Instant::now()));
                 connections.retain(|opening| match opening.peek() {
                     Some(Ok(connection)) => {
-                        !connection.sender.is_closed() && !connection.account.end.is_cancelled()
+                        !connection.sender.is_closed()
+                            && !connection.account.close_token.is_cancelled()
                     }
                     Some(Err(_)) => false,
                     None => true,

@@ -1,4 +1,6 @@
-//! A pod without a socket, for tests on paused time. Tokio advances that clock even while the kernel has data to deliver.
+//! A pod without a socket, for tests on paused time. A real socket does not work there, because
+//! Tokio advances the paused clock whenever it is idle, even if the kernel still has data to
+//! deliver.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;

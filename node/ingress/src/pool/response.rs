@@ -19,11 +19,13 @@ pub(crate) struct PodBody {
     pub(super) incoming: Incoming,
     pub(super) link: Link,
     pub pod: SocketAddr,
-    /// The account of the connection to the pod.
+    /// The memory accounting of the connection to the pod.
     pub account: Arc<Account>,
+    /// Counts the request as open on its pod until the body is dropped.
     pub(super) _open: OpenRequest,
 }
 
+/// The pooled HTTP/1.1 connection or the HTTP/2 stream on which the body arrives.
 pub(super) enum Link {
     Http1(http1::Lease),
     Http2 { _stream: Arc<http2::Stream> },

@@ -11,15 +11,17 @@ use super::exchange::{Exchange, MALFORMED};
 use crate::body::Cut;
 use crate::guards::basic::Denial;
 use crate::guards::external::Call;
-use crate::page::{self, Early, Page};
+use crate::page::{self, LocalResponse, Page};
 use crate::shares::{Account, Charge, size_of_headers};
 
 const UNAUTHORIZED: Page = Page::new(StatusCode::UNAUTHORIZED, "401 unauthorized\n");
 
+/// The result of a successful authentication.
 pub(super) struct Granted<'a> {
     features: &'a Features,
     /// The headers of the authentication service's response, if that service admitted the request.
     headers: HeaderMap,
+    /// Counts `headers` against the client's memory limit until this is dropped.
     _charge: Charge,
 }
 
@@ -34,7 +36,7 @@ pub(super) async fn check<'a>(
     exchange: &Exchange<'a>,
     account: &Arc<Account>,
     head: &Parts,
-) -> Result<Option<Box<Granted<'a>>>, Early> {
+) -> Result<Option<Box<Granted<'a>>>, LocalResponse> {
     let Some(features) = exchange
         .route
         .features()
@@ -63,11 +65,11 @@ pub(super) async fn check<'a>(
 }
 
 impl Access<'_> {
-    async fn check(self, features: &Features) -> Result<HeaderMap, Early> {
+    async fn check(self, features: &Features) -> Result<HeaderMap, LocalResponse> {
         let route = self.exchange.route;
         let is_listed = features.satisfy_any && !route.options.allowed.is_empty();
-        // Exempt ACME challenges, because cert-manager can add its solver's path to the Ingress
-        // itself.
+        // ACME challenges need no authentication. cert-manager may add the challenge's path to the
+        // protected Ingress itself, and the CA has no credentials.
         let is_challenge = route.path.starts_with(acme::PATH);
         if (is_listed || is_challenge) && route.options.admits(self.exchange.client.ip) {
             return Ok(HeaderMap::new());
@@ -80,6 +82,7 @@ impl Access<'_> {
             (Some(Ok(())), _) if features.satisfy_any => Ok(HeaderMap::new()),
             (Some(Err(first)), Some(external)) if features.satisfy_any => {
                 let second = self.external(external).await;
+                // If both fail, prefer a redirect to the sign-in page to the password prompt.
                 second.map_err(|second| {
                     if second.status() == StatusCode::FOUND {
                         second
@@ -94,12 +97,12 @@ impl Access<'_> {
         }
     }
 
-    async fn basic(&self, basic: &Basic) -> Result<(), Early> {
+    async fn basic(&self, basic: &Basic) -> Result<(), LocalResponse> {
         let passwords = &self.exchange.connection.shared.passwords;
         let checked = passwords.check(&basic.users, &self.head.headers).await;
         checked.map_err(|denial| match denial {
             Denial::Unauthorized => {
-                let mut denied = Early::from(UNAUTHORIZED);
+                let mut denied = LocalResponse::from(UNAUTHORIZED);
                 denied
                     .headers_mut()
                     .insert(header::WWW_AUTHENTICATE, basic.challenge.clone());
@@ -115,7 +118,7 @@ impl Access<'_> {
         })
     }
 
-    async fn external(&self, external: &External) -> Result<HeaderMap, Early> {
+    async fn external(&self, external: &External) -> Result<HeaderMap, LocalResponse> {
         let exchange = self.exchange;
         let request = &exchange.request(self.head);
         let call = Call {
@@ -137,7 +140,7 @@ impl Access<'_> {
                 signin.expand(request, &[]).ok_or(MALFORMED)?,
             ),
             (StatusCode::UNAUTHORIZED, None) => {
-                let mut denied = Early::from(UNAUTHORIZED);
+                let mut denied = LocalResponse::from(UNAUTHORIZED);
                 copy(&header::WWW_AUTHENTICATE, &headers, denied.headers_mut());
                 denied
             }

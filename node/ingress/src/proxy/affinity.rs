@@ -23,7 +23,8 @@ pub(super) fn preference(
             is_strict: true,
         });
     };
-    // While its pod's node is unreachable, a client gets a substitute and keeps its cookie.
+    // While the node of the cookie's pod is unreachable, the client is sent to one fixed substitute
+    // pod. It keeps its cookie, and so returns to its own pod later.
     let substitute = || {
         let avoided = affinity.pod(&request, &pods.failures?.unreachable())?;
         pod_for(&avoided.to_string(), pods.addresses)
@@ -34,7 +35,7 @@ pub(super) fn preference(
     })
 }
 
-/// The value of `Set-Cookie`.
+/// The value of `Set-Cookie` for `pod`. `service` is the hash that identifies its Service.
 pub(super) fn cookie(
     exchange: &Exchange<'_>,
     service: u64,

@@ -1,4 +1,4 @@
-//! The last step: passes a request to a pod, and its response back.
+//! The last step of handling a request: forwards it to a pod, and returns the pod's response.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -31,15 +31,21 @@ use crate::{buffering, headers};
 #[derive(Clone, Copy)]
 pub(crate) struct Timeout(pub Duration);
 
+/// One request on its way to a backend.
 #[derive(Clone, Copy)]
 pub(super) struct Call<'a> {
+    /// The request's connection, client and route.
     pub exchange: &'a Exchange<'a>,
     pub destination: &'a Destination<'a>,
+    /// This worker's request metrics for the route and Service.
     pub tally: &'a Arc<Tally>,
+    /// The result of authentication, if the route requires it.
     pub granted: Option<&'a Granted<'a>>,
 }
 
 impl Call<'_> {
+    /// Sends the request. `admission` holds the memory and the rate limit slot that were reserved
+    /// for it.
     pub async fn send(
         self,
         admission: Admission,
@@ -56,11 +62,14 @@ impl Call<'_> {
             self.tally.refused();
             return Err(Page::unavailable("no endpoints available\n"));
         }
+        // These guards count the request as open for limits, autoscaling and metrics. They are kept
+        // until the response's body or the WebSocket is finished.
         let held = (
             admission.held,
             connection.shared.held.loads.open(&upstream.load),
             self.tally.begin(),
         );
+        // A Service is asleep while it is scaled to zero, or its first pod does not listen yet.
         let awaited = if upstream.is_asleep() || upstream.external.is_some() {
             Some(Box::pin(self.await_pods(&upstream)).await?)
         } else {

@@ -11,7 +11,7 @@ use http_body::Body as _;
 use super::exchange::Exchange;
 use crate::backlog::Backlog;
 use crate::body::{Body, Cut};
-use crate::page::{self, Early, FORBIDDEN, NAMESPACE_IS_FULL, Page};
+use crate::page::{self, FORBIDDEN, LocalResponse, NAMESPACE_IS_FULL, Page};
 use crate::rate_limit::Open;
 use crate::shares::{Account, BACKEND_COST, Charge, size_of_headers, size_of_target};
 
@@ -23,7 +23,9 @@ const RATE_EXCEEDED: Page =
     Page::unavailable("this address exceeds the limit of this Ingress\n").temporary();
 
 pub(super) struct Admission {
-    /// The account to charge: the client's, or behind a trusted proxy the namespace's.
+    /// The account to which the request's memory is charged. It is the client's, unless the request
+    /// comes from a trusted proxy. That proxy's address stands for many clients, so the route's
+    /// namespace is charged instead.
     pub account: Arc<Account>,
     /// The charge for the request body's buffered data.
     pub backlog: Backlog,
@@ -31,7 +33,9 @@ pub(super) struct Admission {
     pub held: (Charge, Option<Open>),
 }
 
-pub(super) fn admit(exchange: &Exchange<'_>, head: &Parts) -> Result<(), Early> {
+/// Returns the proxy's own response as the error, if the request is redirected to HTTPS, is
+/// refused, or is a CORS preflight.
+pub(super) fn admit(exchange: &Exchange<'_>, head: &Parts) -> Result<(), LocalResponse> {
     let route = exchange.route;
     if route.requires_https {
         let url = format!(
@@ -55,6 +59,7 @@ pub(super) fn admit(exchange: &Exchange<'_>, head: &Parts) -> Result<(), Early> 
     }
 }
 
+/// Applies the rate limits, and reserves memory for the request.
 pub(super) fn reserve(
     exchange: &Exchange<'_>,
     head: &Parts,

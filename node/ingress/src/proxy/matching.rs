@@ -15,8 +15,8 @@ use crate::route::{Matched, gateway, ingress};
 use crate::shared_ports;
 use crate::state::State;
 
-/// Returns the connection's direct peer. For a Gateway, the node port is replaced by the listener's
-/// port, which the peer connected to.
+/// Returns the connection's direct peer. The proxy serves a Gateway on a node port, so that port is
+/// replaced by the listener's port, which is the one that the peer connected to.
 pub(super) fn peer(connection: &Connection, state: &State) -> Client {
     let mut peer = connection.client;
     if let Some(frontend) = state.gateways.ports.get(&peer.port) {
@@ -57,7 +57,10 @@ pub(super) fn find<'a>(
     port: u16,
 ) -> Result<Matched<'a>, Page> {
     let path = path::normal(request.head.uri.path());
+    // These are the other ways in which a backend might interpret the path, such as `%2F` as a
+    // slash. They must not match a rule with stricter access restrictions.
     let readings = path::other_readings(&path);
+    // A frontend is one port of a Gateway. Without one, the Ingresses serve the host.
     let Some(frontend) = shared_ports::frontend(state, connection.port, request.host) else {
         if matches!(connection.handshake, Some(Handshake::Gateway(..))) {
             return Err(MISDIRECTED);
@@ -65,7 +68,9 @@ pub(super) fn find<'a>(
         return ingress::find(&state.routes, request, &path, &readings);
     };
     let listener = frontend.port.listener(request.host).ok_or(NOT_FOUND)?;
-    let is_own = match &connection.handshake {
+    // The connection must have been set up as this listener requires. Otherwise a client could skip
+    // its certificate check by sending another SNI.
+    let fits_listener = match &connection.handshake {
         None => listener.mode == Mode::Http,
         // The host has moved to the Gateway since the handshake.
         Some(Handshake::Ingress) => {
@@ -77,7 +82,7 @@ pub(super) fn find<'a>(
                 && frontend.accepts_clients_of(earlier)
         }
     };
-    if !is_own {
+    if !fits_listener {
         return Err(MISDIRECTED);
     }
     let listener = gateway::Listener {

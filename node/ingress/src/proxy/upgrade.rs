@@ -45,7 +45,9 @@ impl Upgrade {
         headers.insert(header::UPGRADE, self.protocols.clone());
     }
 
-    /// Starts the tunnel in a new task, which keeps `held` until it closes.
+    /// Starts the tunnel in a new task, which keeps `held` until it closes. `backend` is the memory
+    /// account of the connection to the pod. The tunnel closes if either connection is evicted to
+    /// free memory.
     pub fn open(
         self,
         connection: Arc<Connection>,
@@ -54,13 +56,13 @@ impl Upgrade {
         held: impl Send + 'static,
     ) {
         spawn::serving(connection.account.clone(), async move {
-            connection.account.upgraded();
-            backend.upgraded();
-            backend.stall_limit.follow(Duration::MAX);
+            connection.account.note_upgraded();
+            backend.note_upgraded();
+            backend.stall_limit.extend_for(Duration::MAX);
             if let Ok((client, pod)) = tokio::try_join!(self.client, pod) {
                 let (mut client, mut pod) = (TokioIo::new(client), TokioIo::new(pod));
                 let copy = tokio::io::copy_bidirectional(&mut client, &mut pod);
-                backend.end.run_until_cancelled(copy).await;
+                backend.close_token.run_until_cancelled(copy).await;
             }
             drop((connection, held));
         });

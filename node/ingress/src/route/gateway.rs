@@ -11,7 +11,7 @@ use caravel_ingress_rules::{Options, Variables};
 use http::{StatusCode, header};
 
 use super::{Change, Matched, Route};
-use crate::certificates::Loaded;
+use crate::certificates::LoadedCertificates;
 use crate::destination::Destination;
 use crate::gateway::{Frontend, Gateways, Target, choose};
 use crate::page::{self, FORBIDDEN, NOT_FOUND, Page};
@@ -26,17 +26,19 @@ static DEFAULTS: LazyLock<Options> = LazyLock::new(Options::default);
 /// The listener that a request has reached.
 pub(crate) struct Listener<'a> {
     pub gateways: &'a Gateways,
+    /// The Gateway's port to which the listener belongs.
     pub frontend: &'a Frontend,
     pub name: &'a str,
     /// The port as the client sees it.
     pub port: u16,
-    pub certificates: &'a Loaded,
+    pub certificates: &'a LoadedCertificates,
 }
 
 impl<'a> Listener<'a> {
     /// Matches a request. `path` is its normalized path, and `readings` are other ways in which a
-    /// backend might interpret it. The request is refused if one of those would evade a guarding
-    /// rule.
+    /// backend might interpret it. A *guard* is a rule that sends its requests to no backend, for
+    /// example to hide `/admin`. The request is refused if a reading matches a guard but `path`
+    /// does not.
     pub fn find(
         &self,
         request: &Variables<'_>,
@@ -69,16 +71,16 @@ impl<'a> Listener<'a> {
         request: &Variables<'_>,
         path: &str,
     ) -> Result<Option<Found<'a, Vec<Target>>>, Page> {
-        let facts = matcher::Request {
+        let to_match = matcher::Request {
             method: request.head.method.as_str(),
             path,
             query: request.head.uri.query().unwrap_or_default(),
             headers: &request.head.headers,
         };
-        let found = self
-            .gateways
-            .table
-            .route((&self.frontend.uid, self.name), request.host, facts);
+        let found =
+            self.gateways
+                .table
+                .route((&self.frontend.uid, self.name), request.host, to_match);
         found.map_err(|_| Page::bad_request("the request is too long for this host's matches\n"))
     }
 
@@ -201,7 +203,10 @@ impl<'a> Listener<'a> {
     ) -> Option<Destination<'a>> {
         let target = found.compiled.targets.get(service)?;
         let tls = match target.tls.clone() {
-            Some(tls) => Some(self.frontend.identify(tls, self.certificates)?),
+            Some(tls) => Some(
+                self.frontend
+                    .add_client_certificate(tls, self.certificates)?,
+            ),
             None => None,
         };
         Some(Destination {

@@ -6,13 +6,13 @@ use http::{HeaderName, StatusCode, header};
 use super::{Change, Matched, Route};
 use crate::backend_tls::BackendTls;
 use crate::destination::Destination;
-use crate::page::{self, Early, FORBIDDEN, NOT_FOUND, Page};
+use crate::page::{self, FORBIDDEN, LocalResponse, NOT_FOUND, Page};
 use crate::routes::Routes;
 use crate::{body, headers};
 
 /// Matches a request. `path` is its normalized path, and `readings` are other ways in which a
-/// backend might interpret it. The request is refused if one of those matches a guarded rule of
-/// another Ingress.
+/// backend might interpret it. The request is refused if one of those matches a rule of another
+/// Ingress that has a *guard*: an annotation that restricts access, such as authentication.
 pub(crate) fn find<'a>(
     routes: &'a Routes,
     request: &Variables<'_>,
@@ -51,7 +51,8 @@ pub(crate) fn find<'a>(
         deadline: None,
         changes: Vec::new(),
     };
-    // A snippet may rewrite the path to that of another rule, whose backend settings then apply.
+    // An nginx snippet in an annotation may rewrite the path to that of another rule, whose backend
+    // settings then apply.
     let rewritten = rule
         .is_annotated()
         .then(|| rule.destination(request))
@@ -63,7 +64,7 @@ pub(crate) fn find<'a>(
             .extend(Change::header(header::HOST, host.as_str()));
     }
     if rule.is_annotated()
-        && let Err(answer) = annotate(&rule, request, &mut route.changes)
+        && let Err(answer) = apply_annotations(&rule, request, &mut route.changes)
     {
         return Ok((route, Err(answer)));
     }
@@ -78,11 +79,11 @@ pub(crate) fn find<'a>(
     Ok((route, destination.ok_or_else(|| NOT_FOUND.into())))
 }
 
-fn annotate(
+fn apply_annotations(
     rule: &rules::Route<'_>,
     request: &Variables<'_>,
     changes: &mut Vec<Change<'_>>,
-) -> Result<(), Early> {
+) -> Result<(), LocalResponse> {
     changes.push(Change::Edits(rule.edits(request).map_err(refused)?));
     if let Some(answer) = rule.answer(request).map_err(refused)? {
         return Err(answer.map(body::full).into());
@@ -99,8 +100,8 @@ fn annotate(
     Ok(())
 }
 
-/// Chooses between the canary, the rule's own backend and its fallback. An affinity cookie keeps a
-/// client on its earlier choice.
+/// Chooses between the canary, the rule's own backend and its `default-backend` annotation. A
+/// client with an affinity cookie stays with the backend that it had before.
 fn backend<'a>(
     routes: &'a Routes,
     rule: &rules::Route<'a>,
@@ -123,13 +124,13 @@ fn backend<'a>(
         let sticks = |backend: &Backend| {
             affinity.is_some_and(|cookie| cookie.is_for(request, backend.key()))
         };
-        let takes = || {
+        let is_for_canary = || {
             canary
                 .options
                 .canary()
                 .is_some_and(|share| share.takes(request, caravel_host::random::value()))
         };
-        if !sticks(main) && (sticks(canary) || takes()) {
+        if !sticks(main) && (sticks(canary) || is_for_canary()) {
             return canary;
         }
     }

@@ -9,14 +9,14 @@ use caravel_ingress_rules::{Port, Rules, Table};
 
 use crate::guards::egress::Resolved;
 use crate::rate_limit::Limiter;
-use crate::upstreams::{Slot, Upstreams};
+use crate::upstreams::{UpstreamSlot, Upstreams};
 
 /// The state of all namespaces. Clones share their structure, and are cheap.
 #[derive(Clone, Default)]
 pub(crate) struct Tenants {
     namespaces: imbl::HashMap<String, Arc<Tenant>>,
     /// The Service that an Ingress's `auth-url` names.
-    auth_services: imbl::HashMap<Arc<ObjectName>, Slot>,
+    auth_services: imbl::HashMap<Arc<ObjectName>, UpstreamSlot>,
 }
 
 #[derive(Default)]
@@ -31,7 +31,7 @@ impl Tenants {
         self.namespaces.get(namespace).map(Arc::as_ref)
     }
 
-    pub fn auth_service(&self, ingress: &ObjectName) -> Option<&Slot> {
+    pub fn auth_service(&self, ingress: &ObjectName) -> Option<&UpstreamSlot> {
         self.auth_services.get(ingress)
     }
 

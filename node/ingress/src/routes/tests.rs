@@ -1,5 +1,5 @@
-//! Checks that worst-case Ingresses take no more memory in the proxy than the budget charges for
-//! them.
+//! Checks that worst-case Ingresses take no more memory in the proxy than their estimated cost,
+//! which is what counts against their namespace's memory budget.
 
 use serde_json::{Value, from_value, json};
 
@@ -15,6 +15,7 @@ fn rule(host: &str, paths: impl IntoIterator<Item = (String, String)>) -> Value 
     json!({"host": host, "http": {"paths": Vec::from_iter(paths.into_iter().map(path))}})
 }
 
+/// No Ingress takes more memory than its estimated cost.
 #[test]
 fn no_ingress_takes_more_memory_than_its_price() {
     let each = |item: &dyn Fn(usize) -> Value| Value::from_iter((0..1000).map(item));
@@ -63,13 +64,13 @@ fn no_ingress_takes_more_memory_than_its_price() {
         };
         let ingresses = Vec::from_iter((0..count).map(ingress));
         let (mut routes, mut upstreams) = (Routes::default(), Upstreams::default());
-        let (before, mut price) = (ALLOCATED.get(), 0);
+        let (before, mut cost) = (ALLOCATED.get(), 0);
         for rules in ingresses.iter().filter_map(Rules::of) {
-            price += rules.cost + rules.extras;
+            cost += rules.cost + rules.extras;
             let name = rules.name.clone();
             routes.set(&name, Some(rules), &mut upstreams, &ServiceIndex::default());
         }
         let taken = (ALLOCATED.get() - before).unsigned_abs();
-        assert!(taken <= price, "{case}: {taken} bytes for {price}");
+        assert!(taken <= cost, "{case}: {taken} bytes for {cost}");
     }
 }

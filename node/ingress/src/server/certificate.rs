@@ -6,7 +6,7 @@ use rustls::ServerConfig;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
-use crate::certificates::Loaded;
+use crate::certificates::LoadedCertificates;
 use crate::state::Current;
 
 /// Common name of the self-signed certificate for hosts without a Secret.
@@ -14,8 +14,8 @@ const DEFAULT_SUBJECT: &str = "Caravel Ingress default certificate";
 
 struct Resolver {
     current: Current,
-    certificates: Loaded,
-    /// Self-signed, for hosts without a usable certificate.
+    certificates: LoadedCertificates,
+    /// A self-signed certificate, for hosts without a usable one.
     fallback: Arc<CertifiedKey>,
 }
 
@@ -37,7 +37,7 @@ impl ResolvesServerCert for Resolver {
 
 pub(super) fn server_config(
     current: &Current,
-    certificates: &Loaded,
+    certificates: &LoadedCertificates,
 ) -> anyhow::Result<Arc<ServerConfig>> {
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let mut params = rcgen::CertificateParams::new(["ingress.invalid".to_owned()])?;

@@ -1,5 +1,8 @@
-//! Serves a client's HTTP/1 connection. hyper keeps 16 KiB of buffers and cannot release them, so an idle connection is taken from it,
-//! and given to a new instance when the next request arrives.
+//! Serves a client's HTTP/1 connection.
+//!
+//! hyper keeps 16 KiB of buffers for each connection, and cannot release them. So when a connection
+//! is idle, the stream is taken back from hyper, and a new hyper instance is created when the next
+//! request arrives. [`Phase`] infers when hyper is between two requests.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -94,7 +97,8 @@ async fn serve_until_idle(
                 connection.allow_release(false);
                 Poll::Ready(Some(Ending::Idle))
             }
-            // hyper would wait for the rest of a head that it takes for the connection's first.
+            // This hyper instance has not seen a request yet. Its graceful shutdown would wait for
+            // the rest of a partial first request, so close the connection here.
             Poll::Pending if is_closing && phase.stage() == Stage::Fresh => Poll::Ready(None),
             Poll::Pending => Poll::Pending,
         }
@@ -125,23 +129,23 @@ async fn respond(
     let expects_continue = unread.is_some() && headers::expects_continue(request.headers());
     let mut response = proxy::handle(connection, &state, informational, request)
         .await
-        .unwrap_or_else(|early| *early);
+        .unwrap_or_else(|local| *local);
     if !informational.is_empty() {
         // Yield, so that the stream writes the informational responses first. They are dropped if
         // the client is not reading.
         tokio::task::yield_now().await;
         informational.take();
     }
-    // Use the request's version, or hyper would promise keep-alive to an HTTP/1.0 client although
-    // the connection is about to close.
+    // Such a response may close the connection. Give it the request's version, or hyper would still
+    // promise keep-alive to an HTTP/1.0 client.
     if response.body().size_hint().exact().is_none()
         || response.headers().contains_key(header::CONNECTION)
     {
         *response.version_mut() = version;
     }
     let headers = response.headers_mut();
-    // Close after an unread body with `Expect`, because it is unknown whether the client sends the
-    // body or its next request.
+    // Close the connection if the request had `Expect: 100-continue` and its body was not read. The
+    // client may or may not still send that body, so the next bytes would be ambiguous.
     if connection.shared.is_draining()
         || expects_continue && unread.as_ref().is_some_and(Unread::exists)
     {
@@ -154,8 +158,9 @@ async fn respond(
     }
     connection
         .account
-        .sent_head(size_of_headers(headers), false);
-    // A tunnel's response never ends.
+        .note_sent_head(size_of_headers(headers), false);
+    // After an upgrade, the connection must never count as idle. So the end of this response is not
+    // reported to `phase`.
     let phase = (response.status() != StatusCode::SWITCHING_PROTOCOLS).then(|| phase.clone());
     Ok(response.map(|body| Reported { body, phase }))
 }

@@ -28,8 +28,9 @@ use crate::timeouts::{STALL, StallLimit};
 use crate::{proxy, spawn};
 
 const PING_PERIOD: Duration = Duration::from_secs(75);
-/// The most requests that may arrive together with their cancellations. A client may cancel all its streams and their replacements.
-/// More are a flood (CVE-2023-44487), which closes the connection.
+/// The most streams that a client may open and reset before the proxy has accepted them. A normal
+/// client may cancel all its streams, and then their replacements too. Any more are taken for a
+/// rapid reset attack (CVE-2023-44487), and close the connection.
 const MAX_CANCELLED: usize = 2 * MAX_STREAMS;
 const CONNECTION_WINDOW: u32 = 1 << 20;
 /// The windows of a connection with a large upload. A stream then carries 80 MB/s at a round-trip
@@ -49,8 +50,8 @@ pub(super) async fn serve(stream: ClientStream, connection: &Arc<Connection>) ->
     let mut session = handshake.await.ok()?;
     // The largest progress of any upload since this was last read, in bytes.
     let uploaded = Arc::new(AtomicUsize::new(0));
-    // The charge for the wide windows. A window cannot be revoked, so it lasts as long as the
-    // connection.
+    // The memory that is reserved for the wide windows. A window that was granted cannot be taken
+    // back, so the reservation lasts as long as the connection.
     let mut wide_windows = None;
     let mut pings = pin!(keep_alive(
         session.ping_pong()?,
@@ -87,7 +88,8 @@ pub(super) async fn serve(stream: ClientStream, connection: &Arc<Connection>) ->
 async fn keep_alive(mut pings: PingPong, limit: &StallLimit) -> Option<()> {
     loop {
         sleep(PING_PERIOD).await;
-        // A client that reads nothing does not see the ping either.
+        // A client that has paused reading does not see the ping either. So wait as long as it is
+        // allowed to pause.
         timeout(limit.get(), pings.ping(Ping::opaque()))
             .await
             .ok()?
@@ -136,12 +138,12 @@ async fn respond(
             for response in informational.take() {
                 connection
                     .account
-                    .sent_head(size_of_headers(response.headers()), true);
+                    .note_sent_head(size_of_headers(response.headers()), true);
                 _ = reply.send_informational(response);
             }
             response.map(Some)
         });
-        response.await?.unwrap_or_else(|early| *early)
+        response.await?.unwrap_or_else(|local| *local)
     };
     if let Some(unread) = unread {
         unread.discard(&connection.account);
@@ -166,7 +168,9 @@ async fn respond(
     if head.status == StatusCode::NO_CONTENT {
         headers.remove(header::CONTENT_LENGTH);
     }
-    connection.account.sent_head(size_of_headers(headers), true);
+    connection
+        .account
+        .note_sent_head(size_of_headers(headers), true);
     let is_complete = is_head || body.is_end_stream();
     let mut stream = reply
         .send_response(Response::from_parts(head, ()), is_complete)

@@ -18,16 +18,20 @@ use crate::body::{Body, BoxError};
 use crate::shares::Account;
 use crate::spawn;
 
+/// The time limit for draining.
 const LONGEST: Duration = Duration::from_secs(30);
+/// Draining stops when the client sends nothing for this long.
 const SILENCE: Duration = Duration::from_secs(5);
+/// The memory that is charged to the client for the task that drains a body.
 const TASK_COST: usize = 2 << 10;
 
 /// Receives a request's body if that is dropped before its end.
 pub(super) struct Unread(oneshot::Receiver<Body>);
 
+/// A body that sends its remainder to [`Unread`] when it is dropped.
 struct Returning {
     inner: Body,
-    /// `None` once the body has ended.
+    /// The channel to [`Unread`], or `None` once the body has ended.
     owner: Option<oneshot::Sender<Body>>,
 }
 

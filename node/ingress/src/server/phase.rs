@@ -1,10 +1,16 @@
-//! Infers from the outside when hyper is between two HTTP/1 requests, which it does not expose.
+//! Infers when hyper is between two HTTP/1 requests, which hyper does not expose. The proxy needs
+//! that to release the buffers of an idle connection. The stage is derived from hyper's reads,
+//! writes and flushes:
 //!
 //! ```text
-//! Fresh -request-> Responding -the last response is dropped, then a flush-> Flushed -a read has to wait-> Idle
+//! Fresh       no request has arrived yet
+//! Responding  a request has arrived, or hyper has written something
+//! Flushed     hyper has dropped all response bodies, and then flushed
+//! Idle        after that, hyper has tried to read and found no data
 //! ```
 //!
-//! Any write leads back to `Responding`. hyper does not read once it has decided to close, so an idle connection is a persistent one.
+//! hyper does not read once it has decided to close, so an `Idle` connection is one that is kept
+//! alive.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -59,7 +65,8 @@ impl Phase {
         state.has_body = has_body;
     }
 
-    /// Returns whether the write comes between requests, as hyper's own responses do.
+    /// Records a write, and returns whether it happens between requests. hyper writes then only to
+    /// send a response of its own, such as a 400 for a request that it cannot parse.
     pub fn note_write(&self) -> bool {
         std::mem::replace(&mut self.0.lock().stage, Stage::Responding) != Stage::Responding
     }

@@ -20,14 +20,16 @@ use super::Config;
 
 const BACKLOG: i32 = 4096;
 const RETRY: Duration = Duration::from_secs(2);
-/// The number of attempts between two Events, which expire after an hour.
+/// The number of failed attempts between two Events. That is half an hour, and Events expire after
+/// an hour.
 const REPORT_EVERY: u64 = 900;
 
 pub(super) struct Port {
     pub listener: TcpListener,
     /// Every proxy that has the port holds a shared lock on this file.
     lock: File,
-    /// A file named after the socket's inode, which tells the daemon that the socket is a proxy's.
+    /// A file named after the socket's inode. It tells the node's daemon that this socket belongs
+    /// to a proxy, and not to another program that occupies the port.
     mark: PathBuf,
 }
 
@@ -117,8 +119,9 @@ fn bound(address: SocketAddr) -> io::Result<Socket> {
     if matches!(address.port(), super::HTTP | super::HTTPS) {
         return caravel_privileges::sockets::bind(address, Type::STREAM, configure);
     }
-    // Bind as this process's user, not through root: the next proxy must have the same owner to
-    // share a Gateway's port.
+    // For a Gateway's node port, create a new socket instead of taking one that was reserved while
+    // the process was root. SO_REUSEPORT requires that both sockets have the same owner, and the
+    // next proxy will create its socket as this user too.
     let socket = Socket::new(socket2::Domain::for_address(address), Type::STREAM, None)?;
     configure(&socket)?;
     socket.bind(&address.into())?;

@@ -71,6 +71,8 @@ mod tests {
         let ipv4 = [
             0x21, 0x11, 0, 16, 192, 0, 2, 9, 10, 0, 0, 1, 0, 9, 0, 80, 4, 0, 1, 0,
         ];
+        // The result is the client's address and port, `own` for the load balancer's own
+        // connection, or `refused`.
         for (header, expected) in [
             (
                 line("PROXY TCP4 192.0.2.9 10.0.0.1 9 80\r\n"),

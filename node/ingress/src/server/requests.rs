@@ -1,4 +1,5 @@
-//! Serves HTTP on a connection, and closes it if it stays silent, is idle, stops reading, or the process drains.
+//! Serves HTTP on a client's connection. The connection is closed if the client sends no first
+//! request, stays idle or stops reading, or when the process shuts down.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -12,15 +13,16 @@ use super::stream::ClientStream;
 use super::{http1, http2, linger};
 use crate::connection::{Activity, Connection};
 use crate::socket::Io;
-use crate::wakes::rarely;
+use crate::wakes::poll_when_woken;
 
 /// The idle timeout between requests. It exceeds the 60 s of common load balancers, so that they
 /// close first.
 const KEEP_ALIVE: Duration = Duration::from_secs(75);
-/// The interval between activity checks. The first request's head must arrive before the first.
+/// The interval between activity checks. A connection is closed at the first check if no complete
+/// request head has arrived by then.
 const CHECK: Duration = Duration::from_secs(10);
-/// While draining, a busy client learns from its next response that the connection will close. It
-/// gets this long for that before the connection is closed gracefully.
+/// The delay between the start of a shutdown and the graceful close of a connection. In that time,
+/// a busy client learns from its next response that the connection will close.
 const DRAIN_CHECK: Duration = Duration::from_secs(2);
 
 pub(super) async fn serve(io: Box<dyn Io>, connection: Arc<Connection>) -> Option<()> {
@@ -37,7 +39,7 @@ pub(super) async fn serve(io: Box<dyn Io>, connection: Arc<Connection>) -> Optio
     // Poll `supervise` first, so that the protocol notices a close in the same poll.
     let stream = tokio::select! {
         biased;
-        () = rarely(supervised) => None,
+        () = poll_when_woken(supervised) => None,
         stream = served => stream,
     };
     Box::pin(linger::close(stream?)).await;
@@ -57,6 +59,7 @@ async fn supervise(connection: &Connection, mut check: Instant, is_http2: bool) 
         }
         let now = Instant::now();
         check = now + CHECK;
+        // Give back the memory that the connection has kept for its next requests.
         connection.account.release_reserve();
         connection.allow_release(true);
         let idle = match connection.activity(now) {
@@ -66,7 +69,8 @@ async fn supervise(connection: &Connection, mut check: Instant, is_http2: bool) 
             Activity::Busy => Duration::ZERO,
             Activity::Idle(time) => time,
         };
-        // The end of the last response may still be in the buffers.
+        // An idle connection is first closed gracefully below, because the end of its last response
+        // may still be buffered. Drop it only when the client has had its full time to read that.
         if idle > connection.account.stall_limit.get() {
             return;
         }

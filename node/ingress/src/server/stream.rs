@@ -19,10 +19,12 @@ const UNPARSABLE: &str =
 
 pub(super) struct ClientStream {
     io: Box<dyn Io>,
+    /// Bytes that were read from `io`, but not yet passed to the HTTP library.
     pub unread: Vec<u8>,
+    /// Bytes of this wrapper's own that must be written before the library's next ones.
     unwritten: Vec<u8>,
     pub informational: Informational,
-    /// Only for HTTP/1.
+    /// Tracks whether hyper is between two requests. It is set only for HTTP/1.
     pub phase: Option<Arc<Phase>>,
 }
 
@@ -43,7 +45,8 @@ impl ClientStream {
         Some((stream, is_http2))
     }
 
-    /// Reads more bytes for the replay, and holds no buffer while it waits. Yields `None` at the end of the stream.
+    /// Reads more bytes into `unread`, and holds no buffer while it waits. Yields `None` at the end
+    /// of the stream.
     pub fn poll_more(&mut self, context: &mut Context<'_>) -> Poll<Option<()>> {
         let mut buffer = [0; 1024];
         let mut buffer = ReadBuf::new(&mut buffer);
@@ -52,8 +55,9 @@ impl ClientStream {
         Poll::Ready(read.ok().filter(|()| !buffer.filled().is_empty()))
     }
 
-    /// Records a write. If `data` is hyper's 400 for a request that it cannot parse, queues that with a text, and returns true.
-    fn replaces(&mut self, data: &[u8]) -> bool {
+    /// Records a write. If `data` is hyper's empty 400 for a request that it cannot parse, a
+    /// version with an explanatory body is queued instead, and the result is true.
+    fn intercept_write(&mut self, data: &[u8]) -> bool {
         if self.phase.as_ref().is_some_and(|phase| phase.note_write())
             && let Ok(head) = str::from_utf8(data)
             && head.get(8..13) == Some(" 400 ")
@@ -108,7 +112,7 @@ impl AsyncWrite for ClientStream {
         context: &mut Context<'_>,
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.replaces(data) {
+        if self.intercept_write(data) {
             return Poll::Ready(Ok(data.len()));
         }
         ready!(self.poll_unwritten(context))?;
@@ -121,7 +125,7 @@ impl AsyncWrite for ClientStream {
         data: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         if let Some(first) = data.first()
-            && self.replaces(first)
+            && self.intercept_write(first)
         {
             return Poll::Ready(Ok(first.len()));
         }

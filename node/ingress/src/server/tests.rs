@@ -1,5 +1,6 @@
-//! Tests a proxy with small pools between clients and a backend on loopback. Clients differ by
-//! their source addresses.
+//! Tests a proxy between clients and a backend on loopback, mostly with low limits on connections
+//! and memory. A client is identified by a number `N`, and connects from 127.0.0.N. `Clients::new`
+//! takes the most connections and bytes for all clients together.
 
 mod idle;
 mod messages;
@@ -42,7 +43,7 @@ async fn listen() -> (TcpListener, SocketAddr) {
     (listener, address)
 }
 
-/// The body of `/endless` never ends, and that of `/silent` never starts.
+/// Starts a backend. The body of `/endless` never ends, and that of `/silent` never starts.
 async fn pod() -> SocketAddr {
     async fn respond(request: Request<Incoming>) -> Result<Response<Body>, BoxError> {
         let frame = || Ok::<_, BoxError>(Frame::data(Bytes::from_static(&[0; 4096])));
@@ -109,7 +110,7 @@ async fn start(
     _ = caravel_tls::provider().install_default();
     let mut server = Server::new(
         current,
-        Loaded::default(),
+        LoadedCertificates::default(),
         vec![Handle::current()],
         &backends,
     )
@@ -158,6 +159,7 @@ async fn assert_served(client: u8, proxy: SocketAddr, url: &str) {
     assert_eq!(body.collect().await.unwrap().to_bytes(), "ok");
 }
 
+/// A client that has all connections is refused and one is closed for another client.
 #[tokio::test]
 async fn an_address_with_all_connections_is_refused_and_loses_one_to_another() {
     let proxy = proxy(Clients::new(3, PLENTY), Backends::default(), false).await;
@@ -173,9 +175,11 @@ async fn an_address_with_all_connections_is_refused_and_loses_one_to_another() {
     assert!(get(&mut held[2], "http://a/").await.is_err());
 }
 
+/// A client that fills the memory with open streams does not block other clients.
 #[tokio::test]
 async fn open_streams_and_unread_responses_refuse_only_their_client() {
-    // `fit` is the expected range for the number of such streams that fit into 1 MiB.
+    // Columns: the URL, whether the pod speaks HTTP/2, and the expected range for the number of
+    // such streams that fit into 1 MiB.
     for (url, h2c, fit) in [
         ("http://a/silent", false, 25..40),
         ("http://a/", false, 20..32),
@@ -209,8 +213,11 @@ async fn behind_a_trusted_proxy_a_namespace_fills_only_its_own_share() {
     assert_served(TRUSTED, proxy, "http://b/").await;
 }
 
+/// A backend that hangs blocks only requests to its namespace.
 #[tokio::test]
 async fn a_backend_that_hangs_refuses_only_requests_to_its_namespace() {
+    // Columns: whether the pod speaks HTTP/2, and how many requests fit. With HTTP/2, the
+    // connection itself costs as much as one request.
     for (h2c, fit) in [(false, 8), (true, 7)] {
         let proxy = proxy(Clients::default(), Backends::new(8 * BACKEND_COST), h2c).await;
         let (mut session, mut open) = (session(2, proxy, 1 << 16).await, Vec::new());
@@ -254,7 +261,7 @@ async fn a_pod_is_busy_until_its_response_ends() {
 }
 
 #[tokio::test]
-async fn refused_held_and_abandoned_requests_are_load() {
+async fn refused_held_and_abandoned_requests_count_as_load() {
     let (proxy, state, server) = start(Clients::default(), Backends::default(), false).await;
     let target = state.routes.route("a", "/").unwrap().1;
     let traffic = || target.counter.read(&caravel_api::ObjectName::default(), "");
@@ -266,6 +273,7 @@ async fn refused_held_and_abandoned_requests_are_load() {
         (1, 1)
     );
 
+    // A Service that is scaled to zero. Its requests are held until it has a pod.
     let asleep = Upstream {
         can_sleep: true,
         ..Upstream::default()

@@ -1,8 +1,8 @@
 //! Handles a connection to a TLS port. Its SNI decides whether the proxy serves HTTPS, terminates
 //! TLS for a TCP backend, or passes the bytes through.
 //!
-//! A Gateway closes a connection that it does not serve without an alert, so that it reveals no
-//! other host's certificate.
+//! If a Gateway does not serve the SNI, the connection is closed without a TLS alert. The handshake
+//! is not completed, because that would reveal another host's certificate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +29,7 @@ const MAX_HELLO: usize = 16 << 10;
 /// The memory charged for a tunnel's buffers in both directions.
 const TUNNEL_COST: usize = 32 << 10;
 
-enum Service {
+enum Handling {
     Https(Arc<ServerConfig>, Handshake),
     Terminate(Arc<ServerConfig>, Tunnel),
     Passthrough(Tunnel),
@@ -53,10 +53,11 @@ pub(super) async fn accept(
     let hello = match hello {
         Ok(hello) => hello,
         Err(mut alert) => {
-            // The backend of a passed connection may accept what rustls refuses, such as TLS 1.0.
+            // With passthrough, the backend may accept a ClientHello that rustls refuses, such as
+            // one for TLS 1.0.
             let host = client_hello::server_name(&bytes);
-            let service = host.and_then(|host| choose(connection, &host, ingresses));
-            if let Some(Service::Passthrough(tunnel)) = service {
+            let handling = host.and_then(|host| choose(connection, &host, ingresses));
+            if let Some(Handling::Passthrough(tunnel)) = handling {
                 tunnel.run(connection, Box::new(client), &bytes).await;
             } else {
                 let mut record = Vec::new();
@@ -80,20 +81,22 @@ pub(super) async fn accept(
         Some(Box::new(stream.ok()?.ok()?) as Box<dyn Io>)
     };
     match choose(connection, &host, ingresses)? {
-        Service::Https(config, handshake) => {
+        Handling::Https(config, handshake) => {
             return Some((terminate(client, config).await?, handshake));
         }
-        Service::Terminate(config, tunnel) => {
+        Handling::Terminate(config, tunnel) => {
             tunnel
                 .run(connection, terminate(client, config).await?, &[])
                 .await
         }
-        Service::Passthrough(tunnel) => tunnel.run(connection, Box::new(client), &bytes).await,
+        Handling::Passthrough(tunnel) => tunnel.run(connection, Box::new(client), &bytes).await,
     };
     None
 }
 
-fn choose(connection: &Connection, host: &str, ingresses: &Arc<ServerConfig>) -> Option<Service> {
+/// Decides how to handle the server name `host`. A `frontend` is one port of a Gateway. Without
+/// one, the Ingresses serve the host.
+fn choose(connection: &Connection, host: &str, ingresses: &Arc<ServerConfig>) -> Option<Handling> {
     let (state, certificates) = (connection.state()?, &connection.shared.certificates);
     let Some(frontend) = shared_ports::frontend(&state, connection.port, host) else {
         // A client that a passthrough rule refuses is served HTTPS instead, so that it gets a 403.
@@ -101,10 +104,10 @@ fn choose(connection: &Connection, host: &str, ingresses: &Arc<ServerConfig>) ->
         let Some(rule) = rule.filter(|rule| {
             rule.refusal.is_none() && rule.backend.options.admits(connection.client.ip)
         }) else {
-            return Some(Service::Https(ingresses.clone(), Handshake::Ingress));
+            return Some(Handling::Https(ingresses.clone(), Handshake::Ingress));
         };
         let upstream = state.routes.target(rule.backend)?.upstream.read().clone();
-        return Some(Service::Passthrough(Tunnel {
+        return Some(Handling::Passthrough(Tunnel {
             namespace: rule.backend.ingress.namespace.clone(),
             upstream,
             tls: None,
@@ -130,12 +133,12 @@ fn choose(connection: &Connection, host: &str, ingresses: &Arc<ServerConfig>) ->
     };
     Some(match listener.mode {
         Mode::Http => return None,
-        Mode::Https => Service::Https(
+        Mode::Https => Handling::Https(
             config()?,
             Handshake::Gateway(frontend.clone(), listener.name.clone()),
         ),
-        Mode::Terminate => Service::Terminate(config()?, tunnel()?),
-        Mode::Passthrough => Service::Passthrough(Tunnel {
+        Mode::Terminate => Handling::Terminate(config()?, tunnel()?),
+        Mode::Passthrough => Handling::Passthrough(Tunnel {
             tls: None,
             ..tunnel()?
         }),
@@ -174,7 +177,7 @@ impl Tunnel {
         mut client: Box<dyn Io>,
         hello: &[u8],
     ) -> Option<()> {
-        connection.account.upgraded();
+        connection.account.note_upgraded();
         let _charge = connection.account.charge(TUNNEL_COST + hello.len()).ok()?;
         let namespace = &self.namespace;
         let opened = connection
@@ -192,12 +195,16 @@ impl Tunnel {
             ))
         };
         let (mut pod, account, _open) = opened.inspect_err(log).ok()?;
-        account.upgraded();
-        account.stall_limit.follow(Duration::MAX);
+        account.note_upgraded();
+        account.stall_limit.extend_for(Duration::MAX);
         let copy = async {
             pod.write_all(hello).await?;
             tokio::io::copy_bidirectional(&mut client, &mut pod).await
         };
-        account.end.run_until_cancelled(copy).await.map(drop)
+        account
+            .close_token
+            .run_until_cancelled(copy)
+            .await
+            .map(drop)
     }
 }

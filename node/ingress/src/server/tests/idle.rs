@@ -1,4 +1,5 @@
-//! An idle HTTP/1 connection gives up its buffers, and loses no byte by that.
+//! Tests that an idle HTTP/1 connection releases its buffers, and that no data is lost when it
+//! does.
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;

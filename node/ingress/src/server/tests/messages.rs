@@ -7,7 +7,8 @@ use super::*;
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 
-/// Starts a proxy whose host `a` routes to the returned listener, and to `others`.
+/// Starts a proxy whose host `a` routes to `others` and to the returned listener, at which the test
+/// plays the pod. The host `b` has an ordinary pod, which responds with `ok`.
 pub(super) async fn scripted(others: &[SocketAddr]) -> (SocketAddr, TcpListener) {
     let (proxy, state, _) = start(Clients::default(), Backends::default(), false).await;
     let (listener, address) = listen().await;
@@ -63,8 +64,9 @@ async fn messages_change_only_as_they_must() {
 }
 
 #[tokio::test]
-async fn a_request_that_cannot_be_parsed_is_told_why() {
+async fn a_request_that_cannot_be_parsed_gets_a_400_with_the_reason() {
     let (proxy, _) = scripted(&[]).await;
+    // Columns: the number of valid requests before it on the connection, and the invalid target.
     for (earlier, target) in [(0, &b"/a`b"[..]), (1, b"/?a=\xe9"), (2, b"/?a=<")] {
         let mut client = connect(2, proxy).await;
         for _ in 0..earlier {
@@ -86,6 +88,7 @@ async fn a_request_that_cannot_be_parsed_is_told_why() {
 
 #[tokio::test]
 async fn a_burst_of_cancelled_requests_closes_the_connection_only_if_it_is_a_flood() {
+    // Builds an HTTP/2 frame. Kind 1 is HEADERS, 3 is RST_STREAM and 4 is SETTINGS.
     let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
         let start = [0, 0, payload.len() as u8, kind, flags];
         [&start[..], &stream.to_be_bytes(), payload].concat()
@@ -145,7 +148,7 @@ async fn a_grpc_call_loses_the_trailers_of_its_request_and_keeps_those_of_its_re
 }
 
 #[tokio::test]
-async fn a_client_that_sends_everything_first_gets_its_refusal() {
+async fn a_client_that_uploads_before_reading_still_gets_the_error_response() {
     const SIZE: usize = 16 << 20;
     for (target, status) in [("http://none/", " 404 "), ("/..", " 400 "), ("/", " 413 ")] {
         let (proxy, listener) = scripted(&[]).await;
@@ -185,7 +188,7 @@ async fn a_failure_is_blamed_on_the_side_that_caused_it() {
 }
 
 #[tokio::test]
-async fn requests_pass_a_pod_that_refuses_and_share_one_connection_to_the_other() {
+async fn requests_skip_a_pod_that_refuses_connections_and_reuse_one_to_the_other_pod() {
     let closed = TcpSocket::new_v4().unwrap();
     closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let (proxy, listener) = scripted(&[closed.local_addr().unwrap()]).await;
@@ -208,7 +211,7 @@ async fn requests_pass_a_pod_that_refuses_and_share_one_connection_to_the_other(
 }
 
 #[tokio::test]
-async fn a_paused_download_ends_only_its_own_stream() {
+async fn a_stalled_download_resets_only_its_own_stream() {
     let (proxy, listener) = scripted(&[]).await;
     let mut session = session(2, proxy, 1 << 16).await;
     let paused = get(&mut session, "http://b/endless").await.unwrap();
@@ -236,7 +239,7 @@ async fn a_paused_download_ends_only_its_own_stream() {
 }
 
 #[tokio::test]
-async fn an_upload_that_flows_gets_a_wide_window() {
+async fn a_large_upload_gets_a_wider_flow_control_window() {
     let (proxy, listener) = scripted(&[]).await;
     spawn::connection(async move {
         _ = tokio::io::copy(

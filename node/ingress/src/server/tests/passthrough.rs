@@ -1,11 +1,13 @@
-//! A connection that is passed through is judged only by its server name.
+//! Tests that TLS passthrough depends only on the server name in the ClientHello, and not on its
+//! TLS version or algorithms.
 
 use tokio::io::AsyncWriteExt as _;
 
 use super::peers::{server, state};
 use super::*;
 
-/// A ClientHello of TLS 1.0, which has no signature algorithms, in records of `size` bytes.
+/// A TLS 1.0 ClientHello, which has no signature algorithms, split into records of `size` bytes.
+/// Its server name is the single letter `host`.
 fn old_hello(host: u8, size: usize) -> Vec<u8> {
     let end = b"\0\0\x02\0\x2f\x01\0\0\x0a\0\0\0\x06\0\x04\0\0\x01";
     let message = [&b"\x01\0\0\x35\x03\x01"[..], &[0; 32], end, &[host]].concat();
@@ -14,7 +16,7 @@ fn old_hello(host: u8, size: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn only_the_pod_refuses_an_old_version() {
+async fn an_old_tls_version_is_passed_through_but_not_terminated() {
     let ((pod, pod_address), (listener, proxy)) = (listen().await, listen().await);
     let annotations = json!({"nginx.ingress.kubernetes.io/ssl-passthrough": "true"});
     let server = server(state(&annotations, pod_address, false));

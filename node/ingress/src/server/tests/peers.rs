@@ -1,4 +1,5 @@
-//! A proxy between a client and a pod that the test plays, all in memory, so that they can run on paused time.
+//! A test fixture with a proxy between a client and a pod, both of which the test controls. All
+//! connections are in memory, so that the tests can run on paused time.
 
 use hyper::client::conn::http1;
 use rand::RngExt as _;
@@ -74,7 +75,15 @@ pub(super) fn state(annotations: &Value, address: SocketAddr, h2c: bool) -> Arc<
 pub(super) fn server(state: Arc<State>) -> Arc<Server> {
     _ = caravel_tls::provider().install_default();
     let (current, runtimes) = (Current::new(Some(state)), vec![Handle::current()]);
-    Arc::new(Server::new(current, Loaded::default(), runtimes, &Backends::default()).unwrap())
+    Arc::new(
+        Server::new(
+            current,
+            LoadedCertificates::default(),
+            runtimes,
+            &Backends::default(),
+        )
+        .unwrap(),
+    )
 }
 
 impl Peers {

@@ -1,4 +1,5 @@
-//! Seeded properties on paused time: each timer follows the timeouts of `docs/reference/ingress.md`, in both protocols on both sides.
+//! Seeded property tests, on paused time, of the timeouts that `docs/reference/ingress.md`
+//! documents. The client and the pod each speak HTTP/1.1 or HTTP/2.
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -12,7 +13,7 @@ use super::*;
 const SEEDS: u64 = 24;
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
-/// A limit of a whole connection may be noticed this much later.
+/// The proxy checks a connection this often, so it may notice a timeout this much later.
 const CHECK: Duration = Duration::from_secs(10);
 
 struct Case {
@@ -69,6 +70,7 @@ impl Case {
         }
     }
 
+    /// Sends one frame, and asserts that it arrives at the other end.
     async fn pass(&self, sender: &Sender, receiver: &mut Incoming) {
         _ = sender.send(Frame::data("x".into())).await;
         let frame = receiver.frame().await;
@@ -163,7 +165,7 @@ fn a_client_may_read_nothing_for_a_minute_more_than_the_timeout() {
 }
 
 #[test]
-fn a_ping_finds_a_frozen_client_whose_stream_is_not_full() {
+fn a_ping_detects_a_frozen_client_before_its_buffers_are_full() {
     let protocols = Protocols {
         is_http2_client: true,
         is_http2_pod: true,
@@ -198,7 +200,7 @@ fn an_idle_connection_closes_after_75_s_and_a_silent_one_after_10() {
             let request = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n";
             client.write_all(request).await.unwrap();
             let mut pod = case.peers.accept().await;
-            // An informational response is not silence.
+            // Each informational response resets the timeout.
             for status in [
                 "102 Processing",
                 "102 Processing",

@@ -1,4 +1,6 @@
-//! A seeded property: no field that a request's head can lose reaches the pod as a trailer, or is announced as one.
+//! A seeded property test: a client cannot use trailers to smuggle in a header that the proxy
+//! removes from requests. The pod gets neither the trailers nor the `Trailer` header that announces
+//! them.
 
 use http::{HeaderMap, HeaderValue};
 use rand::rngs::StdRng;
@@ -8,7 +10,8 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::peers::{Peers, Protocols};
 use super::*;
 
-/// The proxy, the snippet and the authentication of a route remove such fields.
+/// Headers that the proxy removes from a request, either always or because of a route's nginx
+/// snippet or authentication.
 const NAMES: [&str; 6] = [
     "x-forwarded-for",
     "x_real_ip",
@@ -19,7 +22,7 @@ const NAMES: [&str; 6] = [
 ];
 
 #[tokio::test(start_paused = true)]
-async fn what_a_head_loses_does_not_arrive_as_a_trailer() {
+async fn a_removed_header_does_not_arrive_as_a_trailer() {
     let snippet =
         json!({"nginx.ingress.kubernetes.io/configuration-snippet": "proxy_set_header X-Role '';"});
     for seed in 0..32 {
