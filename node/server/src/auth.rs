@@ -10,7 +10,8 @@ use crate::message::{Body, RequestBody, text};
 use access::Access;
 use identity::Caller;
 
-/// Returns the authorized caller, or the response that rejects the request.
+/// Returns the authorized caller, or the response that rejects the request. `certificate` is the
+/// subject of the verified client certificate, if there is one.
 pub(crate) async fn admit(
     access: &dyn Access,
     node: &str,

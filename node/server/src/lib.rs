@@ -1,7 +1,8 @@
 //! The node's HTTPS server (the kubelet API, port 10250): logs, exec, attach, port-forward, statistics and health.
 //!
-//! Clients authenticate with a certificate of the cluster's CA or a token, and the API server authorizes them. The server changes
-//! nothing but local volumes and the installed program. Paths, parameters and messages follow `pkg/kubelet/server`.
+//! Clients authenticate with a certificate of the cluster's CA or a token, and the API server
+//! authorizes them. The server itself changes nothing on the node except volumes and, in an
+//! upgrade, the installed binary. Paths, parameters and messages follow `pkg/kubelet/server`.
 
 mod auth;
 mod connection;

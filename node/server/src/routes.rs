@@ -1,4 +1,4 @@
-//! Routes an authorized request to its handler.
+//! Authorizes a request to the kubelet API, and routes it to its handler.
 
 use std::sync::Arc;
 
@@ -15,6 +15,7 @@ use crate::state::State;
 use crate::stats;
 use crate::streams::{commands, connect, forwarding};
 
+/// Serves one request. `slot` is the connection's place in the pool that limits connections.
 /// `certificate` is the subject of the client certificate that TLS has verified.
 pub(crate) async fn handle(
     state: &Arc<State>,
@@ -32,7 +33,8 @@ pub(crate) async fn handle(
         Err(refusal) => return *refusal,
     };
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
-    slot.pass_to(Holder::of(&caller.name, &parts));
+    // From now on, count the connection against its user or its pod's namespace, not its address.
+    slot.charge_to(Holder::of(&caller.name, &parts));
     let query = Query::parse(request.uri().query().unwrap_or_default());
     let read_only = matches!(method, Method::GET | Method::HEAD);
     match parts.as_slice() {
@@ -134,13 +136,13 @@ fn pods(state: &State) -> Response<Body> {
 
 async fn metrics(state: &State) -> Response<Body> {
     match state.metrics.text() {
-        Ok(own) => {
+        Ok(registered) => {
             let volumes = stats::volume_stats::metrics(state).await;
             respond(
                 StatusCode::OK,
                 caravel_exporter::TEXT,
                 [
-                    &own[..],
+                    &registered[..],
                     volumes.as_bytes(),
                     stats::disks::log_metrics(state).await.as_bytes(),
                     state.recorder.ingress.metrics().await.as_bytes(),

@@ -1,9 +1,9 @@
-//! Collects the custom metrics of this node's pods for the leader, and reports sudden rises in
-//! their load.
+//! Collects the custom metrics of this node's pods for the autoscaler on the control plane's
+//! leader, and reports sudden rises in their load.
 //!
-//! Nothing is collected unless a server requests it, which none does if the cluster's metrics come
-//! from Prometheus. `caravel_scrape` selects the targets, parses their responses and stores the
-//! samples.
+//! Nothing is collected unless the leader requests it, which it does not if the cluster's metrics
+//! come from Prometheus. `caravel_scrape` selects the targets, parses their responses and stores
+//! the samples.
 
 mod cpu;
 mod exchange;

@@ -1,4 +1,5 @@
-//! Builds the server from its settings and data sources, and provides its supervised components.
+//! Builds the server from its settings and data sources, and provides its *components*: the named
+//! tasks that the daemon supervises.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -103,8 +104,8 @@ impl Server {
         )
     }
 
-    /// Cleans up after a restart of the daemon: finishes deleting retired local volumes, and stops
-    /// the provisioner's leftover clients of shared file systems.
+    /// Cleans up after a restart of the daemon: finishes the interrupted deletions of local
+    /// volumes, and removes the mounts of shared file systems that the provisioner left behind.
     pub fn volume_purge(&self) -> Component {
         let purge = |state: Arc<State>| async move {
             caravel_host::blocking(|| {
@@ -122,7 +123,8 @@ impl Server {
         Component::restarting("pause-recovery", self.0.clone(), volume_jobs::recover).finite()
     }
 
-    /// Scrapes the metrics endpoints of the node's pods for the leader. An offline node does not run it.
+    /// Scrapes the metrics endpoints of the node's pods for the control plane's leader. A node that
+    /// runs offline, without an API server, does not start it.
     pub fn scraper(&self, services: Store<Service>, events: Events) -> Component {
         let scraper = Scraper {
             node: self.0.node.clone(),
@@ -134,7 +136,8 @@ impl Server {
         Component::restarting("pod-scraper", scraper, Scraper::run).auxiliary()
     }
 
-    /// Reports rises in load to the leader between its scrapes. An offline node does not run it.
+    /// Reports rises in load to the leader between two scrapes. A node that runs offline does not
+    /// start it.
     pub fn load_watcher(&self) -> Component {
         let watcher = LoadWatcher {
             pods: self.0.pods.clone(),

@@ -29,14 +29,17 @@ pub(crate) struct State {
     pub access: Arc<dyn Access>,
     pub health: HealthChecks,
     pub metrics: Registry,
+    /// The scraped samples of custom metrics.
     pub recorder: Arc<Recorder>,
     pub image_peers: Option<Arc<ImagePeers>>,
     pub log_search: LogSearch,
+    /// The CPU usage rates of the node, its pods and their containers.
     pub rates: Rates,
+    /// The cached sizes of directory trees.
     pub walks: Walks,
     pub volume_jobs: caravel_node_backup::Jobs,
-    /// Serializes the measuring of claims, because a second request would skip the volumes that the
-    /// first is measuring.
+    /// Serializes the measuring of PersistentVolumeClaims, because a second request would skip the
+    /// volumes that the first is measuring.
     pub measuring_claims: tokio::sync::Mutex<()>,
 }
 

@@ -7,7 +7,8 @@ use http::{HeaderMap, Method, header};
 pub(crate) struct Attributes {
     pub verb: &'static str,
     pub node: String,
-    /// The most specific comes first, such as `pods` before `proxy`.
+    /// The subresources that would allow the request. The most specific comes first, such as `pods`
+    /// before `proxy`.
     pub subresources: Vec<&'static str>,
 }
 
@@ -36,7 +37,9 @@ pub(crate) fn of(node: &str, method: &Method, path: &str, headers: &HeaderMap) -
         _ => "get",
     };
     let first = path.split('/').find(|part| !part.is_empty());
-    let found = SUBRESOURCES.iter().find(|(step, _)| first == Some(*step));
+    let found = SUBRESOURCES
+        .iter()
+        .find(|(segment, _)| first == Some(*segment));
     Attributes {
         verb,
         node: node.to_owned(),

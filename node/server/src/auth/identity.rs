@@ -17,7 +17,8 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// The common name is the user, and the organizations are its groups. Returns `None` without a name.
+    /// Reads the user from a certificate's common name, and its groups from the organizations.
+    /// Returns `None` without a name.
     pub(crate) fn of_certificate(der: &[u8]) -> Option<Self> {
         let (_, certificate) = X509Certificate::from_der(der).ok()?;
         let (name, groups) = caravel_tls::user_of(certificate.subject())?;
@@ -53,7 +54,7 @@ mod tests {
             groups: groups.iter().map(|g| (*g).into()).collect(),
             ..Caller::default()
         };
-        for (caller, yes) in [
+        for (caller, expected) in [
             (
                 caller("kube-apiserver-kubelet-client", &["system:masters"]),
                 true,
@@ -62,7 +63,7 @@ mod tests {
             (caller("system:node:a", &["system:nodes"]), false),
             (caller("kube-apiserver-kubelet-client", &[]), false),
         ] {
-            assert_eq!(caller.is_api_server(), yes, "{caller:?}");
+            assert_eq!(caller.is_api_server(), expected, "{caller:?}");
         }
     }
 

@@ -84,22 +84,27 @@ async fn send(
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn only_the_api_server_and_authorized_users_are_served() {
-    let ours = Authority::create("https://ours").unwrap();
-    let theirs = Authority::create("https://theirs").unwrap();
-    let node = node(&ours).await;
-    let of = |authority: &Authority, name: &str, group: Option<&str>| {
+    let cluster_ca = Authority::create("https://ours").unwrap();
+    let other_ca = Authority::create("https://theirs").unwrap();
+    let node = node(&cluster_ca).await;
+    let issue_client = |authority: &Authority, name: &str, group: Option<&str>| {
         authority.issue_client(name, group).unwrap()
     };
-    let api_server = ours.issue_kubelet_client().unwrap();
-    let other_node = of(&ours, "system:node:n2", Some("system:nodes"));
-    let user = of(&ours, "jane", None);
-    let scraper = of(&ours, "scraper", None);
+    let api_server = cluster_ca.issue_kubelet_client().unwrap();
+    let other_node = issue_client(&cluster_ca, "system:node:n2", Some("system:nodes"));
+    let user = issue_client(&cluster_ca, "jane", None);
+    let scraper = issue_client(&cluster_ca, "scraper", None);
     let exec = "POST /exec/default/p/c?command=id&output=1";
-    let forbidden = |user: &str, verb: &str, what: &str| {
-        format!("403 Forbidden (user={user}, verb={verb}, resource=nodes, subresource(s)=[{what}])")
+    let forbidden = |user: &str, verb: &str, subresources: &str| {
+        format!(
+            "403 Forbidden (user={user}, verb={verb}, resource=nodes, subresource(s)=[{subresources}])"
+        )
     };
-    for (certificate, token, request, response) in [
+    // In the fixture, a token is its user's name. "scraper" may read metrics and health, "nobody"
+    // has no permissions, and the TokenReview of "broken" fails. "200 " matches any body.
+    for (certificate, token, request, expected) in [
         (None, None, "GET /healthz", "401 Unauthorized".into()),
         (None, None, "GET /metrics", "401 Unauthorized".into()),
         (None, None, exec, "401 Unauthorized".into()),
@@ -170,19 +175,19 @@ async fn only_the_api_server_and_authorized_users_are_served() {
         ),
     ] {
         let got = send(&node, certificate, token, request).await.unwrap();
-        let fits = if response == "200 " {
-            got.starts_with(&response)
+        let is_expected = if expected == "200 " {
+            got.starts_with(&expected)
         } else {
-            got == response
+            got == expected
         };
-        assert!(fits, "{request} token {token:?}: {got:?}, not {response:?}");
+        assert!(
+            is_expected,
+            "{request} token {token:?}: {got:?}, not {expected:?}"
+        );
     }
     for name in ["system:kube-apiserver", "kube-apiserver-kubelet-client"] {
-        let forged = of(&theirs, name, Some("system:masters"));
+        let forged = issue_client(&other_ca, name, Some("system:masters"));
         let got = send(&node, Some(&forged), None, "GET /healthz").await;
-        assert!(
-            got.is_err(),
-            "another authority's {name} was served: {got:?}"
-        );
+        assert!(got.is_err(), "another CA's {name} was served: {got:?}");
     }
 }

@@ -1,4 +1,8 @@
-//! The accept loop. It owns a task for each connection, so all connections close when it is dropped.
+//! The accept loop of the kubelet API. It owns a task for each connection, so all connections close
+//! when it is dropped.
+//!
+//! Each connection holds a [`Slot`], its place in a pool that limits the number of connections. The
+//! pool can close a connection to make room for another client.
 
 use std::convert::Infallible;
 use std::io;
@@ -59,8 +63,8 @@ pub(super) async fn accept(
                 Ok((stream, source)) => {
                     let Ok(slot) = pool.admit(source.ip()) else { continue };
                     let (acceptor, state) = (acceptor.clone(), state.clone());
-                    let end = slot.end.clone();
-                    connections.spawn(end.run_until_cancelled_owned(serve(stream, acceptor, state, Arc::new(slot))));
+                    let disconnect = slot.disconnect.clone();
+                    connections.spawn(disconnect.run_until_cancelled_owned(serve(stream, acceptor, state, Arc::new(slot))));
                 }
                 Err(error) => {
                     // The process is probably out of file descriptors, so retrying at once would spin.

@@ -1,5 +1,6 @@
-//! Limits the connections to the kubelet API, and shares them fairly between *holders*
-//! (`docs/project/pools.md`).
+//! Limits the connections to the kubelet API, and shares them fairly. A *holder* is the address,
+//! user or namespace that is charged for a connection. When the pool is full, the holder with the
+//! most connections is over its *share*, and is refused or loses one (`docs/project/pools.md`).
 //!
 //! A connection is charged to its IP address until a request is authorized, and then to its user.
 //! The API server opens a connection for each request that it forwards, so those for logs and
@@ -39,9 +40,10 @@ pub(super) struct Connections(Pool<Holder>);
 /// One connection's place in the pool.
 pub(crate) struct Slot {
     pool: Pool<Holder>,
-    /// Cancelled when the connection is evicted from the pool.
-    pub end: CancellationToken,
-    held: Mutex<(Holder, Option<Permit<Holder>>)>,
+    /// Cancelling this token closes the connection. The pool does that to evict it.
+    pub disconnect: CancellationToken,
+    /// The holder that is currently charged, and its permit.
+    charge: Mutex<(Holder, Option<Permit<Holder>>)>,
 }
 
 impl Connections {
@@ -53,12 +55,14 @@ impl Connections {
     /// its oldest connection instead of being refused.
     pub fn admit(&self, address: IpAddr) -> Result<Slot, OverShare> {
         let holder = Holder::Address(address);
-        let end = CancellationToken::new();
-        let permit = self.0.take_replacing(holder.clone(), 1, end.clone())?;
+        let disconnect = CancellationToken::new();
+        let permit = self
+            .0
+            .take_replacing(holder.clone(), 1, disconnect.clone())?;
         Ok(Slot {
             pool: self.0.clone(),
-            end,
-            held: Mutex::new((holder, Some(permit))),
+            disconnect,
+            charge: Mutex::new((holder, Some(permit))),
         })
     }
 }
@@ -68,23 +72,23 @@ impl Slot {
     pub fn unpooled() -> Self {
         Self {
             pool: Pool::new(MAX_CONNECTIONS),
-            end: CancellationToken::new(),
-            held: Mutex::new((Holder::User(String::new()), None)),
+            disconnect: CancellationToken::new(),
+            charge: Mutex::new((Holder::User(String::new()), None)),
         }
     }
 
-    /// Charges the connection to `holder` from now on. It is closed if that holder is over its
-    /// share.
-    pub fn pass_to(&self, holder: Holder) {
-        let mut held = self.held.lock();
-        if held.0 != holder {
-            held.1 = None;
+    /// Charges the connection to `holder` from now on. The connection is closed if that holder is
+    /// over its share.
+    pub fn charge_to(&self, holder: Holder) {
+        let mut charge = self.charge.lock();
+        if charge.0 != holder {
+            charge.1 = None;
             match self
                 .pool
-                .take_cancelling(holder.clone(), 1, self.end.clone())
+                .take_cancelling(holder.clone(), 1, self.disconnect.clone())
             {
-                Ok(permit) => *held = (holder, Some(permit)),
-                Err(OverShare) => self.end.cancel(),
+                Ok(permit) => *charge = (holder, Some(permit)),
+                Err(OverShare) => self.disconnect.cancel(),
             }
         }
     }
@@ -99,7 +103,7 @@ mod tests {
         let connections = Connections::new();
         let follow = |namespace| {
             let slot = connections.admit([192, 0, 2, 1].into()).unwrap();
-            slot.pass_to(Holder::of(
+            slot.charge_to(Holder::of(
                 "system:kube-apiserver",
                 &["containerLogs", namespace, "pod", "main"],
             ));
@@ -108,8 +112,8 @@ mod tests {
         let other = follow("other");
         let greedy = Vec::from_iter((0..2 * MAX_CONNECTIONS).map(|_| follow("greedy")));
         let next = follow("other");
-        assert!(!other.end.is_cancelled() && !next.end.is_cancelled());
-        let open = greedy.iter().filter(|slot| !slot.end.is_cancelled());
+        assert!(!other.disconnect.is_cancelled() && !next.disconnect.is_cancelled());
+        let open = greedy.iter().filter(|slot| !slot.disconnect.is_cancelled());
         assert_eq!(open.count(), MAX_CONNECTIONS - 2);
     }
 }

@@ -9,7 +9,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use tokio_rustls::TlsAcceptor;
 
-/// Each field is in PEM format.
+/// The serving certificate, its key, and the CA of client certificates, all in PEM format.
 pub struct Certificates {
     pub cert: String,
     pub key: String,

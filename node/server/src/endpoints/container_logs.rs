@@ -1,5 +1,5 @@
-//! `/containerLogs`: serves a container's log from the file that its shim writes. Error messages
-//! follow validateContainerLogStatus in `pkg/kubelet/kubelet_pods.go`.
+//! `/containerLogs`: serves a container's log from the file that its runtime shim writes. Error
+//! messages follow validateContainerLogStatus in `pkg/kubelet/kubelet_pods.go`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -80,13 +80,13 @@ pub(crate) async fn serve(
         container.to_owned(),
         path.clone(),
     );
-    let alive = Arc::new(move || {
+    let is_still_written = Arc::new(move || {
         let view = pods.get(&namespace, &pod);
         let container = view.as_ref().and_then(|view| view.containers.get(&name));
         container
             .is_some_and(|container| container.running && container.log.as_ref() == Some(&followed))
     });
-    match logs::read(path.clone(), options, alive).await {
+    match logs::read(path.clone(), options, is_still_written).await {
         Ok(stream) => {
             let frames = stream.map_ok(Frame::data).inspect(|item| {
                 if let Err(error) = item {
@@ -192,8 +192,8 @@ fn options(query: &Query, now: Timestamp) -> Result<LogOptions, OptionError> {
         query.text("sinceTime").filter(|text| !text.is_empty()),
     ) {
         (Some(seconds), _) => {
-            let back = SignedDuration::from_secs(i64::try_from(seconds).unwrap_or(i64::MAX));
-            Some(now.checked_sub(back).unwrap_or(Timestamp::MIN))
+            let age = SignedDuration::from_secs(i64::try_from(seconds).unwrap_or(i64::MAX));
+            Some(now.checked_sub(age).unwrap_or(Timestamp::MIN))
         }
         (None, Some(text)) => Some(
             text.parse()
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn previous_is_the_run_in_last_state() {
+    fn previous_selects_the_log_of_the_run_in_last_state() {
         for (state, last, expected) in
             [("running", "c://1", "1.log"), ("waiting", "c://2", "2.log")]
         {

@@ -1,4 +1,5 @@
-//! `/healthz`, `/metrics/slis` and `/debug/components`: the kubelet's three health checks, and one for each component of the daemon.
+//! `/healthz`, `/metrics/slis` and `/debug/components`: the kubelet's three health checks, and one
+//! for each *component*, which is a named, supervised task of the daemon.
 //!
 //! Responses follow `k8s.io/apiserver/pkg/server/healthz`.
 

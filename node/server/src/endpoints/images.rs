@@ -1,5 +1,5 @@
-//! Serves images to other nodes. The caller must present the client certificate of an existing
-//! Node. Tokens and administrators are rejected.
+//! Serves this node's container images to the other nodes, its *peers*. The caller must present the
+//! client certificate of an existing Node. Tokens and administrators are rejected.
 //!
 //! Each upload runs in a task, which exits when everything is sent, when the peer disconnects or
 //! stops reading, or when its Node is deleted.
@@ -23,7 +23,7 @@ use crate::auth::identity::Caller;
 use crate::connection::pool::{Holder, Slot};
 use crate::message::{Body, RequestBody, text};
 
-/// Large enough for an inventory of 500 layers.
+/// The size limit of a request, in bytes. It is enough to ask which of 500 layers this node has.
 const MAX_REQUEST: usize = 64 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 const CHUNK: u64 = 64 << 10;
@@ -62,7 +62,8 @@ async fn respond(
     let caller = certificate.unwrap_or_default();
     let peer = node_name(&caller).filter(|name| peers.is_member(name));
     let peer = peer.ok_or((StatusCode::FORBIDDEN, "only the cluster's nodes get images"))?;
-    slot.pass_to(Holder::User(caller.name.clone()));
+    // Count the connection against the peer's share of the connection limit.
+    slot.charge_to(Holder::User(caller.name.clone()));
     let request = read(request).await;
     let request = request.ok_or((StatusCode::BAD_REQUEST, "invalid image request"))?;
     let mut permit = None;
@@ -87,7 +88,7 @@ async fn respond(
     let (sender, receiver) = mpsc::channel(2);
     let peers = peers.clone();
     let peer = peer.to_owned();
-    let end = slot.end.clone();
+    let disconnect = slot.disconnect.clone();
     // Send from a separate task, because hyper does not poll the body while the peer is not
     // reading.
     caravel_host::spawn(async move {
@@ -95,7 +96,7 @@ async fn respond(
         drop(permit);
         if let Err(error) = sent {
             tracing::debug!(peer, %error, "upload to a peer ended early");
-            end.cancel();
+            disconnect.cancel();
         }
     });
     let frames = ReceiverStream::new(receiver).map(|chunk| Ok(Frame::data(chunk)));
@@ -112,9 +113,9 @@ async fn read(request: Request<RequestBody>) -> Option<PeerRequest> {
 async fn send(
     mut content: Reader,
     sender: &mpsc::Sender<Bytes>,
-    is_member: impl Fn() -> bool,
+    is_cluster_node: impl Fn() -> bool,
 ) -> io::Result<()> {
-    while is_member() {
+    while is_cluster_node() {
         let next = move || {
             let mut chunk = Vec::with_capacity(CHUNK as usize);
             content.by_ref().take(CHUNK).read_to_end(&mut chunk)?;
@@ -139,11 +140,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_upload_ends_if_its_peer_stops_reading_or_is_deleted() {
-        for (chunks_as_member, expected) in [(u32::MAX, "timed out"), (1, "deleted")] {
+        for (chunks_before_deletion, expected) in [(u32::MAX, "timed out"), (1, "deleted")] {
             let (sender, _receiver) = mpsc::channel(2);
             let checks = std::cell::Cell::new(0);
-            let is_member = || checks.replace(checks.get() + 1) < chunks_as_member;
-            let sent = send(Box::new(io::repeat(0)), &sender, is_member).await;
+            let is_cluster_node = || checks.replace(checks.get() + 1) < chunks_before_deletion;
+            let sent = send(Box::new(io::repeat(0)), &sender, is_cluster_node).await;
             assert!(sent.unwrap_err().to_string().contains(expected));
         }
     }

@@ -1,8 +1,8 @@
 //! `/searchLogs/NAMESPACE`: searches the logs of a namespace's running and deleted pods (ADR 68).
 //! The kubelet has no such endpoint.
 //!
-//! All searches share one thread, which namespaces get in turn for a time slice. A search whose
-//! connection closes gets no further slice.
+//! All searches share one thread. The namespaces that are searching take turns, and each *turn*
+//! lasts for one time slice. A search whose connection closes gets no further slice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,8 +40,9 @@ pub(crate) struct LogSearch {
     /// namespaces.
     searches: Pool<String>,
     thread: FairSemaphore<String>,
-    /// How far the last turn overran its slice, which cannot stop in the middle of a line. The next
-    /// slice is longer by the same amount.
+    /// The time by which the last turn exceeded its slice, since a search cannot stop in the middle
+    /// of a line. The next slice is longer by the same amount, so that the next namespace gets as
+    /// much time.
     overrun: Arc<Mutex<Duration>>,
 }
 

@@ -8,9 +8,11 @@ use caravel_node_state::metrics;
 use caravel_node_state::pods::{PodView, Pods, is_static};
 use serde_json::{Value, json};
 
+/// The Prometheus collector of the pod, container and volume counts.
 pub(crate) struct Running(pub Pods);
 
-/// `kubelet_node_name` and `kubernetes_build_info`, which common dashboards and alerts join on.
+/// Registers `kubelet_node_name` and `kubernetes_build_info`, which common dashboards and alerts
+/// join on.
 pub(crate) fn register_identity(registry: &Registry, node: &str) -> Result<(), MetricsError> {
     let name =
         Opts::new("kubelet_node_name", "The node's name. Always 1.").const_label("node", node);
@@ -83,10 +85,11 @@ fn active(pods: &Pods) -> caravel_exporter::prometheus::Result<Vec<MetricFamily>
         active
             .with_label_values(&[if is_static(&view.uid) { "true" } else { "" }])
             .inc();
+        // The closure excludes the volumes that only ephemeral containers use.
         for volume in caravel_pod::volumes::used_with(&view.pod, &|_| false) {
-            let of = |state| volumes.with_label_values(&[metrics::plugin(volume), state]);
-            of("desired_state_of_world").inc();
-            of("actual_state_of_world").add(view.volumes.contains_key(&volume.name).into());
+            let gauge_for = |state| volumes.with_label_values(&[metrics::plugin(volume), state]);
+            gauge_for("desired_state_of_world").inc();
+            gauge_for("actual_state_of_world").add(view.volumes.contains_key(&volume.name).into());
         }
     }
     Ok([active.collect(), volumes.collect()].concat())

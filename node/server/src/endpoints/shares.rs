@@ -1,5 +1,6 @@
-//! `/shares`: creates or deletes a volume's directory on a shared file system. The work is
-//! asynchronous: the calling server repeats its request while the status is 202.
+//! `/shares`: creates or deletes a volume's directory on a *share*, a remote file system (NFS,
+//! CephFS or GlusterFS). The work is asynchronous: the control plane repeats its request while the
+//! status is 202.
 
 use caravel_pod::shared_fs::{DirectoryRequest, is_name};
 use caravel_volumes::Cause;

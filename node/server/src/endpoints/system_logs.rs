@@ -46,17 +46,18 @@ pub(crate) async fn serve(root: &Path, parts: &[&str]) -> Response<Body> {
 
 fn open(root: &Path, path: &[u8]) -> io::Result<LogPath> {
     let root = File::open(root)?;
-    let beneath = |flags| {
+    let open_beneath = |flags| {
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
         openat2(&root, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve).map(File::from)
     };
-    // Opening a device or a FIFO for reading can block or have side effects.
-    let kind = beneath(OFlags::PATH)?.metadata()?.file_type();
+    // Check the type with `O_PATH` first, because opening a device or a FIFO for reading can block
+    // or have side effects.
+    let kind = open_beneath(OFlags::PATH)?.metadata()?.file_type();
     if kind.is_dir() {
-        return listing(&beneath(OFlags::DIRECTORY)?).map(LogPath::Listing);
+        return listing(&open_beneath(OFlags::DIRECTORY)?).map(LogPath::Listing);
     }
     if kind.is_file() {
-        let file = beneath(OFlags::NONBLOCK | OFlags::NOCTTY)?;
+        let file = open_beneath(OFlags::NONBLOCK | OFlags::NOCTTY)?;
         let metadata = file.metadata()?;
         if metadata.is_file() {
             return Ok(LogPath::File(file, metadata.len()));

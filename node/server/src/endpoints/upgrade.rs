@@ -1,7 +1,8 @@
-//! `/upgrade/NODE/CALL`: the requests of `caravel upgrade apply`, which a server forwards on behalf
-//! of an administrator (ADR 57).
+//! `/upgrade/NODE/CALL`: the requests of `caravel upgrade apply`, which a control plane server
+//! forwards on behalf of an administrator (ADR 57).
 //!
-//! Permission for `nodes/proxy` is not enough, either here or through a server.
+//! They replace the node's binary, so permission for `nodes/proxy` is not enough, whether the
+//! request comes directly or through the API server's node proxy.
 
 use std::time::Duration;
 
@@ -47,8 +48,8 @@ pub(crate) async fn serve(
     }
 }
 
-/// Returns the user on whose behalf a server calls, or `None` unless the caller is in
-/// `system:masters` and names one.
+/// Returns the user on whose behalf a server calls, from the [`ON_BEHALF_OF`] header. Returns
+/// `None` if the header is missing, or if the caller is not in `system:masters`.
 pub(crate) fn administrator(caller: &Caller, headers: &HeaderMap) -> Option<String> {
     let user = headers.get(ON_BEHALF_OF)?;
     let is_master = caller.groups.iter().any(|group| group == "system:masters");
@@ -60,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_server_that_names_an_administrator_is_obeyed() {
+    fn the_caller_must_be_in_system_masters_and_name_a_user() {
         for (group, user, expected) in [
             ("system:masters", Some("ann"), Some("ann")),
             ("system:masters", None, None),

@@ -1,7 +1,10 @@
-//! `/volumeJobs`: runs a backup, a restore or a step of a move for the leader (ADR 92). Permission for `nodes/proxy` is not enough.
+//! `/volumeJobs`: runs a backup, a restore or a step of a move for the control plane's leader (ADR
+//! 92). Permission for `nodes/proxy` is not enough.
 //!
-//! Each job runs on a thread, and a task feeds it the archive in the request's body. Both are
-//! cancelled when the response is dropped.
+//! The request's body is the job as a line of JSON, followed by a tar archive if the job imports a
+//! volume. The response is a [`Report`] on each line, or the archive if the job exports a volume.
+//! Each job runs on a thread, and a task copies the request's archive to it. Both are cancelled
+//! when the response is dropped.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -95,6 +98,7 @@ async fn start(
         let archive =
             ReaderStream::with_capacity(pipe::Receiver::from_owned_fd(reader.into())?, 1 << 16);
         let running = spawn(state, job, writer.into())?;
+        // The closure keeps `running` alive, so that the job is cancelled only with the response.
         return Ok(archive.inspect(move |_| _ = &running).boxed());
     }
     let mut writer = pipe::Sender::from_owned_fd(writer.into())?;
@@ -102,7 +106,8 @@ async fn start(
     let feeder = AbortOnDropHandle::new(caravel_host::spawn(async move {
         let _ = tokio::io::copy_buf(&mut body, &mut writer).await;
         drop(writer);
-        // Closing a connection with unread data resets it, and the result would be lost.
+        // Drain the rest of the body. Closing a connection with unread data resets it, and the
+        // job's result would be lost.
         tokio::io::copy_buf(&mut body, &mut tokio::io::sink()).await
     }));
     let reports = stream::unfold(
@@ -152,8 +157,9 @@ fn spawn(
     Ok((guard, result))
 }
 
-/// Builds the final reports of a job. A leader of release 0.5.0 does not know about backup checks,
-/// and gets only the reports that it can parse.
+/// Builds the final reports of a job. `expects_checks` is false if the leader may be of release
+/// 0.5.0, which does not know about repository checks. It cannot parse `Report::Damaged` or
+/// `Outcome::Current`, so the first is omitted and the second is sent as `Outcome::Unchanged`.
 fn last_reports(result: Result<Outcome, JobError>, expects_checks: bool) -> Vec<Report> {
     match result {
         Ok(Outcome::Current { backup, .. }) if !expects_checks => {
@@ -173,7 +179,7 @@ mod tests {
     use crate::server::tests::Fixture;
 
     #[test]
-    fn only_a_leader_that_expects_checks_gets_their_reports() {
+    fn an_old_leader_gets_only_the_reports_that_it_can_parse() {
         let current = || {
             let backup = r#"{"id": "", "volume": "", "time": "2027-01-01T00:00:00Z", "bytes": 0, "pauseMs": 0}"#;
             Ok(Outcome::Current {

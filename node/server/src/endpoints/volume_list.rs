@@ -13,8 +13,9 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_NODE_PATHS: usize = 64;
 const MAX_VOLUMES: usize = 2000;
 
-/// Lists the volume directories in the default root and in `node_paths`. It skips a `nodePath` that
-/// the provisioner never used, and a disk that does not respond.
+/// Lists the volume directories in the node's `default` directory for volumes, and in `node_paths`,
+/// the directories that StorageClasses name as their `nodePath`. It skips a `nodePath` that the
+/// provisioner never used, and a disk that does not respond.
 pub(crate) async fn list(default: &Path, mut node_paths: Vec<String>) -> Vec<String> {
     node_paths.retain(|path| is_node_path(path));
     node_paths.truncate(MAX_NODE_PATHS);

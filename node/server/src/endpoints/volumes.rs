@@ -1,7 +1,9 @@
-//! `/volumes/NAME`: creates, resizes or deletes a directory of the local-path provisioner for a
-//! server. The response's body is the directory's path.
+//! `/volumes/NAME`: creates, resizes or deletes a directory of the local-path provisioner for the
+//! control plane. The response's body is the directory's path.
 //!
-//! Data is deleted on a separate thread, which exits after one attempt at each of its volumes.
+//! A *root* is the parent of volume directories: the default one in the node's data directory, or
+//! one below a StorageClass's `nodePath`. A deletion first *retires* the directory by renaming it.
+//! A separate thread then *purges* its data, and exits after one attempt.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -78,8 +80,8 @@ pub(crate) async fn serve(
             if method == Method::DELETE {
                 let _ = timeout(PURGE_WAIT, purge(parent, vec![name.to_owned()])).await;
             }
-            // Respond with the requested path even for a moved volume, since the server knows only
-            // that one.
+            // The volume may have moved with the node's data directory. Respond with the requested
+            // path anyway, since the PersistentVolume has only that one.
             let mut response = text(StatusCode::OK, &path.to_string_lossy());
             let enforced = HeaderValue::from_static(if directory.is_limited {
                 "true"
@@ -109,7 +111,7 @@ pub(crate) async fn purge_retired(root: PathBuf) {
 /// Deletes retired volumes on a thread, and returns a receiver that resolves when it is done. The
 /// daemon does not wait for the thread when it exits, and resumes the deletion at its next start.
 fn purge(root: PathBuf, names: Vec<String>) -> oneshot::Receiver<()> {
-    let (done, ended) = oneshot::channel();
+    let (done, finished) = oneshot::channel();
     let work = move || {
         for name in names {
             if let Err(error) = local_path::purge(&root, &name) {
@@ -121,7 +123,7 @@ fn purge(root: PathBuf, names: Vec<String>) -> oneshot::Receiver<()> {
     if let Err(error) = caravel_host::spawn_detached("purge", work) {
         tracing::warn!(%error, "no thread to delete volumes; the next start tries again");
     }
-    ended
+    finished
 }
 
 fn apply(
@@ -187,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_for_another_place_is_refused() {
+    fn a_request_for_another_node_or_an_invalid_path_is_refused() {
         for (query, accepted) in [
             ("", true),
             ("node=a&path=", true),

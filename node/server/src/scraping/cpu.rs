@@ -1,9 +1,10 @@
-//! Samples the CPU usage of the pods that the leader selects, and reports a sharp rise without
-//! waiting for the next scrape (ADR 62).
+//! Samples the CPU usage of the pods that are autoscaled by CPU, and reports a sharp rise to the
+//! control plane's leader without waiting for the next scrape (ADR 62).
 //!
-//! Each tick reads only the pod's cgroup. When the detector sees a rise, a *measurement* reads the
-//! containers' counters twice, `MEASURED_TICKS` apart. The rise is reported if the usage over that
-//! window is still above the threshold.
+//! Every [`TICK`], only the pod's own cgroup is read. When the [`Detector`] sees that its usage
+//! exceeds a threshold derived from the recent peak, a *measurement* reads the containers' counters
+//! twice, `MEASURED_TICKS` apart. The rise is reported if the usage over that window is still above
+//! the threshold.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use super::reports::Reports;
 
-/// The smallest rise that is reported, in cores.
+/// The margin that is added to the threshold, in cores, so that smaller rises are not reported.
 const MARGIN: f64 = 0.02;
 
 /// A reading of a pod's cumulative CPU time, in nanoseconds.
@@ -40,12 +41,14 @@ struct Watched {
 
 struct Measurement {
     start: Sample,
-    /// In cores. The rise is reported only if the usage during the measurement exceeds it.
+    /// The usage, in cores, that the pod must exceed during the measurement for the rise to be
+    /// reported.
     threshold: f64,
+    /// Each container's cumulative CPU time at the start, in nanoseconds.
     containers: BTreeMap<String, u64>,
 }
 
-/// Samples the selected pods at every tick. Never returns.
+/// Samples the pods that the leader has selected at every tick. Never returns.
 pub(super) async fn watch(
     pods: &Pods,
     runtime: &dyn Runtime,
@@ -55,7 +58,7 @@ pub(super) async fn watch(
     let mut watched = BTreeMap::<String, Watched>::new();
     let read = |cgroup: &str| Sample(Instant::now(), machine.cgroup_cpu_nanos(cgroup));
     loop {
-        let wanted = reports.wanted(true).await;
+        let wanted = reports.wait_for_interest(true).await;
         let round = caravel_supervisor::busy();
         let mut known = std::mem::take(&mut watched);
         let mut rises = Vec::new();
@@ -84,6 +87,7 @@ pub(super) async fn watch(
 }
 
 impl Watched {
+    /// Records a sample. Returns a rise if the sample completes a measurement that confirms it.
     async fn advance(
         &mut self,
         runtime: &dyn Runtime,
@@ -99,9 +103,9 @@ impl Watched {
                 containers: counters(runtime, view).await,
             });
         }
-        let is_over =
+        let is_complete =
             |measurement: &mut Measurement| sample.0 - measurement.start.0 >= TICK * MEASURED_TICKS;
-        let measured = self.measurement.take_if(is_over)?;
+        let measured = self.measurement.take_if(is_complete)?;
         if sample.cores_since(measured.start) <= measured.threshold {
             return None;
         }

@@ -1,5 +1,5 @@
-//! Sends one request of a scrape to a pod, with a monitor's TLS settings. The caller sets the
-//! deadline.
+//! Sends one request of a scrape to a pod, with the TLS settings of the ServiceMonitor or
+//! PodMonitor that selects it. The caller sets the deadline.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -35,19 +35,21 @@ pub(super) struct Peer<'a> {
     pub tls: Option<&'a Tls>,
 }
 
-/// Returns the response's head, and its body of at most `most` bytes if the status is a success.
+/// Returns the response's head, and its body of at most `max_bytes` bytes if the status is a
+/// success.
 pub(super) async fn send(
     peer: &Peer<'_>,
     request: Request<Full<Bytes>>,
-    most: usize,
+    max_bytes: usize,
 ) -> Result<(Parts, Bytes), ExchangeError> {
-    let read = |response| read(response, most);
+    let read = |response| read(response, max_bytes);
     let name = match peer.tls.filter(|tls| !tls.server_name.is_empty()) {
         Some(tls) => ServerName::try_from(tls.server_name.clone())?,
         None => ServerName::from(peer.address.ip()),
     };
     let stream = probe::dial(&peer.address.to_string()).await?;
-    // If nothing is verified or presented, the probes' client serves, which has more cipher suites.
+    // If the server's certificate is not verified and there is no client certificate, use the TLS
+    // configuration of HTTP probes, which supports more cipher suites.
     let needs_config = |tls: &&Tls| peer.https && !(tls.skip_verify && tls.identity.is_empty());
     let Some(tls) = peer.tls.filter(needs_config) else {
         let name = peer.https.then_some(name);
@@ -68,14 +70,17 @@ pub(super) async fn send(
     probe::exchange(stream, None, Protocol::Http1, request, read).await
 }
 
-async fn read(response: Response<Incoming>, most: usize) -> Result<(Parts, Bytes), ExchangeError> {
+async fn read(
+    response: Response<Incoming>,
+    max_bytes: usize,
+) -> Result<(Parts, Bytes), ExchangeError> {
     let (head, body) = response.into_parts();
     if !head.status.is_success() {
         return Ok((head, Bytes::new()));
     }
-    match Limited::new(body, most).collect().await {
+    match Limited::new(body, max_bytes).collect().await {
         Ok(body) => Ok((head, body.to_bytes())),
-        Err(error) if error.is::<LengthLimitError>() => Err(ExchangeError::TooLarge(most)),
+        Err(error) if error.is::<LengthLimitError>() => Err(ExchangeError::TooLarge(max_bytes)),
         Err(error) => Err(ExchangeError::Body(error)),
     }
 }

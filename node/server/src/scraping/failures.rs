@@ -1,5 +1,5 @@
-//! Decides when a target's failed scrapes are reported as an Event. A new cause is reported at once,
-//! so that the newest Event names the present one.
+//! Decides when a target's failed scrapes are reported as an Event. A new cause is reported at
+//! once, so that the newest Event names the current cause.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ pub(super) struct Failures {
     consecutive: u32,
     /// The cause and the time of the last Event.
     reported: Option<(String, Instant)>,
-    /// When a whole burst is allowed again.
+    /// The time at which [`BURST`] Events are allowed again. Each Event postpones it by [`REFILL`].
     refilled: Option<Instant>,
 }
 
@@ -27,7 +27,8 @@ impl Failures {
         self.consecutive >= THRESHOLD
     }
 
-    /// Records a scrape with its error message, if any, and returns whether to report that.
+    /// Records a scrape with its error message, if any, and returns whether to report the error as
+    /// an Event.
     pub fn record(&mut self, error: Option<&str>, now: Instant) -> bool {
         let Some(cause) = error.map(cause) else {
             self.consecutive = 0;
@@ -47,8 +48,8 @@ impl Failures {
     }
 }
 
-/// Removes what varies while the cause stays the same: numbers, and the quoted text of a page. An
-/// HTTP status remains by its reason phrase.
+/// Removes what varies while the cause stays the same: numbers, and any text that is quoted from
+/// the response. HTTP statuses still differ in their reason phrase.
 fn cause(message: &str) -> String {
     let unquoted = message.split('"').next().unwrap_or_default();
     unquoted.replace(|character: char| character.is_ascii_digit(), "")

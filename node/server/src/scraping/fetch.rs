@@ -1,5 +1,7 @@
 //! Fetches a metrics endpoint over HTTP, with limits on time and size. It never follows a redirect
 //! to another IP address, so a pod cannot make its node send requests or credentials elsewhere.
+//!
+//! [`Monitored`] has the settings of the ServiceMonitor or PodMonitor that selects the endpoint.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -14,7 +16,7 @@ use url::{Host, Position, Url};
 use super::exchange::{self, ExchangeError, Peer};
 use super::oauth2::{Token, TokenError};
 
-/// The most requests of one scrape, as in Go's client.
+/// The limit on the requests of one scrape, including redirects, as in Go's client.
 const MAX_REQUESTS: usize = 10;
 
 #[derive(Debug, thiserror::Error)]
@@ -44,12 +46,12 @@ pub(super) async fn fetch(
         0 => DEFAULT_TIMEOUT,
         ms => Duration::from_millis(ms.into()).min(MAX_TIMEOUT),
     };
-    let fetched = Box::pin(follow(target.clone(), monitored, token, timeout));
+    let fetched = Box::pin(follow_redirects(target.clone(), monitored, token, timeout));
     let fetched = tokio::time::timeout(timeout, fetched).await;
     fetched.unwrap_or(Err(FetchError::Timeout(timeout)))
 }
 
-async fn follow(
+async fn follow_redirects(
     mut target: Target,
     monitored: &Monitored,
     token: &Token,
@@ -86,13 +88,15 @@ async fn follow(
                 target = redirect(&target, &location).ok_or(FetchError::Redirect(location))?;
             }
             (200, _) => {
-                let ends = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING];
+                let framing_headers = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING];
                 return Ok(Response {
                     content_type: text(header::CONTENT_TYPE),
                     body,
                     is_gzip: text(header::CONTENT_ENCODING)
                         .is_some_and(|encoding| encoding.eq_ignore_ascii_case("gzip")),
-                    is_complete: ends.iter().any(|name| head.headers.contains_key(name)),
+                    is_complete: framing_headers
+                        .iter()
+                        .any(|name| head.headers.contains_key(name)),
                 });
             }
             _ => {

@@ -11,12 +11,13 @@ use caravel_scrape::{INGRESS_PREFIX, MetricType, Recorded, Sample, Samples, Seri
 use serde::de::DeserializeOwned;
 use tokio::io::AsyncReadExt as _;
 
-/// A request for series samples the proxy again unless the last sample is younger than `FRESH`.
-/// Without such a request, it is sampled every `PERIOD`.
-pub(super) const FRESH: Duration = Duration::from_secs(10);
+/// When the control plane requests custom metrics, the proxy is sampled again unless the last
+/// sample is younger than this.
+pub(super) const MAX_SAMPLE_AGE: Duration = Duration::from_secs(10);
+/// How often the proxy is sampled without such a request.
 pub(super) const PERIOD: Duration = Duration::from_secs(17);
 /// The prefix of the key under which a namespace's samples are stored.
-pub(super) const KEY: &str = "ingress ";
+pub(super) const KEY_PREFIX: &str = "ingress ";
 const TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_BYTES: u64 = 32 << 20;
 
@@ -26,10 +27,11 @@ const SECONDS: &str = "request_seconds_total";
 const IN_FLIGHT: &str = "in_flight_seconds_total";
 const CODES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
+/// A client of the proxy. It holds the directory of the proxy's Unix sockets.
 pub(crate) struct Proxy(PathBuf);
 
-/// Returns the label that names the Ingress or the route. A route in another namespace uses a
-/// separate `remote_` label.
+/// Returns the name and value of the label that identifies the Ingress or the Gateway API route. A
+/// route in another namespace than the Service uses a separate `remote_` label.
 fn origin(counters: &Traffic) -> (&'static str, String) {
     match &counters.route {
         None => ("ingress", counters.ingress.clone()),
@@ -76,14 +78,14 @@ pub(super) fn samples(traffic: Vec<Traffic>) -> Vec<(Recorded, Samples)> {
             .or_default()
             .extend(series(&counters, &origin(&counters)).filter_map(named));
     }
-    let of = |namespace| Recorded {
-        key: format!("{KEY}{namespace}"),
+    let recorded_for = |namespace| Recorded {
+        key: format!("{KEY_PREFIX}{namespace}"),
         namespace,
         ..Recorded::default()
     };
     by_namespace
         .into_iter()
-        .map(|(namespace, samples)| (of(namespace), samples))
+        .map(|(namespace, samples)| (recorded_for(namespace), samples))
         .collect()
 }
 
@@ -97,8 +99,8 @@ impl Proxy {
         self.read(SOCKET, TIMEOUT).await.unwrap_or_default()
     }
 
-    /// Waits for the proxy's next load report. Returns `None` if no proxy is running, or if it is
-    /// too old to send one.
+    /// Waits for the proxy's next load report. Returns `None` if no proxy is running, or if its
+    /// version is too old to send one.
     pub(super) async fn load(&self) -> Option<Load> {
         self.read(LOAD_SOCKET, LOAD_PERIOD + TIMEOUT).await
     }

@@ -1,4 +1,5 @@
-//! Watches CPU usage and Ingress traffic for rises between two scrapes (ADR 62).
+//! Watches CPU usage and Ingress traffic for sharp rises, so that the autoscaler need not wait for
+//! the next scrape (ADR 62).
 
 use std::sync::Arc;
 
@@ -28,7 +29,7 @@ impl LoadWatcher {
         let record = |traffic| caravel_host::blocking(|| self.recorder.record_traffic(traffic));
         tokio::select! {
             () = cpu::watch(&self.pods, &*self.runtime, &*self.machine, reports) => {}
-            () = rises.follow(ingress, reports) => {}
+            () = rises.forward_reports(ingress, reports) => {}
             () = rises.measure(ingress, reports, record) => {}
         }
     }

@@ -29,7 +29,7 @@ pub(super) enum TokenError {
     Exchange(#[from] ExchangeError),
     #[error("server returned HTTP status {0}")]
     Status(StatusCode),
-    /// It has no details, since they could quote the token.
+    /// This error has no details, since they could quote the token.
     #[error("the response is not JSON with an access_token of at most {MAX_TOKEN} bytes")]
     Response,
 }
@@ -67,9 +67,10 @@ impl Token {
         {
             return Ok(issued.authorization.clone());
         }
-        // Some servers accept the client's credentials only in the form.
-        let grant = match grant(request, false).await {
-            Err(TokenError::Status(_)) => grant(request, true).await?,
+        // Some servers accept the client's credentials only in the form body, and not as HTTP Basic
+        // authentication.
+        let grant = match request_token(request, false).await {
+            Err(TokenError::Status(_)) => request_token(request, true).await?,
             other => other?,
         };
         let seconds = match grant.expires_in {
@@ -93,7 +94,7 @@ impl Token {
     }
 }
 
-async fn grant(request: &TokenRequest, in_form: bool) -> Result<Grant, TokenError> {
+async fn request_token(request: &TokenRequest, in_form: bool) -> Result<Grant, TokenError> {
     let (Ok(url), Ok(address)) = (request.url.parse::<Uri>(), request.address.parse()) else {
         return Err(TokenError::Url);
     };

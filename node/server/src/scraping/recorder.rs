@@ -1,4 +1,5 @@
-//! Stores the samples of pods and of the Ingress proxy until the leader requests them.
+//! Stores the samples of pods and of the Ingress proxy until the control plane's leader requests
+//! them for custom metrics.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,13 +19,15 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) struct Recorder {
     pub ingress: ingress::Proxy,
     pub reports: reports::Reports,
+    /// Samples the traffic of a namespace separately after its load has risen sharply.
     pub(super) rises: traffic::Rises,
     /// When the proxy was last sampled, and the namespaces that it had then.
-    proxied: Mutex<(Option<Instant>, BTreeSet<String>)>,
+    last_proxy_sample: Mutex<(Option<Instant>, BTreeSet<String>)>,
     began: Instant,
+    /// The recent samples of every series.
     pub(super) windows: Mutex<Windows>,
     last_request: Mutex<Option<Instant>>,
-    /// The endpoints that monitors select, as the server last sent them.
+    /// The endpoints that ServiceMonitors and PodMonitors select, as the leader last sent them.
     pub(super) monitored: Mutex<Vec<Arc<Monitored>>>,
 }
 
@@ -34,7 +37,7 @@ impl Recorder {
             ingress: ingress::Proxy::new(run_dir),
             reports: reports::Reports::default(),
             rises: traffic::Rises::default(),
-            proxied: Mutex::default(),
+            last_proxy_sample: Mutex::default(),
             began: Instant::now(),
             windows: Mutex::new(Windows::new(node)),
             last_request: Mutex::new(None),
@@ -43,7 +46,7 @@ impl Recorder {
     }
 
     pub async fn series(&self, request: &SeriesRequest) -> Answer {
-        self.sample_proxy(ingress::FRESH).await;
+        self.sample_proxy(ingress::MAX_SAMPLE_AGE).await;
         *self.last_request.lock() = Some(Instant::now());
         *self.monitored.lock() = request.monitored.iter().cloned().map(Arc::new).collect();
         self.windows.lock().answer(request, self.now())
@@ -51,24 +54,26 @@ impl Recorder {
 
     pub(super) async fn sample_proxy(&self, max_age: Duration) {
         {
-            let last = &mut self.proxied.lock().0;
+            let last = &mut self.last_proxy_sample.lock().0;
             if last.is_some_and(|at| at.elapsed() < max_age) {
                 return;
             }
             *last = Some(Instant::now());
         }
         let mut traffic = self.ingress.traffic().await;
-        self.proxied.lock().1 = traffic
+        self.last_proxy_sample.lock().1 = traffic
             .iter()
             .map(|counters| counters.namespace.clone())
             .collect();
+        // Skip the namespaces that `rises` has just sampled. A rate over so short a time would be
+        // noise.
         traffic.retain(|counters| !self.rises.is_recent(&counters.namespace));
         self.record_traffic(traffic);
     }
 
     pub(super) fn record_traffic(&self, traffic: Vec<Traffic>) {
-        for (of, samples) in ingress::samples(traffic) {
-            if let Err(why) = self.windows.lock().record(of, self.now(), samples) {
+        for (source, samples) in ingress::samples(traffic) {
+            if let Err(why) = self.windows.lock().record(source, self.now(), samples) {
                 tracing::warn!(
                     why = why.to_string(),
                     "the metrics of a namespace's Ingresses are not kept"
@@ -80,10 +85,15 @@ impl Recorder {
     /// Drops the samples of former targets, and of namespaces that the proxy no longer serves.
     pub(super) fn prune(&self, is_target: impl Fn(&str) -> bool) {
         let is_proxied = |namespace: &str| {
-            self.proxied.lock().1.contains(namespace) || self.rises.is_recent(namespace)
+            self.last_proxy_sample.lock().1.contains(namespace) || self.rises.is_recent(namespace)
         };
         self.windows.lock().retain(
-            |key| is_target(key) || key.strip_prefix(ingress::KEY).is_some_and(is_proxied),
+            |key| {
+                is_target(key)
+                    || key
+                        .strip_prefix(ingress::KEY_PREFIX)
+                        .is_some_and(is_proxied)
+            },
             self.now(),
         );
     }
@@ -94,6 +104,7 @@ impl Recorder {
             .is_some_and(|at| at.elapsed() < IDLE_TIMEOUT)
     }
 
+    /// The time of a sample: the milliseconds since this recorder was created.
     pub(super) fn now(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
     }

@@ -1,5 +1,9 @@
-//! Buffers changes in load until the leader's long poll collects them (ADR 62). Load is not watched
-//! while no leader polls.
+//! Buffers changes in load until the control plane's leader collects them with a long poll, for
+//! autoscaling (ADR 62). Load is not watched while no leader polls.
+//!
+//! The lists `pods` and `objects` of [`Changes`] are events, and are delivered once. The lists
+//! `in_use` (Services with recent requests) and `busy` (pods with open requests) are the current
+//! state, and are part of every response.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,6 +31,7 @@ struct Pending {
     poll: u64,
 }
 
+/// What the last poll asked for: until when to watch load, and the UIDs of the pods to watch.
 #[derive(Default)]
 struct Interest {
     until: Option<Instant>,
@@ -34,6 +39,8 @@ struct Interest {
 }
 
 impl Reports {
+    /// Serves a poll. It returns when there are changes or its time is up, and at once for a
+    /// leader's first poll.
     pub async fn poll(&self, poll: Poll) -> Changes {
         self.interest.send_replace(Interest {
             until: Some(Instant::now() + IDLE_TIMEOUT),
@@ -46,13 +53,13 @@ impl Reports {
             this_poll = pending.poll;
         });
         let mut pending = self.pending.subscribe();
-        let news = async {
+        let wait_for_changes = async {
             _ = pending
                 .wait_for(|pending| pending.has_changes || pending.poll != this_poll)
                 .await
         };
         let wait = Duration::from_secs(poll.wait_seconds.into());
-        _ = timeout(wait.min(LONGEST_POLL), news).await;
+        _ = timeout(wait.min(LONGEST_POLL), wait_for_changes).await;
         let mut changes = Changes::default();
         self.pending.send_if_modified(|pending| {
             if pending.poll == this_poll {
@@ -71,7 +78,8 @@ impl Reports {
     /// anything to report.
     pub fn add(&self, change: impl FnOnce(&mut Changes)) {
         self.pending.send_modify(|pending| {
-            // The leader also needs to learn that the last pod has become idle.
+            // If any pod was busy, report even an empty result, so that the leader learns that the
+            // last pod has become idle.
             pending.has_changes |= !pending.changes.busy.is_empty();
             change(&mut pending.changes);
             pending.changes.truncate();
@@ -81,7 +89,7 @@ impl Reports {
 
     /// Waits until a leader is polling and, if `needs_pods`, has selected some pods. Returns the
     /// UIDs of the selected pods.
-    pub async fn wanted(&self, needs_pods: bool) -> Arc<BTreeSet<String>> {
+    pub async fn wait_for_interest(&self, needs_pods: bool) -> Arc<BTreeSet<String>> {
         let is_wanted = |interest: &Interest| {
             interest.until > Some(Instant::now()) && !(needs_pods && interest.pods.is_empty())
         };
@@ -109,12 +117,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn changes_go_to_the_newest_poll_and_a_new_leader_learns_what_is_in_use() {
         let (reports, start) = (Reports::default(), Instant::now());
-        let news = async {
+        let add_changes = async {
             reports.add(|changes| changes.in_use.push(ServiceInUse::default()));
             reports.add(|changes| changes.objects.push(Object::default()));
         };
         let (old, new, ()) =
-            tokio::join!(biased; reports.poll(poll(false)), reports.poll(poll(false)), news);
+            tokio::join!(biased; reports.poll(poll(false)), reports.poll(poll(false)), add_changes);
         assert_eq!(old, Changes::default());
         assert_eq!((new.in_use.len(), new.objects.len()), (1, 1));
         let first = reports.poll(poll(true)).await;
@@ -124,8 +132,16 @@ mod tests {
         reports.add(|changes| changes.in_use.clear());
         assert_eq!(reports.poll(poll(false)).await, Changes::default());
         assert_eq!(start.elapsed(), LONGEST_POLL);
-        assert!(timeout(IDLE_TIMEOUT, reports.wanted(true)).await.is_err());
-        assert!(timeout(IDLE_TIMEOUT, reports.wanted(false)).await.is_err());
+        assert!(
+            timeout(IDLE_TIMEOUT, reports.wait_for_interest(true))
+                .await
+                .is_err()
+        );
+        assert!(
+            timeout(IDLE_TIMEOUT, reports.wait_for_interest(false))
+                .await
+                .is_err()
+        );
     }
 
     #[tokio::test(start_paused = true)]

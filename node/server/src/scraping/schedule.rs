@@ -8,7 +8,8 @@ use tokio::time::Instant;
 use super::failures::Failures;
 
 const PERIOD: Duration = Duration::from_secs(15);
-/// One namespace's share of the node's eight concurrent scrapes, so that its slow pods do not starve the others.
+/// How many of the node's eight concurrent scrapes one namespace may use, so that its slow pods do
+/// not starve other namespaces.
 const MAX_PER_NAMESPACE: usize = 6;
 /// How many of a namespace's concurrent scrapes may be of failing targets.
 const MAX_FAILING_PER_NAMESPACE: usize = 4;
@@ -50,6 +51,8 @@ impl Schedule {
     }
 
     fn start_next(&mut self, now: Instant) -> Option<String> {
+        // For each namespace: the number of running scrapes, and how many of them are of failing
+        // targets.
         let mut running: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
         for entry in self.0.values().filter(|entry| entry.is_running) {
             let (all, failing) = running.entry(&entry.namespace).or_default();
@@ -69,12 +72,13 @@ impl Schedule {
         let pod = allowed.min()?.2.clone();
         let entry = self.0.get_mut(&pod)?;
         entry.is_running = true;
-        // Scrapes stay evenly spaced, however long this one has waited.
+        // Keep to the period, but after a late scrape leave at least half a period until the next.
         entry.next = (entry.next + PERIOD).max(now + PERIOD / 2);
         Some(pod)
     }
 
-    /// Records a scrape with its error message, if any, and returns whether to report that.
+    /// Records a scrape with its error message, if any, and returns whether to report the error as
+    /// an Event.
     pub fn done(&mut self, pod: &str, error: Option<&str>, now: Instant) -> bool {
         self.0.get_mut(pod).is_some_and(|entry| {
             entry.is_running = false;

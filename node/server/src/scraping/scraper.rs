@@ -1,6 +1,9 @@
 //! Scrapes the metrics endpoints of this node's pods every 15 seconds, and reports failures as events of the pod.
 //!
 //! Each scrape is limited in bytes, series and time, so a slow or broken pod does not affect the others.
+//!
+//! A *target* is an endpoint that a pod's `prometheus.io` annotations or a *monitor* (a
+//! ServiceMonitor or PodMonitor) select. A *page* is the body of its response.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +31,8 @@ use super::schedule::Schedule;
 const MAX_CONCURRENT: usize = 8;
 /// How often the schedule is checked for targets that are due.
 const TICK: Duration = Duration::from_secs(1);
-/// The time limit for a monitor's page. Other pages need none, because their size bounds the work.
+/// The time limit for applying a monitor's relabeling rules to a page. Other pages need none,
+/// because their size bounds the work.
 const RELABEL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]

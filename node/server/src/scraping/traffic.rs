@@ -1,5 +1,5 @@
-//! Forwards the Ingress proxy's load reports to the leader, and measures the traffic of the
-//! Services whose load has risen (ADR 62).
+//! Forwards the Ingress proxy's load reports to the autoscaler on the control plane's leader, and
+//! measures the traffic of the Services whose load has risen sharply (ADR 62).
 //!
 //! A *measurement* is two samples of a namespace's counters, `MEASURED_TICKS` apart. It gives the
 //! leader a current rate without waiting for the next scrape.
@@ -18,12 +18,12 @@ use tokio::time::{Instant, sleep};
 use super::ingress::Proxy;
 use super::reports::Reports;
 
-/// `PAUSE` is the delay between two reads of the proxy's report, and `RETRY` the delay while no
-/// proxy is running.
-const PAUSE: Duration = Duration::from_millis(5);
-const RETRY: Duration = Duration::from_secs(1);
-/// The minimum time from a namespace's measurement to its next sample. It bounds the number of
-/// samples, and a rate over a shorter time would be noise.
+/// The delay between two reads of the proxy's report.
+const READ_DELAY: Duration = Duration::from_millis(5);
+/// The delay between two reads while no proxy is running.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The minimum time from the end of a namespace's measurement to its next sample. It bounds the
+/// number of samples, and a rate over a shorter time would be noise.
 const MIN_INTERVAL: Duration = Duration::from_secs(4);
 
 /// The Services whose load has risen and that wait for a measurement.
@@ -31,7 +31,7 @@ const MIN_INTERVAL: Duration = Duration::from_secs(4);
 pub(crate) struct Rises {
     services: Mutex<BTreeSet<ObjectName>>,
     arrived: Notify,
-    /// When each recently measured namespace's last measurement began.
+    /// When the last measurement began, for each namespace that was measured recently.
     measured: Mutex<BTreeMap<String, Instant>>,
 }
 
@@ -44,11 +44,15 @@ impl Rises {
     }
 
     /// Forwards the proxy's reports, and queues the Services whose load has risen. Never returns.
-    pub async fn follow(&self, proxy: &Proxy, reports: &Reports) {
+    pub async fn forward_reports(&self, proxy: &Proxy, reports: &Reports) {
         loop {
-            reports.wanted(false).await;
+            reports.wait_for_interest(false).await;
             let load = proxy.load().await;
-            let pause = if load.is_some() { PAUSE } else { RETRY };
+            let pause = if load.is_some() {
+                READ_DELAY
+            } else {
+                RETRY_DELAY
+            };
             let load = load.unwrap_or_default();
             let in_use = load
                 .in_use

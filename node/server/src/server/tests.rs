@@ -1,4 +1,6 @@
-//! The server without a socket, over a fake runtime and machine: health, resource metrics and volumes.
+//! Tests the health, resource metrics and volume endpoints without a socket, over a fake runtime
+//! and machine. A *component* is a named, supervised task of the daemon, and has its own health
+//! check.
 
 use std::io;
 use std::path::Path;
@@ -18,7 +20,8 @@ use crate::auth::attributes::Attributes;
 
 const API_SERVER: &str = "system:kube-apiserver";
 
-/// A token is its user's name. The user "scraper" may read metrics and health, and the review of "broken" fails.
+/// A fake of TokenReviews and SubjectAccessReviews, in which a token is its user's name. The user
+/// "scraper" may read metrics and health, and the review of "broken" fails.
 struct Reviews;
 
 #[async_trait]
@@ -99,7 +102,9 @@ pub(crate) struct Fixture {
 }
 
 impl Fixture {
-    /// Supervises `pods` and the auxiliary `extra`. Those in `failing` have failed, and wait for their restart.
+    /// Starts two components: `pods`, which stands for the kubelet's sync loop, and `extra`, which
+    /// does not count towards readiness. Those named in `failing` have failed, and wait for their
+    /// restart.
     pub async fn start(failing: &[&str]) -> Self {
         let component = |name| {
             Component::restarting(name, failing.contains(&name), |fails| async move {
@@ -191,8 +196,9 @@ impl Fixture {
 }
 
 #[tokio::test(start_paused = true)]
-async fn health_checks_follow_the_components() {
+async fn health_checks_report_the_state_of_the_components() {
     let list = |rest| format!("[+]ping ok\n[+]log ok\n[+]syncloop ok\n[+]pods ok\n{rest}\n");
+    // The failing component, the path after `/healthz`, and the expected response.
     for (failing, path, status, body) in [
         ("", "", 200, "ok"),
         (
@@ -264,7 +270,7 @@ async fn components_are_listed_for_authorized_users_and_in_metrics() {
 }
 
 #[tokio::test]
-async fn the_gatherers_endpoints_use_the_given_machine() {
+async fn the_metrics_endpoints_report_the_fake_machine() {
     let fixture = Fixture::start(&[]).await;
     let (_, body) = fixture.get("/metrics/resource").await;
     for expected in [

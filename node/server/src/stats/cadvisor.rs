@@ -22,7 +22,9 @@ use super::walks::MAX_WAIT;
 use crate::message::{Body, respond};
 use crate::state::State;
 
-/// Name, type and help of each family. A name that contradicts its type is `untyped`, so that `promtool` accepts it.
+/// The name, type and help of each metric family. If cAdvisor's name breaks the naming rules for
+/// the metric's type, such as a gauge that ends in `_total`, the type is `untyped`, so that
+/// `promtool` accepts it.
 const FAMILIES: &str = include_str!("cadvisor.tsv");
 
 pub(crate) async fn serve(state: &State) -> Response<Body> {
@@ -90,8 +92,8 @@ impl<'a> Exposition<'a> {
         text
     }
 
-    fn sample(&mut self, name: String, more: &str, value: impl Display) {
-        let all = format!("{}{more}", self.labels);
+    fn sample(&mut self, name: String, extra_labels: &str, value: impl Display) {
+        let all = format!("{}{extra_labels}", self.labels);
         let line = format!("{name}{{{}}} {value}\n", all.trim_start_matches(','));
         self.samples.entry(name).or_default().push_str(&line);
     }
@@ -101,8 +103,8 @@ impl<'a> Exposition<'a> {
         self.put_with(name, "", value);
     }
 
-    fn put_with(&mut self, name: &str, more: &str, value: impl Display) {
-        self.sample(format!("container_{name}"), more, value);
+    fn put_with(&mut self, name: &str, extra_labels: &str, value: impl Display) {
+        self.sample(format!("container_{name}"), extra_labels, value);
     }
 
     /// Sets the labels of the samples that are added next.
@@ -134,6 +136,7 @@ impl<'a> Exposition<'a> {
         {
             self.file_system(file_system, file_system.space.bytes.used);
         }
+        // `index` is the position among the counters of a line of `/proc/diskstats`.
         for (device, counters) in node.disks.values() {
             let device = labels(&[("device", device)]);
             for (name, index) in [
@@ -209,8 +212,8 @@ impl<'a> Exposition<'a> {
         {
             self.put("start_time_seconds", started.0.as_second());
         }
-        // Dashboards filter network series by `image!=""`. With the kubelet, that is the pause
-        // container's image.
+        // Dashboards filter network series by `image!=""`, because with the kubelet those series
+        // have the pause container's image. So give them a placeholder image.
         self.select(&pod.stats.cgroup, Some(pod), ["", "sandbox", &pod.view.uid]);
         self.network(&pod.network);
         for container in &pod.containers {
@@ -246,12 +249,14 @@ impl<'a> Exposition<'a> {
         if let Some(written) = container.written {
             self.file_system(file_system, written.bytes);
         }
-        // The kernel lists a device only after the container's first I/O on it.
+        // The kernel lists a device only after the container's first I/O on it. Report zeros until
+        // then.
         if container.details.io.is_empty() {
             self.io(&file_system.device, &DeviceIo::default());
         }
     }
 
+    /// Adds the samples that every cgroup has.
     fn group(&mut self, stats: &Stats, details: &Details, at: Timestamp) {
         self.put("last_seen", at.as_second());
         self.put_with(
@@ -304,8 +309,8 @@ impl<'a> Exposition<'a> {
             ("pgmajfault", stats.major_page_faults),
         ] {
             for scope in ["container", "hierarchy"] {
-                let more = labels(&[("failure_type", kind), ("scope", scope)]);
-                self.put_with("memory_failures_total", &more, count);
+                let extra_labels = labels(&[("failure_type", kind), ("scope", scope)]);
+                self.put_with("memory_failures_total", &extra_labels, count);
             }
         }
         for (resource, pressure) in [
@@ -328,13 +333,13 @@ impl<'a> Exposition<'a> {
             self.io(device, io);
             let (major, minor) = number.split_once(':').unwrap_or_default();
             for (operation, bytes) in [("Read", io.read_bytes), ("Write", io.written_bytes)] {
-                let more = labels(&[
+                let extra_labels = labels(&[
                     ("device", device),
                     ("major", major),
                     ("minor", minor),
                     ("operation", operation),
                 ]);
-                self.put_with("blkio_device_usage_total", &more, bytes);
+                self.put_with("blkio_device_usage_total", &extra_labels, bytes);
             }
         }
     }

@@ -26,7 +26,7 @@ pub(crate) struct FileSystem {
 }
 
 impl FileSystem {
-    /// Blocks.
+    /// Finds and measures the file system that contains `path`. This call blocks.
     pub fn of(path: &Path) -> Option<Self> {
         let path = path.canonicalize().ok()?;
         let table = caravel_tree::mounts::table().ok()?;
@@ -41,18 +41,24 @@ impl FileSystem {
     }
 }
 
-pub(crate) fn whole(space: &Space) -> VolumeUsage {
+pub(crate) fn file_system_usage(space: &Space) -> VolumeUsage {
     [space.bytes, space.inodes]
         .map(|amounts| Some([amounts.total, amounts.available, amounts.used]))
 }
 
 /// Combines the usage of a directory tree with the capacity and free space of its file system.
-pub(crate) fn part(space: &Space, used: Written) -> VolumeUsage {
+pub(crate) fn tree_usage(space: &Space, used: Written) -> VolumeUsage {
     [(space.bytes, used.bytes), (space.inodes, used.inodes)]
         .map(|(amounts, used)| Some([amounts.total, amounts.available, used]))
 }
 
-pub(crate) async fn tree(state: &State, directory: &Path, deadline: Instant) -> Option<Written> {
+/// Returns the size of a directory tree. If measuring it takes past `deadline`, this returns the
+/// last known size.
+pub(crate) async fn tree_size(
+    state: &State,
+    directory: &Path,
+    deadline: Instant,
+) -> Option<Written> {
     let path = directory.to_owned();
     let walk = async move {
         Some(spawn_blocking(move || caravel_runtime::cgroup::stats::disk(&path)).await)
@@ -76,7 +82,7 @@ pub(crate) async fn logs(
     container: &str,
     deadline: Instant,
 ) -> Option<Written> {
-    tree(
+    tree_size(
         state,
         view.containers.get(container)?.log.as_ref()?.parent()?,
         deadline,
@@ -119,8 +125,8 @@ pub(crate) struct VolumeStats {
     pub usage: VolumeUsage,
 }
 
-/// Measures the pod's volumes. `claims` holds the usage of claims, by path. As upstream, a
-/// `hostPath` or inline NFS volume has no statistics.
+/// Measures the pod's volumes. `claims` has the usage of PersistentVolumeClaims, by mount path. As
+/// upstream, a `hostPath` or inline NFS volume has no statistics.
 pub(crate) async fn volumes(
     state: &State,
     view: &PodView,
@@ -137,14 +143,14 @@ pub(crate) async fn volumes(
         let Some(path) = view.volumes.get(&volume.name) else {
             continue;
         };
-        let is_own = volume.empty_dir.is_some()
+        let is_node_managed = volume.empty_dir.is_some()
             || volume.config_map.is_some()
             || volume.secret.is_some()
             || volume.projected.is_some()
             || volume.downward_api.is_some();
-        let usage = if is_own {
-            let used = tree(state, path, deadline).await;
-            used.and_then(|used| Some(part(&space::of(path).ok()?, used)))
+        let usage = if is_node_managed {
+            let used = tree_size(state, path, deadline).await;
+            used.and_then(|used| Some(tree_usage(&space::of(path).ok()?, used)))
         } else {
             claims
                 .get(path)

@@ -15,9 +15,11 @@ pub struct NetworkStats {
     pub transmit_dropped: u64,
 }
 
-/// A limit is needed because a privileged pod can create any number of interfaces.
+/// The limit on reported interfaces. It is needed because a privileged pod can create any number of
+/// interfaces.
 const MAX_INTERFACES: usize = 64;
-/// The name prefixes of the node's ends of container links. They are omitted, as is loopback.
+/// The name prefixes of the host ends of containers' veth pairs, where `cv` is Caravel's, and of
+/// Docker's bridge. They are omitted, as is loopback.
 const IGNORED: [&str; 3] = ["cv", "veth", "docker"];
 
 /// The counters by interface name.

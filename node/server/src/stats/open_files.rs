@@ -2,7 +2,7 @@
 
 use std::fs;
 
-/// Counting stops here: a container can open millions.
+/// The limit on the descriptors that are counted, since a container can open millions.
 const MAX_DESCRIPTORS: usize = 20_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// A rate over a shorter interval would be noise, so the previous rate is repeated.
+/// The shortest interval between two samples. A rate over a shorter one would be noise, so the
+/// previous rate is repeated.
 const WINDOW: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -25,7 +26,8 @@ impl Rates {
         samples.retain(|id, _| id.is_empty() || id.starts_with('/') || known.contains(id.as_str()));
     }
 
-    /// The latest rate in nanocores, or `None` before the second sample. The machine's ID is empty, and a cgroup's is its path.
+    /// The latest rate in nanocores, or `None` before the second sample. `id` is a container's ID,
+    /// a pod's UID, another cgroup's path, or empty for the whole machine.
     pub fn of(&self, id: &str) -> Option<u64> {
         self.0.lock().get(id)?.rate
     }

@@ -67,9 +67,9 @@ fn render(pods: &[PodStats], machine: &MachineStats) -> String {
     let mut text = Text(String::with_capacity(4096 + pods.len() * 1024));
     let containers = || {
         pods.iter().flat_map(|pod| {
-            let of = pod_labels(pod);
+            let pod_labels_text = pod_labels(pod);
             pod.containers.iter().map(move |container| {
-                let labels = format!("{{container=\"{}\",{of}}}", container.name);
+                let labels = format!("{{container=\"{}\",{pod_labels_text}}}", container.name);
                 (labels, container)
             })
         })

@@ -1,4 +1,5 @@
-//! `/metrics/pods`: the pods' custom metrics, for the leader. The kubelet has no such endpoint.
+//! `/metrics/pods`: the pods' custom metrics, for the autoscaler on the control plane's leader. The
+//! kubelet has no such endpoint.
 
 use caravel_scrape::wire::SeriesRequest;
 use http::{Request, Response, StatusCode};
@@ -8,7 +9,8 @@ use prost::Message;
 use crate::message::{Body, RequestBody, respond, text};
 use crate::state::State;
 
-/// Large enough for two thousand metric names and a rules file.
+/// The size limit of a request, in bytes. It is enough for two thousand metric names and the
+/// selectors of the rules that define custom metrics.
 const MAX_REQUEST: usize = 1024 * 1024;
 
 #[derive(Debug, thiserror::Error)]

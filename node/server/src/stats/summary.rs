@@ -57,20 +57,20 @@ pub(crate) async fn serve(state: &State, only_cpu_and_memory: bool) -> Response<
         claims,
         deadline,
     };
-    let mut object = Vec::new();
+    let mut pod_objects = Vec::new();
     for pod in &pods {
-        object.push(summary.pod(pod).await);
+        pod_objects.push(summary.pod(pod).await);
     }
-    let mut whole = json!({"node": summary.node().await, "pods": object});
+    let mut response = json!({"node": summary.node().await, "pods": pod_objects});
     prune(
-        &mut whole,
+        &mut response,
         if only_cpu_and_memory {
             &OTHER_RESOURCES
         } else {
             &[]
         },
     );
-    json_response(&whole)
+    json_response(&response)
 }
 
 impl Summary<'_> {
@@ -87,11 +87,11 @@ impl Summary<'_> {
             Vec::from_iter(node.daemon.iter().map(|daemon| system("kubelet", daemon)));
         containers.push(system("pods", &node.classes[0]));
         let store = self.state.paths.data.join("image-store");
-        let images = disks::tree(self.state, &store, self.deadline).await;
+        let images = disks::tree_size(self.state, &store, self.deadline).await;
         let image_fs = node.image_fs.as_ref().map(|found| {
             let usage = images.map_or_else(
-                || disks::whole(&found.space),
-                |used| disks::part(&found.space, used),
+                || disks::file_system_usage(&found.space),
+                |used| disks::tree_usage(&found.space, used),
             );
             file_system(usage, at)
         });
@@ -107,7 +107,7 @@ impl Summary<'_> {
         object["fs"] = json!(
             node.node_fs
                 .as_ref()
-                .map(|found| file_system(disks::whole(&found.space), at))
+                .map(|found| file_system(disks::file_system_usage(&found.space), at))
         );
         object["runtime"] = json!({"imageFs": image_fs, "containerFs": image_fs});
         object["rlimit"] = json!({"time": time(at), "maxpid": node.root.details.pids_limit, "curproc": node.root.stats.pids});
@@ -131,6 +131,7 @@ impl Summary<'_> {
         }
         let mut volumes = Vec::new();
         for volume in disks::volumes(self.state, view, &self.claims, self.deadline).await {
+            // The usage has `[total, available, used]` for bytes and for inodes.
             if let ([Some([.., bytes]), Some([.., inodes])], true) =
                 (volume.usage, volume.is_ephemeral)
             {
@@ -160,7 +161,8 @@ impl Summary<'_> {
         object["containers"] = json!(containers);
         object["network"] = network(&pod.network, "eth0", pod.at);
         object["volume"] = json!((!volumes.is_empty()).then_some(volumes));
-        object["ephemeral-storage"] = part(self.node.node_fs.as_ref(), Some(ephemeral), pod.at);
+        object["ephemeral-storage"] =
+            tree_stats(self.node.node_fs.as_ref(), Some(ephemeral), pod.at);
         object["process_stats"] = json!({"process_count": processes.sum::<usize>()});
         object
     }
@@ -178,13 +180,13 @@ impl Summary<'_> {
         );
         object["name"] = json!(container.name);
         object["startTime"] = json!(container.started.map(time));
-        object["rootfs"] = part(self.node.image_fs.as_ref(), container.written, container.at);
-        object["logs"] = part(self.node.node_fs.as_ref(), logs, container.at);
+        object["rootfs"] = tree_stats(self.node.image_fs.as_ref(), container.written, container.at);
+        object["logs"] = tree_stats(self.node.node_fs.as_ref(), logs, container.at);
         object
     }
 
-    /// Builds the fields that all cgroups have. `id` is the key of its CPU rate, which is absent
-    /// until there are two samples.
+    /// Builds the fields that all cgroups have. `id` is the key of the cgroup's CPU rate, and is
+    /// empty for the whole machine. The rate is absent until there are two samples.
     fn group(&self, id: &str, stats: &Stats, details: &Details, at: Timestamp) -> Value {
         let time = time(at);
         json!({
@@ -248,10 +250,15 @@ fn network(interfaces: &Interfaces, main: &str, at: Timestamp) -> Value {
     object
 }
 
-fn part(on: Option<&FileSystem>, used: Option<caravel_runtime::Written>, at: Timestamp) -> Value {
+/// Builds the statistics of a directory tree that takes up `used` on the file system `disk`.
+fn tree_stats(
+    disk: Option<&FileSystem>,
+    used: Option<caravel_runtime::Written>,
+    at: Timestamp,
+) -> Value {
     json!(
-        on.zip(used)
-            .map(|(on, used)| file_system(disks::part(&on.space, used), at))
+        disk.zip(used)
+            .map(|(disk, used)| file_system(disks::tree_usage(&disk.space, used), at))
     )
 }
 

@@ -150,6 +150,7 @@ pub(crate) fn machine(state: &State) -> MachineStats {
         memory_total: total.try_into().unwrap_or(0),
         memory_available: available.try_into().unwrap_or(0),
     };
+    // The empty ID stands for the whole machine.
     state.rates.rate("", machine.cpu_nanos, Instant::now());
     machine
 }

@@ -16,7 +16,8 @@ use crate::state::State;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// In the order of [`VolumeUsage`].
+/// The name and help of each series, in the order of the values of a [`VolumeUsage`]: total,
+/// available and used, first for bytes and then for inodes.
 const SERIES: [(&str, &str); 6] = [
     ("capacity_bytes", "Size of the volume."),
     ("available_bytes", "Bytes that can still be written."),
@@ -28,10 +29,10 @@ const SERIES: [(&str, &str); 6] = [
 
 pub(crate) async fn metrics(state: &State) -> String {
     let measured = of_claims(state).await;
-    let seen = claims(&state.pods)
+    let usages = claims(&state.pods)
         .into_iter()
         .filter_map(|(labels, path)| Some((labels, *measured.get(&path)?)));
-    render(&Vec::from_iter(BTreeMap::from_iter(seen)))
+    render(&Vec::from_iter(BTreeMap::from_iter(usages)))
 }
 
 /// Measures the claims of all pods, by mount path. A volume that does not respond in time is
@@ -83,15 +84,15 @@ async fn measure(path: PathBuf) -> Option<VolumeUsage> {
         probe::space(&path, &KernelMounter)
     });
     let space = timeout(TIMEOUT, measured).await.ok()??.ok()?;
-    Some(super::disks::whole(&space))
+    Some(super::disks::file_system_usage(&space))
 }
 
-fn render(seen: &[(String, VolumeUsage)]) -> String {
+fn render(usages: &[(String, VolumeUsage)]) -> String {
     let mut out = String::new();
-    for (index, (name, help)) in SERIES.iter().enumerate().filter(|_| !seen.is_empty()) {
+    for (index, (name, help)) in SERIES.iter().enumerate().filter(|_| !usages.is_empty()) {
         let name = format!("kubelet_volume_stats_{name}");
         family(&mut out, &name, "gauge", help);
-        for (labels, usage) in seen {
+        for (labels, usage) in usages {
             if let Some(values) = usage[index / 3] {
                 let _ = writeln!(out, "{name}{{{labels}}} {}", values[index % 3]);
             }

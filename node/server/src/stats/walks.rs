@@ -14,9 +14,12 @@ use tokio::time::Instant;
 
 /// How long one request waits for all of its walks.
 pub(crate) const MAX_WAIT: Duration = Duration::from_secs(2);
-/// A tree is walked at most once in this period, and for at most 1/`SHARE` of the time.
+/// A tree is walked at most once in this period.
 const PERIOD: Duration = Duration::from_secs(10);
-const SHARE: u32 = 50;
+/// A tree's next walk also starts no sooner than this many times the duration of its last, which
+/// limits the time spent on a large tree.
+const COOLDOWN_FACTOR: u32 = 50;
+/// A size is dropped if it has not been requested for this long.
 const TTL: Duration = Duration::from_secs(600);
 const MAX_CONCURRENT: usize = 4;
 
@@ -78,7 +81,7 @@ impl Walks {
             let size = walk.await;
             if let Some(entry) = entries.lock().get_mut(&name) {
                 entry.size = size;
-                entry.due = Some(began + PERIOD.max(began.elapsed() * SHARE));
+                entry.due = Some(began + PERIOD.max(began.elapsed() * COOLDOWN_FACTOR));
             }
         });
         let _ = tokio::time::timeout_at(deadline, walking).await;

@@ -20,6 +20,7 @@ use crate::state::State;
 /// How long a command waits for the initial size of the client's terminal.
 const FIRST_SIZE_WAIT: std::time::Duration = std::time::Duration::from_millis(100);
 
+/// The names of a namespace, a pod and a container.
 type ContainerPath<'a> = (&'a str, &'a str, &'a str);
 
 /// The operation that starts once the client's streams are open.
@@ -27,6 +28,7 @@ pub enum Work {
     Exec(ExecSpec),
     Attach {
         stdin: bool,
+        /// Wraps the container's streams, for example to disconnect a client that stalls.
         wrap: fn(Session) -> Session,
     },
 }
@@ -122,7 +124,8 @@ fn open(
     upgrade(state.runtime.clone(), id, options, work, request, ())
 }
 
-/// Negotiates the streaming protocol and starts the session, which drops `held` when it finishes.
+/// Negotiates the streaming protocol and starts the session, which keeps `held`, such as a permit,
+/// until it finishes.
 pub fn upgrade<B>(
     runtime: Arc<dyn Runtime>,
     id: String,

@@ -1,4 +1,5 @@
-//! `CONNECT address:port`: a TCP connection to a pod of this node, for servers that have no route to pods.
+//! `CONNECT address:port`: a TCP connection to a pod of this node, for API servers that have no
+//! route to the pod network.
 //!
 //! Each connection has a task, which exits when both sides have closed it, or at the first error.
 
@@ -19,14 +20,14 @@ pub(crate) async fn serve(state: &State, request: Request<RequestBody>) -> Respo
         .uri()
         .authority()
         .and_then(|to| to.as_str().parse::<SocketAddr>().ok());
-    let is_here = |address: &SocketAddr| {
+    let is_local_pod = |address: &SocketAddr| {
         state
             .pods
             .list()
             .iter()
             .any(|pod| [pod.ip, pod.second_ip].contains(&Some(address.ip())))
     };
-    let Some(address) = address.filter(is_here) else {
+    let Some(address) = address.filter(is_local_pod) else {
         return text(
             StatusCode::NOT_FOUND,
             "no pod of this node has that address",

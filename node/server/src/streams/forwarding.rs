@@ -36,8 +36,8 @@ pub(crate) async fn serve(
     upgrade(view.netns.clone(), name, &query.all("port"), request, ())
 }
 
-/// Negotiates the streaming protocol and starts the session, which drops `held` when it finishes.
-/// `name` identifies the pod in errors.
+/// Negotiates the streaming protocol and starts the session, which keeps `held`, such as a permit,
+/// until it finishes. `name` identifies the pod in errors.
 pub fn upgrade<B>(
     netns: Option<PathBuf>,
     name: String,

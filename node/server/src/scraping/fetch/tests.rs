@@ -8,7 +8,8 @@ use tokio::net::TcpListener;
 
 use super::*;
 
-const PAGE: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\ncontent-length: 4\r\n\r\na 1\n";
+const OK_RESPONSE: &str =
+    "HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\ncontent-length: 4\r\n\r\na 1\n";
 
 struct Server {
     listener: TcpListener,
@@ -28,7 +29,8 @@ impl Server {
         Self { listener, target }
     }
 
-    /// Fetches while `respond` maps each request to its response. One that ends in `...` never ends.
+    /// Fetches while `respond` maps each request to its response. A response that ends in `...` is
+    /// continued with endless data.
     async fn fetch(
         &self,
         monitored: &Monitored,
@@ -61,7 +63,7 @@ async fn fetch_from(monitored: &Monitored, response: &str) -> Result<Response, F
 #[tokio::test]
 async fn responses_are_read_or_rejected() {
     let mut monitored = Monitored::default();
-    let fetched = fetch_from(&monitored, PAGE).await.unwrap();
+    let fetched = fetch_from(&monitored, OK_RESPONSE).await.unwrap();
     assert_eq!(fetched.content_type.as_deref(), Some("text/plain"));
     assert_eq!(&fetched.body[..], b"a 1\n");
     assert!(fetched.is_complete && !fetched.is_gzip);
@@ -124,7 +126,7 @@ async fn a_silent_pod_times_out() {
 }
 
 #[tokio::test]
-async fn a_token_is_kept_until_the_pod_refuses_it() {
+async fn a_token_is_cached_until_the_pod_rejects_it() {
     let (server, token) = (Server::new().await, Token::default());
     let token_request = Some(TokenRequest {
         address: server.target.authority(),
@@ -139,7 +141,7 @@ async fn a_token_is_kept_until_the_pod_refuses_it() {
         ..Monitored::default()
     };
     let issued = RefCell::new(String::new());
-    for (valid, succeeds, all) in [
+    for (valid_token, succeeds, issued_so_far) in [
         ("a", true, "a"),
         ("a", true, "a"),
         ("b", false, "a"),
@@ -147,17 +149,20 @@ async fn a_token_is_kept_until_the_pod_refuses_it() {
     ] {
         let respond = |request: &str| {
             if request.starts_with("POST /token ") {
-                *issued.borrow_mut() += valid;
+                *issued.borrow_mut() += valid_token;
                 format!(
-                    "HTTP/1.0 200 OK\r\n\r\n{{\"access_token\": \"{valid}\", \"expires_in\": 600}}"
+                    "HTTP/1.0 200 OK\r\n\r\n{{\"access_token\": \"{valid_token}\", \"expires_in\": 600}}"
                 )
-            } else if request.contains(&format!("Authorization: Bearer {valid}\r\n")) {
-                PAGE.into()
+            } else if request.contains(&format!("Authorization: Bearer {valid_token}\r\n")) {
+                OK_RESPONSE.into()
             } else {
                 "HTTP/1.0 401 Unauthorized\r\n\r\n".into()
             }
         };
         let fetched = server.fetch(&monitored, &token, respond).await;
-        assert_eq!((fetched.is_ok(), issued.borrow().as_str()), (succeeds, all));
+        assert_eq!(
+            (fetched.is_ok(), issued.borrow().as_str()),
+            (succeeds, issued_so_far)
+        );
     }
 }
