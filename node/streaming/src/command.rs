@@ -28,11 +28,11 @@ pub struct Size {
 }
 
 /// How long a client may take to open its streams.
-pub(crate) const OPEN: Duration = Duration::from_secs(30);
+pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an idle connection may stay open, like the kubelet's `streamingConnectionIdleTimeout`.
 /// It is long because socket buffers on the path hold megabytes, which a slow client takes minutes
 /// to read.
-pub(crate) const IDLE: Duration = Duration::from_secs(4 * 3600);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Channel {
@@ -41,13 +41,13 @@ pub(crate) enum Channel {
     Error,
 }
 
-pub(crate) type Sent = Pin<Box<dyn Future<Output = Result<(), StreamError>> + Send>>;
+pub(crate) type SendFuture = Pin<Box<dyn Future<Output = Result<(), StreamError>> + Send>>;
 
 /// Sends output to the client, over either transport.
 pub(crate) trait Outgoing: Send + Sync {
-    fn send(&self, channel: Channel, bytes: Bytes) -> Sent;
+    fn send(&self, channel: Channel, bytes: Bytes) -> SendFuture;
     /// Closes all channels. The future completes when everything has been written.
-    fn close(&self) -> Sent;
+    fn close(&self) -> SendFuture;
 }
 
 /// The client's side of an exec or attach.
@@ -57,6 +57,7 @@ pub struct RemoteCommand {
     pub(crate) out: Arc<dyn Outgoing>,
     /// Becomes true when the client disconnects.
     pub(crate) gone: watch::Receiver<bool>,
+    /// Whether the outcome is sent as a `Status` object, and not as text.
     pub(crate) as_status: bool,
     /// The task that reads from a WebSocket client. With SPDY, `out` owns that task.
     pub(crate) reader_task: Option<tokio::task::AbortHandle>,
@@ -130,7 +131,7 @@ impl RemoteCommand {
             Ok::<(), StreamError>(())
         };
         // Ignore errors, which only mean that the client has disconnected.
-        let _ = tokio::time::timeout(IDLE, report_and_close).await;
+        let _ = tokio::time::timeout(IDLE_TIMEOUT, report_and_close).await;
     }
 }
 
@@ -168,10 +169,11 @@ pub async fn run_command(mut remote: RemoteCommand, process: Result<Process, Out
         )
     };
     let work = async {
-        let ending = async { tokio::join!(exit, output).0 };
+        let exit_and_output = async { tokio::join!(exit, output).0 };
         tokio::select! {
-            outcome = ending => outcome,
-            // Neither of these futures ever completes.
+            outcome = exit_and_output => outcome,
+            // `input` and `sizes` never complete. They are only driven here until the process
+            // exits.
             ((), ()) = async { tokio::join!(input, sizes) } => std::future::pending().await,
         }
     };

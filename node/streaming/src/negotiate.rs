@@ -1,4 +1,4 @@
-//! Negotiates the protocol of a streaming request from its headers. Pure.
+//! Negotiates the protocol of a streaming request from its headers, without I/O.
 
 use std::fmt;
 
@@ -19,11 +19,15 @@ pub enum Purpose {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
     WebSocket {
+        /// Whether messages are base64 text instead of binary.
         base64: bool,
+        /// Whether the client can close stdin with a message, as it can since version 5.
         close_signal: bool,
+        /// Whether a command's outcome is sent as a `Status` object, and not as text.
         status: bool,
     },
     Spdy {
+        /// Whether a command's outcome is sent as a `Status` object, and not as text.
         status: bool,
     },
     /// SPDY inside a WebSocket.
@@ -53,6 +57,8 @@ impl fmt::Display for Refused {
 const STREAM_PROTOCOL: &str = "x-stream-protocol-version";
 
 /// The WebSocket sub-protocols for exec and attach with their transports, in order of preference.
+/// The empty name is for a client that requests none. The arguments of `channels` are `base64` and
+/// `status`.
 const COMMAND_WEBSOCKET: &[(&str, Transport)] = &[
     (
         "v5.channel.k8s.io",
@@ -120,11 +126,11 @@ pub fn negotiate(headers: &HeaderMap, purpose: Purpose) -> Result<Accepted, Refu
     let Some((name, transport)) = table.iter().find(|(name, _)| {
         asked.iter().any(|asked| asked == name) || asked.is_empty() && name.is_empty()
     }) else {
-        let ours: Vec<&str> = table.iter().map(|(name, _)| *name).collect();
+        let supported: Vec<&str> = table.iter().map(|(name, _)| *name).collect();
         return refuse(
             StatusCode::FORBIDDEN,
             format!(
-                "unable to upgrade: unable to negotiate protocol: client supports {asked:?}, server accepts {ours:?}"
+                "unable to upgrade: unable to negotiate protocol: client supports {asked:?}, server accepts {supported:?}"
             ),
         );
     };
@@ -158,18 +164,20 @@ impl Accepted {
         let Transport::WebSocket { base64, .. } = self.transport else {
             return Ok(Vec::new());
         };
-        // Each port takes two channels, whose numbers are one digit with base64 and otherwise one
-        // byte.
-        let most = if base64 { 5 } else { 127 };
+        // Each port takes two channels. A channel's number is one decimal digit with base64, and
+        // otherwise one byte.
+        let max_ports = if base64 { 5 } else { 127 };
         let ports: Option<Vec<u16>> = asked
             .iter()
             .map(|port| port.parse().ok().filter(|port| *port > 0))
             .collect();
         ports
-            .filter(|ports| (1..=most).contains(&ports.len()))
+            .filter(|ports| (1..=max_ports).contains(&ports.len()))
             .ok_or_else(|| Refused {
                 status: StatusCode::BAD_REQUEST,
-                message: format!("the query must name 1 to {most} ports, each from 1 to 65535"),
+                message: format!(
+                    "the query must name 1 to {max_ports} ports, each from 1 to 65535"
+                ),
             })
     }
 
@@ -215,7 +223,7 @@ fn tokens(headers: &HeaderMap, name: &str) -> Vec<String> {
 fn has_token(headers: &HeaderMap, name: &str, token: &str) -> bool {
     tokens(headers, name)
         .iter()
-        .any(|have| have.eq_ignore_ascii_case(token))
+        .any(|present| present.eq_ignore_ascii_case(token))
 }
 
 #[cfg(test)]
@@ -238,13 +246,14 @@ mod tests {
             ("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ=="),
             ("sec-websocket-version", "13"),
         ];
-        let with = |extra: &[(&'static str, &'static str)]| headers(&[&ws[..], extra].concat());
+        let websocket =
+            |extra: &[(&'static str, &'static str)]| headers(&[&ws[..], extra].concat());
         let spdy = |extra: &[(&'static str, &'static str)]| {
             headers(&[&[("connection", "Upgrade"), ("upgrade", "SPDY/3.1")], extra].concat())
         };
         for (headers, purpose, want) in [
             (
-                with(&[(
+                websocket(&[(
                     "sec-websocket-protocol",
                     "v4.channel.k8s.io, v5.channel.k8s.io",
                 )]),
@@ -252,12 +261,12 @@ mod tests {
                 Ok("v5.channel.k8s.io"),
             ),
             (
-                with(&[("sec-websocket-protocol", "v9")]),
+                websocket(&[("sec-websocket-protocol", "v9")]),
                 Purpose::Command,
                 Err(403),
             ),
             (
-                with(&[("sec-websocket-protocol", "SPDY/3.1+portforward.k8s.io")]),
+                websocket(&[("sec-websocket-protocol", "SPDY/3.1+portforward.k8s.io")]),
                 Purpose::PortForward,
                 Ok("SPDY/3.1+portforward.k8s.io"),
             ),
@@ -283,7 +292,7 @@ mod tests {
             }
         }
         let accepted = negotiate(
-            &with(&[("sec-websocket-protocol", "v5.channel.k8s.io")]),
+            &websocket(&[("sec-websocket-protocol", "v5.channel.k8s.io")]),
             Purpose::Command,
         )
         .unwrap();

@@ -1,5 +1,6 @@
-//! Port-forward over SPDY: for each connection that the client accepted, a data stream and an error
-//! stream with the same request id. Upstream: `k8s.io/kubelet/pkg/cri/streaming/portforward`.
+//! Port-forward over SPDY: for each local connection that it accepts, the client opens a data
+//! stream and an error stream with the same request ID. Upstream:
+//! `k8s.io/kubelet/pkg/cri/streaming/portforward`.
 
 mod channels;
 
@@ -13,7 +14,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::command::IDLE;
+use crate::command::IDLE_TIMEOUT;
 use crate::negotiate::{Accepted, Transport};
 use crate::spdy::{Connection, Stream};
 use crate::{StreamError, spawn, tunnel};
@@ -64,7 +65,7 @@ pub(crate) async fn serve(
     loop {
         forwards.retain(|forward| !forward.is_finished());
         let stream = tokio::select! {
-            stream = tokio::time::timeout(IDLE, streams.recv()) => match stream {
+            stream = tokio::time::timeout(IDLE_TIMEOUT, streams.recv()) => match stream {
                 Ok(Some(stream)) => stream,
                 // The connection is not idle while a forward is running.
                 Err(_) if !forwards.is_empty() => continue,
@@ -111,7 +112,7 @@ fn is_data(stream: &Stream) -> bool {
 }
 
 /// Returns the key that pairs a data stream with its error stream. Old clients send no request ID,
-/// but open the data stream directly after the error stream.
+/// but open the data stream directly after the error stream, so its stream ID is higher by 2.
 fn pair_key(stream: &Stream) -> String {
     match stream.headers.get("requestid") {
         Some(id) => id.clone(),

@@ -15,7 +15,7 @@ use crate::spdy::{Connection, Decoder, Encoder, Frame};
 use crate::{Outcome, StreamOptions, spdy, websocket};
 
 const MINUTE: std::time::Duration = std::time::Duration::from_secs(60);
-const ALL: StreamOptions = StreamOptions {
+const ALL_STREAMS: StreamOptions = StreamOptions {
     stdin: true,
     stdout: true,
     stderr: true,
@@ -24,9 +24,9 @@ const ALL: StreamOptions = StreamOptions {
 
 /// Returns a process that echoes stdin to stdout, writes `err` to stderr, and exits with 3.
 fn echo() -> Process {
-    let (ours, theirs) = tokio::io::duplex(1024);
-    let (mut from, mut to) = tokio::io::split(theirs);
-    let (read, write) = tokio::io::split(ours);
+    let (outside, inside) = tokio::io::duplex(1024);
+    let (mut from, mut to) = tokio::io::split(inside);
+    let (read, write) = tokio::io::split(outside);
     let exit = async move {
         let mut text = Vec::new();
         let _ = from.read_to_end(&mut text).await;
@@ -79,7 +79,7 @@ impl Client {
     }
 
     /// Collects the data of each stream, until the server sends GOAWAY or closes.
-    async fn rest(&mut self) -> BTreeMap<u32, Vec<u8>> {
+    async fn read_remaining(&mut self) -> BTreeMap<u32, Vec<u8>> {
         let mut data: BTreeMap<u32, Vec<u8>> = BTreeMap::new();
         loop {
             while let Some(frame) = self.decoder.take(&mut self.buffer).unwrap() {
@@ -100,14 +100,14 @@ impl Client {
 
 #[tokio::test(start_paused = true)]
 async fn command_over_spdy() {
-    let (ours, theirs) = tokio::io::duplex(64 * 1024);
+    let (client_io, server_io) = tokio::io::duplex(64 * 1024);
     let server = tokio::spawn(async move {
-        let remote = spdy::command::open(Connection::serve(theirs), ALL, true, true)
+        let remote = spdy::command::open(Connection::serve(server_io), ALL_STREAMS, true, true)
             .await
             .unwrap();
         run_command(remote, Ok(echo())).await;
     });
-    let mut client = Client::new(ours);
+    let mut client = Client::new(client_io);
     for (id, kind) in [(1, "error"), (3, "stdin"), (5, "stdout"), (7, "stderr")] {
         client.open(id, &[("streamtype", kind)]).await;
     }
@@ -126,7 +126,7 @@ async fn command_over_spdy() {
             bytes: Bytes::from_static(b"you"),
         })
         .await;
-    let data = client.rest().await;
+    let data = client.read_remaining().await;
     drop(client);
     assert_eq!(
         (&data[&5][..], &data[&7][..]),
@@ -140,17 +140,21 @@ async fn command_over_spdy() {
 
 #[tokio::test(start_paused = true)]
 async fn command_over_websocket() {
-    let (ours, theirs) = tokio::io::duplex(64 * 1024);
+    let (client_io, server_io) = tokio::io::duplex(64 * 1024);
     let dialect = websocket::Dialect {
         base64: false,
         close_signal: true,
         status: true,
     };
     let server = tokio::spawn(async move {
-        let remote = websocket::open(theirs, ALL, dialect).await.unwrap();
+        let remote = websocket::open(server_io, ALL_STREAMS, dialect)
+            .await
+            .unwrap();
         run_command(remote, Ok(echo())).await;
     });
-    let mut client = WebSocketStream::from_raw_socket(ours, Role::Client, None).await;
+    let mut client = WebSocketStream::from_raw_socket(client_io, Role::Client, None).await;
+    // The first byte is the channel: 0 is stdin, 1 stdout, 2 stderr and 3 the error channel. 255
+    // closes the channel that follows it.
     client
         .send(Message::binary(&b"\x00hello"[..]))
         .await
@@ -192,29 +196,32 @@ fn late_writer() -> Process {
 
 #[tokio::test(start_paused = true)]
 async fn late_output_reaches_a_slow_websocket_client() {
-    let (ours, theirs) = tokio::io::duplex(8 * 1024);
+    let (client_io, server_io) = tokio::io::duplex(8 * 1024);
     let dialect = websocket::Dialect {
         base64: false,
         close_signal: true,
         status: true,
     };
     let server = tokio::spawn(async move {
-        let remote = websocket::open(theirs, ALL, dialect).await.unwrap();
+        let remote = websocket::open(server_io, ALL_STREAMS, dialect)
+            .await
+            .unwrap();
         run_command(remote, Ok(late_writer())).await;
     });
-    let mut client = WebSocketStream::from_raw_socket(ours, Role::Client, None).await;
-    let (mut received, mut unsolicited) = (0, 0);
+    let mut client = WebSocketStream::from_raw_socket(client_io, Role::Client, None).await;
+    let (mut received, mut unsolicited_pongs) = (0, 0);
     loop {
         tokio::time::sleep(MINUTE).await;
         client.send(Message::Ping("ping".into())).await.unwrap();
         match client.next().await.unwrap().unwrap() {
             Message::Binary(bytes) if bytes[0] == 1 => received += bytes.len() - 1,
-            Message::Pong(bytes) if bytes.is_empty() => unsolicited += 1,
+            Message::Pong(bytes) if bytes.is_empty() => unsolicited_pongs += 1,
             Message::Close(_) => break,
             _ => {}
         }
     }
-    assert_eq!((received, unsolicited), (100_000, 1));
+    // The server sends a pong after every 64 KiB of output, to keep a slow client from timing out.
+    assert_eq!((received, unsolicited_pongs), (100_000, 1));
     assert_eq!(client.get_mut().read(&mut [0]).await.unwrap(), 0);
     drop(client);
     server.await.unwrap();
@@ -222,12 +229,12 @@ async fn late_output_reaches_a_slow_websocket_client() {
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_spdy_client_may_ping_until_it_has_read_everything() {
-    let (ours, theirs) = tokio::io::duplex(1024 * 1024);
+    let (client_io, server_io) = tokio::io::duplex(1024 * 1024);
     let server = tokio::spawn(async move {
-        let opened = spdy::command::open(Connection::serve(theirs), ALL, true, true);
+        let opened = spdy::command::open(Connection::serve(server_io), ALL_STREAMS, true, true);
         run_command(opened.await.unwrap(), Ok(late_writer())).await;
     });
-    let mut client = Client::new(ours);
+    let mut client = Client::new(client_io);
     for (id, kind) in [(1, "error"), (3, "stdin"), (5, "stdout"), (7, "stderr")] {
         client.open(id, &[("streamtype", kind)]).await;
     }
@@ -235,26 +242,28 @@ async fn a_slow_spdy_client_may_ping_until_it_has_read_everything() {
         tokio::time::sleep(MINUTE).await;
         client.send(Frame::Ping(1)).await;
     }
-    assert_eq!(client.rest().await[&5].len(), 100_000);
+    assert_eq!(client.read_remaining().await[&5].len(), 100_000);
     drop(client);
     server.await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_disconnect_cancels_the_process() {
-    let (ours, theirs) = tokio::io::duplex(1024);
+    let (client_io, server_io) = tokio::io::duplex(1024);
     let dialect = websocket::Dialect {
         base64: false,
         close_signal: false,
         status: true,
     };
-    let remote = websocket::open(theirs, ALL, dialect).await.unwrap();
+    let remote = websocket::open(server_io, ALL_STREAMS, dialect)
+        .await
+        .unwrap();
     let (alive, ended) = tokio::sync::oneshot::channel::<()>();
     let exit = Box::pin(async move {
         let _alive = alive;
         std::future::pending().await
     });
-    drop(ours);
+    drop(client_io);
     run_command(
         remote,
         Ok(Process {
@@ -270,9 +279,9 @@ async fn a_disconnect_cancels_the_process() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_without_streams_is_not_waited_for() {
-    let (_ours, theirs) = tokio::io::duplex(1024);
-    let opened = spdy::command::open(Connection::serve(theirs), ALL, true, true).await;
+async fn a_client_that_opens_no_streams_times_out() {
+    let (_client_io, server_io) = tokio::io::duplex(1024);
+    let opened = spdy::command::open(Connection::serve(server_io), ALL_STREAMS, true, true).await;
     assert!(matches!(opened, Err(crate::StreamError::NoStreams(_))));
 }
 
@@ -288,11 +297,11 @@ async fn forwarding_over_spdy() {
             tokio::net::TcpStream::connect(address).await
         })
     });
-    let (ours, theirs) = tokio::io::duplex(64 * 1024);
+    let (client_io, server_io) = tokio::io::duplex(64 * 1024);
     let serving = tokio::spawn(async move {
-        crate::port_forward::serve(Connection::serve(theirs), "p_ns", dial).await
+        crate::port_forward::serve(Connection::serve(server_io), "p_ns", dial).await
     });
-    let mut client = Client::new(ours);
+    let mut client = Client::new(client_io);
     for (id, kind, port, request) in [
         (1, "error", "80", "0"),
         (3, "data", "80", "0"),

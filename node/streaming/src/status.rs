@@ -5,7 +5,7 @@ use serde_json::json;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The command's exit code.
+    /// The command has exited with this code.
     Exited(i32),
     Failed(String),
 }

@@ -1,4 +1,5 @@
-//! A byte stream carried in the binary messages of a WebSocket (KEP-4006: port-forward since 1.31).
+//! Carries a byte stream in the binary messages of a WebSocket. Since Kubernetes 1.31, port-forward
+//! tunnels SPDY this way (KEP-4006).
 
 use std::sync::Arc;
 
@@ -19,8 +20,8 @@ where
 {
     let (sink, mut stream) = websocket::accept(io).await.split();
     let sink = Arc::new(Mutex::new(sink));
-    let (ours, theirs) = tokio::io::duplex(BUFFER);
-    let (mut from, mut to) = tokio::io::split(theirs);
+    let (outer, inner) = tokio::io::duplex(BUFFER);
+    let (mut from, mut to) = tokio::io::split(inner);
     let reply_sink = sink.clone();
     let from_client = async move {
         while let Some(Ok(message)) = stream.next().await {
@@ -30,6 +31,7 @@ where
                     let _ = reply_sink.lock().await.flush().await;
                     break;
                 }
+                // The library queues the pong, and the flush sends it.
                 Message::Ping(_) => {
                     let _ = reply_sink.lock().await.flush().await;
                 }
@@ -53,5 +55,5 @@ where
     };
     spawn::task(from_client);
     spawn::task(to_client);
-    ours
+    outer
 }

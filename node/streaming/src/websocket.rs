@@ -18,7 +18,7 @@ use tokio_tungstenite::tungstenite::protocol::{
     CloseFrame, Role, WebSocketConfig, frame::coding::CloseCode,
 };
 
-use crate::command::{Channel, Outgoing, RemoteCommand, Sent, Size};
+use crate::command::{Channel, Outgoing, RemoteCommand, SendFuture, Size};
 use crate::half_close::{self, Trigger};
 use crate::{StreamError, StreamOptions, spawn};
 
@@ -32,13 +32,15 @@ const CLOSE: u8 = 255;
 /// The size limit of a message. A larger one closes the connection.
 pub(crate) const MAX_MESSAGE: usize = 4 * 1024 * 1024;
 
-/// The bytes of output between unsolicited pongs. client-go gives up after a minute without a pong,
-/// and the reply to its own ping is queued behind all output that it has not read yet.
-const HEARTBEAT: usize = 64 * 1024;
+/// The bytes of output between unsolicited pongs. client-go disconnects after a minute without a
+/// pong. The reply to its own ping is queued behind all output that it has not read yet, so a slow
+/// client needs pongs inside that output.
+const HEARTBEAT_BYTES: usize = 64 * 1024;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Dialect {
     pub base64: bool,
+    /// Whether the client can close stdin with a message, as it can since version 5.
     pub close_signal: bool,
     /// Whether the error channel carries `Status` objects rather than text.
     pub status: bool,
@@ -64,12 +66,12 @@ struct Out<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Outgoing for Out<S> {
-    fn send(&self, channel: Channel, bytes: Bytes) -> Sent {
+    fn send(&self, channel: Channel, bytes: Bytes) -> SendFuture {
         let (sink, base64) = (self.sink.clone(), self.base64);
         let before = self.sent.fetch_add(bytes.len(), Ordering::Relaxed);
         Box::pin(async move {
             let mut sink = sink.lock().await;
-            if before % HEARTBEAT + bytes.len() >= HEARTBEAT {
+            if before % HEARTBEAT_BYTES + bytes.len() >= HEARTBEAT_BYTES {
                 let pong = Message::Pong(Bytes::new());
                 sink.feed(pong).await.map_err(|_| StreamError::Gone)?;
             }
@@ -78,7 +80,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Outgoing for Out<S> {
         })
     }
 
-    fn close(&self) -> Sent {
+    fn close(&self) -> SendFuture {
         let (sink, half_close) = (self.sink.clone(), self.half_close.clone());
         Box::pin(async move { close(&mut *sink.lock().await, &half_close).await })
     }

@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::Mutex;
 
 use super::Dial;
-use crate::command::IDLE;
+use crate::command::IDLE_TIMEOUT;
 use crate::websocket::{accept, close, decode, encode};
 use crate::{StreamError, half_close};
 
@@ -34,25 +34,25 @@ where
             .map_err(|_| StreamError::Gone)
     };
     let (mut readers, mut writers) = (Vec::new(), std::collections::BTreeMap::new());
-    for (data, port) in (0..u8::MAX).step_by(2).zip(ports) {
-        for channel in [data, data + 1] {
+    for (data_channel, port) in (0..u8::MAX).step_by(2).zip(ports) {
+        for channel in [data_channel, data_channel + 1] {
             send(encode(channel, &port.to_le_bytes(), base64)).await?;
         }
         match dial.dial(*port).await {
             Ok(socket) => {
                 let (mut read, write) = socket.into_split();
-                writers.insert(data, write);
+                writers.insert(data_channel, write);
                 readers.push(async move {
                     let mut buffer = vec![0; 16 * 1024];
                     while let Ok(length @ 1..) = read.read(&mut buffer).await {
-                        send(encode(data, &buffer[..length], base64)).await?;
+                        send(encode(data_channel, &buffer[..length], base64)).await?;
                     }
                     Ok::<(), StreamError>(())
                 });
             }
             Err(why) => {
                 let text = format!("error forwarding port {port} to pod {pod}: {why}");
-                send(encode(data + 1, text.as_bytes(), base64)).await?;
+                send(encode(data_channel + 1, text.as_bytes(), base64)).await?;
             }
         }
     }
@@ -66,16 +66,19 @@ where
         }
     };
     tokio::pin!(to_pod);
-    let hung_up = tokio::select! {
+    let has_disconnected = tokio::select! {
         _ = join_all(readers) => false,
         () = &mut to_pod => true,
     };
     let shutdown = async {
         close(&mut *sink.lock().await, &half_close).await?;
-        if !hung_up {
+        // Keep reading until the client disconnects. Closing first could discard unread output.
+        if !has_disconnected {
             to_pod.await;
         }
         Ok(())
     };
-    tokio::time::timeout(IDLE, shutdown).await.unwrap_or(Ok(()))
+    tokio::time::timeout(IDLE_TIMEOUT, shutdown)
+        .await
+        .unwrap_or(Ok(()))
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use super::connection::{Closer, Connection, Stream, StreamWriter};
-use crate::command::{Channel, OPEN, Outgoing, RemoteCommand, Sent, Size};
+use crate::command::{Channel, OPEN_TIMEOUT, Outgoing, RemoteCommand, SendFuture, Size};
 use crate::{StreamError, StreamOptions, spawn};
 
 struct Out {
@@ -19,7 +19,7 @@ struct Out {
 }
 
 impl Outgoing for Out {
-    fn send(&self, channel: Channel, bytes: Bytes) -> Sent {
+    fn send(&self, channel: Channel, bytes: Bytes) -> SendFuture {
         let to = match channel {
             Channel::Error => Some(&self.error),
             Channel::Stdout => self.stdout.as_ref(),
@@ -31,7 +31,7 @@ impl Outgoing for Out {
         }
     }
 
-    fn close(&self) -> Sent {
+    fn close(&self) -> SendFuture {
         let writers: Vec<StreamWriter> = [
             self.stdout.clone(),
             self.stderr.clone(),
@@ -50,6 +50,8 @@ impl Outgoing for Out {
     }
 }
 
+/// Waits for the client to open its streams. `status` means that the outcome is sent as a `Status`
+/// object, and `resizable` that the protocol version has a resize stream.
 pub(crate) async fn open(
     connection: Connection,
     wanted: StreamOptions,
@@ -86,9 +88,9 @@ pub(crate) async fn open(
         }
         Ok(())
     };
-    tokio::time::timeout(OPEN, collect)
+    tokio::time::timeout(OPEN_TIMEOUT, collect)
         .await
-        .map_err(|_| StreamError::NoStreams(OPEN))??;
+        .map_err(|_| StreamError::NoStreams(OPEN_TIMEOUT))??;
     let error = open.remove("error").ok_or(StreamError::Gone)?;
     let stdin = open.remove("stdin").map(|stream| stream.incoming);
     let resize = open.remove("resize").map(|stream| {

@@ -1,6 +1,6 @@
 //! One SPDY connection, with a reader task, a writer task, and its streams. The number of streams
-//! and their buffers are bounded. As in spdystream, a stream that is not read blocks its
-//! connection.
+//! and their buffers are bounded. As in Go's `moby/spdystream`, a stream that is not read blocks
+//! its connection.
 
 use std::collections::HashMap;
 
@@ -74,6 +74,7 @@ impl StreamWriter {
 
 pub struct Connection {
     pub streams: mpsc::Receiver<Stream>,
+    /// Becomes true when the client disconnects.
     pub gone: watch::Receiver<bool>,
     closer: Closer,
 }

@@ -10,26 +10,31 @@ const FIN: u8 = 1;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
+    /// SYN_STREAM, the control frame of type 1.
     Open {
         id: u32,
         fin: bool,
         headers: Headers,
     },
+    /// SYN_REPLY, type 2.
     Reply {
         id: u32,
     },
+    /// RST_STREAM, type 3.
     Reset {
         id: u32,
         status: u32,
     },
+    /// PING, type 6.
     Ping(u32),
+    /// GOAWAY, type 7.
     GoAway,
     Data {
         id: u32,
         fin: bool,
         bytes: Bytes,
     },
-    /// A control frame that is ignored, such as SETTINGS, WINDOW_UPDATE or HEADERS.
+    /// A control frame that is ignored, such as SETTINGS, WINDOW_UPDATE or HEADERS (type 8).
     Other(u16),
 }
 
@@ -69,6 +74,7 @@ impl Decoder {
         let mut body = buffer.split_to(length).freeze();
         let first = u32::from_be_bytes([head[0], head[1], head[2], head[3]]);
         let fin = head[4] & FIN != 0;
+        // A control frame starts with a set bit, 15 bits of version and 16 bits of type.
         if first & 0x8000_0000 == 0 {
             return Ok(Some(Frame::Data {
                 id: first,
@@ -80,19 +86,20 @@ impl Decoder {
             return Err(FrameError::Version);
         }
         let kind = first as u16;
-        let needed = match kind {
+        let min_length = match kind {
             1 => 10,
             3 => 8,
             2 | 6 => 4,
             _ => 0,
         };
-        if body.len() < needed {
+        if body.len() < min_length {
             return Err(FrameError::Truncated);
         }
         let mut number = || body.get_u32() & 0x7fff_ffff;
         Ok(Some(match kind {
             1 => {
                 let id = number();
+                // Skip the associated stream ID, the priority and the slot.
                 body.advance(6);
                 Frame::Open {
                     id,

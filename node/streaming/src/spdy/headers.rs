@@ -1,5 +1,6 @@
-//! Header blocks: zlib with SPDY's own dictionary, one compressor per direction and connection.
-//! The dictionary is that of the SPDY/3 draft, section 2.6.10.1.
+//! Encodes and decodes SPDY header blocks. They are compressed by zlib with SPDY's own dictionary,
+//! with one compressor for each direction of a connection. The dictionary is that of the SPDY/3
+//! draft, section 2.6.10.1.
 
 use std::collections::BTreeMap;
 
