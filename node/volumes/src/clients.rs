@@ -1,4 +1,7 @@
 //! The interface to the clients that mount shared file systems (NFS, CephFS and GlusterFS).
+//!
+//! A *client* is a FUSE process or a kernel NFS mount. *Aborting* it cuts it off from the server
+//! without flushing.
 
 use std::collections::BTreeMap;
 use std::fs::File;

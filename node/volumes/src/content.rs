@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod, Volume};
 
 use crate::downward::{self, DownwardError, Facts};
 use crate::error::Cause;
-use crate::needs::{Objects, Source, request};
+use crate::needs::{Objects, Source, token_request};
 
 mod trust_bundle;
 
@@ -23,11 +23,12 @@ pub struct File {
 /// Files by their path inside the volume.
 pub type Files = BTreeMap<String, File>;
 
-/// The limit on a volume's files. One key can be projected to many paths, and the node's daemon pays for the memory.
+/// The limit on the total size of a volume's files, in bytes. One key can be projected to many
+/// paths, and the memory is charged to the node's daemon and not to the pod.
 pub(crate) const MAX_BYTES: u64 = 128 << 20;
 const PAGE: u64 = 4096;
 
-/// Counts the bytes of a volume's files while they are made, in whole pages.
+/// Counts the bytes of a volume's files while they are built, in whole pages.
 #[derive(Default)]
 struct Size(u64);
 
@@ -41,7 +42,9 @@ impl Size {
     }
 }
 
-fn collect(files: impl Iterator<Item = Result<(String, File), Cause>>) -> Result<Files, Cause> {
+fn collect_within_limit(
+    files: impl Iterator<Item = Result<(String, File), Cause>>,
+) -> Result<Files, Cause> {
     let mut size = Size::default();
     files
         .map(|entry| entry.and_then(|(path, file)| size.add(&file).map(|()| (path, file))))
@@ -56,7 +59,7 @@ pub fn files(
     facts: &Facts,
 ) -> Option<Result<Files, Cause>> {
     if let Some(source) = &volume.config_map {
-        let mode = Access::DEFAULT.with(source.default_mode, source.default_user);
+        let mode = ModeAndOwner::DEFAULT.with(source.default_mode, source.default_user);
         return Some(config_map(
             &source.name,
             source.items.as_deref(),
@@ -67,7 +70,7 @@ pub fn files(
     }
     if let Some(source) = &volume.secret {
         let name = source.secret_name.as_deref().unwrap_or_default();
-        let mode = Access::DEFAULT.with(source.default_mode, source.default_user);
+        let mode = ModeAndOwner::DEFAULT.with(source.default_mode, source.default_user);
         return Some(secret(
             name,
             source.items.as_deref(),
@@ -79,13 +82,13 @@ pub fn files(
     if let Some(source) = &volume.downward_api {
         return Some(downward_api(
             source.items.as_deref(),
-            Access::DEFAULT.with(source.default_mode, source.default_user),
+            ModeAndOwner::DEFAULT.with(source.default_mode, source.default_user),
             pod,
             facts,
         ));
     }
     let projected = volume.projected.as_ref()?;
-    let mode = Access::DEFAULT.with(projected.default_mode, projected.default_user);
+    let mode = ModeAndOwner::DEFAULT.with(projected.default_mode, projected.default_user);
     let mut all = Files::new();
     let mut size = Size::default();
     for source in projected.sources.iter().flatten() {
@@ -98,7 +101,7 @@ pub fn files(
         } else if let Some(s) = &source.service_account_token {
             token(s, mode, pod, objects)
         } else if let Some(s) = &source.cluster_trust_bundle {
-            let Access { mode, user } = mode.with(None, s.user);
+            let ModeAndOwner { mode, user } = mode.with(None, s.user);
             let text = objects.check(&Source::TrustBundles).and_then(|()| {
                 trust_bundle::certificates(s, &objects.trust_bundles).map_err(Cause::Field)
             });
@@ -107,7 +110,7 @@ pub fn files(
                 mode,
                 user,
             });
-            file.and_then(|file| Ok(Files::from([(inside(&s.path)?, file)])))
+            file.and_then(|file| Ok(Files::from([(relative_path(&s.path)?, file)])))
         } else if source.pod_certificate.is_some() {
             Err(Cause::Unsupported("podCertificate projection".into()))
         } else {
@@ -127,12 +130,12 @@ pub fn files(
 
 /// The permissions and the owner of a file.
 #[derive(Clone, Copy)]
-struct Access {
+struct ModeAndOwner {
     mode: u32,
     user: Option<u32>,
 }
 
-impl Access {
+impl ModeAndOwner {
     const DEFAULT: Self = Self {
         mode: 0o644,
         user: None,
@@ -154,7 +157,7 @@ fn config_map(
     name: &str,
     items: Option<&[KeyToPath]>,
     optional: Option<bool>,
-    mode: Access,
+    mode: ModeAndOwner,
     objects: &Objects,
 ) -> Result<Files, Cause> {
     let optional = optional == Some(true);
@@ -182,7 +185,7 @@ fn secret(
     name: &str,
     items: Option<&[KeyToPath]>,
     optional: Option<bool>,
-    mode: Access,
+    mode: ModeAndOwner,
     objects: &Objects,
 ) -> Result<Files, Cause> {
     let optional = optional == Some(true);
@@ -214,49 +217,49 @@ fn select_items(
     data: &BTreeMap<&str, &[u8]>,
     items: Option<&[KeyToPath]>,
     optional: bool,
-    mode: Access,
+    mode: ModeAndOwner,
     missing: fn(String) -> Cause,
 ) -> Result<Files, Cause> {
-    let file = |content: &[u8], Access { mode, user }| File {
+    let file = |content: &[u8], ModeAndOwner { mode, user }| File {
         content: content.to_vec(),
         mode,
         user,
     };
     match items {
-        None | Some([]) => collect(
+        None | Some([]) => collect_within_limit(
             data.iter()
                 .map(|(key, content)| Ok(((*key).to_owned(), file(content, mode)))),
         ),
-        Some(items) => collect(
-            items
-                .iter()
-                .filter_map(|item| match data.get(item.key.as_str()) {
+        Some(items) => {
+            collect_within_limit(items.iter().filter_map(
+                |item| match data.get(item.key.as_str()) {
                     Some(content) => {
                         let mode = mode.with(item.mode, item.user);
-                        Some(inside(&item.path).map(|path| (path, file(content, mode))))
+                        Some(relative_path(&item.path).map(|path| (path, file(content, mode))))
                     }
                     None if optional => None,
                     None => Some(Err(missing(item.key.clone()))),
-                }),
-        ),
+                },
+            ))
+        }
     }
 }
 
 fn downward_api(
     items: Option<&[DownwardAPIVolumeFile]>,
-    mode: Access,
+    mode: ModeAndOwner,
     pod: &Pod,
     facts: &Facts,
 ) -> Result<Files, Cause> {
-    collect(items.into_iter().flatten().map(|item| {
+    collect_within_limit(items.into_iter().flatten().map(|item| {
         let value = match (&item.field_ref, &item.resource_field_ref) {
             (Some(field), _) => downward::field(pod, &field.field_path, facts),
             (None, Some(resource)) => downward::resource(pod, None, resource, facts),
             (None, None) => Err(DownwardError::NoReference),
         };
-        let Access { mode, user } = mode.with(item.mode, item.user);
+        let ModeAndOwner { mode, user } = mode.with(item.mode, item.user);
         Ok((
-            inside(&item.path)?,
+            relative_path(&item.path)?,
             File {
                 content: value?.into_bytes(),
                 mode,
@@ -268,22 +271,22 @@ fn downward_api(
 
 fn token(
     source: &k8s_openapi::api::core::v1::ServiceAccountTokenProjection,
-    mode: Access,
+    mode: ModeAndOwner,
     pod: &Pod,
     objects: &Objects,
 ) -> Result<Files, Cause> {
-    let token = match objects.tokens.get(&request(source)) {
+    let token = match objects.tokens.get(&token_request(source)) {
         Some(Ok(token)) => token.clone(),
         Some(Err(why)) => return Err(Cause::Token(why.to_string())),
         None => return Err(Cause::Token("it was not requested".to_owned())),
     };
-    let Access { mode, user } = mode.with(None, source.user);
+    let ModeAndOwner { mode, user } = mode.with(None, source.user);
     let user = user.or_else(|| common_user(pod));
     Ok(Files::from([(
-        inside(&source.path)?,
+        relative_path(&source.path)?,
         File {
             content: token.into_bytes(),
-            // With an `fsGroup`, `writer` makes the file readable by the group.
+            // With an `fsGroup`, the group's read permission is added when the file is written.
             mode: if user.is_some() || fs_group(pod).is_some() {
                 0o600
             } else {
@@ -299,7 +302,8 @@ pub(crate) fn fs_group(pod: &Pod) -> Option<u32> {
     u32::try_from(group).ok()
 }
 
-/// The `runAsUser` of all containers, if they have the same. Upstream: `FsUserFrom`.
+/// The `runAsUser` of all containers, if it is the same for all of them, like upstream's
+/// `FsUserFrom`.
 fn common_user(pod: &Pod) -> Option<u32> {
     let spec = pod.spec.as_ref()?;
     let pod_user = spec
@@ -327,7 +331,7 @@ fn common_user(pod: &Pod) -> Option<u32> {
 }
 
 /// Normalizes a relative path, and rejects one that could escape the volume.
-pub(crate) fn inside(path: &str) -> Result<String, Cause> {
+pub(crate) fn relative_path(path: &str) -> Result<String, Cause> {
     let parts: Vec<&str> = path
         .split('/')
         .filter(|p| !p.is_empty() && *p != ".")
@@ -346,6 +350,7 @@ mod tests {
 
     use super::*;
 
+    /// Returns the volume's files as `PATH=CONTENT:MODE`, or the error message.
     fn show(volume: Value) -> String {
         let mut objects = Objects::default();
         let map = json!({"data": {"a": "1", "b": "2"}, "binaryData": {"c": "AAE="}});
@@ -430,27 +435,28 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_private_where_its_readers_are_known() {
+    fn a_token_has_mode_0600_if_the_pod_has_one_user_or_an_fs_group() {
         let source = Default::default();
         let source = k8s_openapi::api::core::v1::ServiceAccountTokenProjection {
             path: "t".into(),
             ..source
         };
         let mut objects = Objects::default();
-        objects.tokens.insert(request(&source), Ok("x".into()));
-        for (of_pod, of_second, expected) in [
+        objects
+            .tokens
+            .insert(token_request(&source), Ok("x".into()));
+        for (pod_context, second_container_user, expected) in [
             (json!({}), None, (0o644, None)),
             (json!({"runAsUser": 7}), None, (0o600, Some(7))),
             (json!({"runAsUser": 7}), Some(8), (0o644, None)),
             (json!({}), Some(8), (0o644, None)),
             (json!({"fsGroup": 9}), None, (0o600, None)),
         ] {
-            let containers =
-                json!([{"name": "a"}, {"name": "b", "securityContext": {"runAsUser": of_second}}]);
-            let pod = json!({"spec": {"securityContext": of_pod, "containers": containers}});
+            let containers = json!([{"name": "a"}, {"name": "b", "securityContext": {"runAsUser": second_container_user}}]);
+            let pod = json!({"spec": {"securityContext": pod_context, "containers": containers}});
             let files = token(
                 &source,
-                Access::DEFAULT,
+                ModeAndOwner::DEFAULT,
                 &serde_json::from_value(pod).unwrap(),
                 &objects,
             )
@@ -465,10 +471,10 @@ mod tests {
             let items = (0..count).map(|index| json!({"key": "a", "path": index.to_string()}));
             json!({"configMap": {"name": "cm", "items": Vec::from_iter(items)}})
         };
-        let most = MAX_BYTES / PAGE;
-        let projected = json!({"projected": {"sources": [source(most), source(1)]}});
-        assert!(show(source(most)).starts_with("0=1:644"));
-        for volume in [source(most + 1), projected] {
+        let max_files = MAX_BYTES / PAGE;
+        let projected = json!({"projected": {"sources": [source(max_files), source(1)]}});
+        assert!(show(source(max_files)).starts_with("0=1:644"));
+        for volume in [source(max_files + 1), projected] {
             assert_eq!(show(volume), Cause::TooLarge.to_string());
         }
     }

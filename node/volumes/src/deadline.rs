@@ -23,7 +23,8 @@ use nix::mount::{MntFlags, umount2};
 
 use crate::error::{Cause, io as failed};
 
-/// The limit applies to each kind of operation, so that one kind cannot starve another.
+/// The limit on running threads. It applies to each kind of operation separately, so that one kind
+/// cannot starve another.
 const MAX_THREADS: usize = 256;
 const WAIT: Duration = Duration::from_secs(10);
 /// How many callers may block a pool thread for [`WAIT`]. Further callers get [`SHORT_WAIT`].
@@ -37,15 +38,17 @@ const RESULT_TTL: Duration = Duration::from_secs(300);
 pub enum Operation {
     MountNfs,
     MountLocal,
-    /// Mounts or unmounts a shared volume.
+    /// Mounts or unmounts a volume on a shared file system (NFS, CephFS or GlusterFS).
     Share,
-    /// Creates or deletes a shared volume.
+    /// Creates or deletes a volume's directory on a shared file system.
     ShareDirectory,
     SubPath,
     /// Applies `fsGroup` to a CSI volume.
     FsGroup,
     Unmount,
+    /// Creates or changes a directory of the local-path provisioner.
     Provision,
+    /// Deletes the data of a local-path volume.
     Purge,
     /// Measures a volume for a metrics request.
     Statistics,
@@ -59,10 +62,11 @@ type Key = (Operation, PathBuf);
 
 enum State {
     Running,
-    /// Still running, although its pod's directory (the path) has been removed.
+    /// The operation is still running, but its pod's directory, which this holds, has been removed.
+    /// It is undone when it finishes.
     Cancelled(PathBuf),
-    /// A finished mount. This state is kept so that retries do not apply `fsGroup` again, which can
-    /// be slow.
+    /// A finished mount of a `local` volume. This state is kept so that retries do not apply
+    /// `fsGroup` again, which can be slow.
     Mounted,
     Done(Result<(), Cause>, Instant),
 }
@@ -91,7 +95,8 @@ fn start<T>(
     }
     let thread_key = key.clone();
     all.insert(key.clone(), State::Running);
-    // On a simulated host the work runs in this thread, and takes the lock.
+    // Release the lock first. In a simulation, the closure below runs in this thread, and it takes
+    // the lock itself.
     drop(all);
     let started = caravel_host::spawn_detached("volume", move || {
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
@@ -148,7 +153,7 @@ pub(crate) fn run(
         all = waited.unwrap_or_else(PoisonError::into_inner).0;
         WAITERS.fetch_sub(1, Ordering::Relaxed);
     }
-    collect(&mut all, &key)
+    take_result(&mut all, &key)
 }
 
 /// Like [`run`], but never waits. It starts nothing while `limit` operations of this kind are
@@ -170,11 +175,11 @@ pub(crate) fn poll(
         start(all, &key, work, keep).map_err(failed("start an operation on", path))?;
         all = operations();
     }
-    collect(&mut all, &key)
+    take_result(&mut all, &key)
 }
 
 /// Returns the operation's result, or [`Cause::Blocked`] if there is none yet.
-fn collect(all: &mut BTreeMap<Key, State>, key: &Key) -> Result<(), Cause> {
+fn take_result(all: &mut BTreeMap<Key, State>, key: &Key) -> Result<(), Cause> {
     match all.get(key) {
         Some(State::Mounted) => return Ok(()),
         Some(State::Done(..)) => {}
@@ -235,6 +240,7 @@ mod tests {
     fn a_blocked_operation_runs_once_and_its_retry_gets_the_result() {
         let (path, other) = (Path::new("/blocked"), Path::new("/other"));
         let (release, gate) = channel::<()>();
+        // Pretend that many callers are waiting, so that `run` waits only for `SHORT_WAIT`.
         WAITERS.fetch_add(MAX_WAITERS, Ordering::Relaxed);
         let first = run(Operation::MountNfs, path, move || {
             let _ = gate.recv();
@@ -253,6 +259,7 @@ mod tests {
         assert!(retry().is_ok());
     }
 
+    /// The limit of [`poll`] applies to each *queue*: the paths that have the same parent.
     #[test]
     fn a_full_queue_holds_up_only_its_own_operations() {
         let is_started = |path: &str| {

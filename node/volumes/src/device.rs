@@ -16,7 +16,7 @@ use crate::mounter::{FileSystem, Mounter};
 
 /// The supported file system types. The first is the default.
 const KINDS: [&str; 5] = ["ext4", "ext3", "ext2", "xfs", "btrfs"];
-const MUST_BE_ZERO: u64 = 1 << 20;
+const BLANK_CHECK_BYTES: u64 = 1 << 20;
 
 /// A `local` volume on a block device.
 pub(crate) struct Device<'a> {
@@ -48,7 +48,7 @@ pub(crate) fn mount(
 ) -> Result<(), Cause> {
     let path = device.path;
     let file = File::open(path).map_err(io("open", path))?;
-    // Another pod may be formatting it.
+    // Lock the device, since the setup of another pod may be formatting it.
     file.lock().map_err(io("lock", path))?;
     let (flags, options) = mount_options::split(device.options);
     let read_only = device.read_only || flags.contains(MsFlags::MS_RDONLY);
@@ -63,7 +63,7 @@ pub(crate) fn mount(
         Step::Format(kind) => format(path, kind).map(|()| kind)?,
         Step::Mount(kind) => kind,
     };
-    let mut what = FileSystem {
+    let mut file_system = FileSystem {
         kind,
         source: path.display().to_string(),
         flags,
@@ -71,10 +71,10 @@ pub(crate) fn mount(
     };
     // Try read-write first, so that a writing pod can share the file system. Read-only access is
     // enforced by the container's own mount.
-    let mut mounted = mounter.file_system(&what, target);
+    let mut mounted = mounter.file_system(&file_system, target);
     if mounted.is_err() && device.read_only {
-        what.flags |= MsFlags::MS_RDONLY;
-        mounted = mounter.file_system(&what, target);
+        file_system.flags |= MsFlags::MS_RDONLY;
+        mounted = mounter.file_system(&file_system, target);
     }
     mounted.map_err(|error| Cause::Device(path.to_owned(), format!("mount as {kind}: {error}")))
 }
@@ -95,6 +95,7 @@ fn plan(content: &Content<'_>, wanted: Option<&str>, read_only: bool) -> Result<
         ),
         (Content::Signature(name), wanted) => match (known(name), wanted) {
             (None, _) => Err(format!("it holds {name}, which cannot be mounted")),
+            // Only three letters are compared, so that ext2, ext3 and ext4 match each other.
             (Some(found), Some(wanted)) if found[..3] != wanted[..3] => {
                 Err(format!("it holds {found}, but fsType is {wanted}"))
             }
@@ -105,7 +106,7 @@ fn plan(content: &Content<'_>, wanted: Option<&str>, read_only: bool) -> Result<
 
 fn starts_with_zeros(device: &File) -> std::io::Result<bool> {
     let mut start = Vec::new();
-    device.take(MUST_BE_ZERO).read_to_end(&mut start)?;
+    device.take(BLANK_CHECK_BYTES).read_to_end(&mut start)?;
     Ok(start.iter().all(|byte| *byte == 0))
 }
 

@@ -154,7 +154,7 @@ pub fn resource(
         .filter(|_| kind == "limits");
     let found = amount(container.resources.as_ref(), kind, resource)
         .or_else(|| amount(pod_resources, kind, resource));
-    let limit = |fallback: i64| {
+    let amount_or = |fallback: i64| {
         found.as_ref().map_or(fallback, |q| {
             if resource == "cpu" {
                 q.milli()
@@ -172,20 +172,20 @@ pub fn resource(
     };
     match (kind, resource) {
         ("limits", "cpu") => {
-            Ok(divide_up(limit(facts.allocatable_cpu_milli), divisor.milli()).to_string())
+            Ok(divide_up(amount_or(facts.allocatable_cpu_milli), divisor.milli()).to_string())
         }
-        ("requests", "cpu") => Ok(divide_up(limit(0), divisor.milli()).to_string()),
+        ("requests", "cpu") => Ok(divide_up(amount_or(0), divisor.milli()).to_string()),
         ("limits", "memory") => {
-            Ok(divide_up(limit(facts.allocatable_memory), divisor.value()).to_string())
+            Ok(divide_up(amount_or(facts.allocatable_memory), divisor.value()).to_string())
         }
         ("limits", "ephemeral-storage") => {
-            Ok(divide_up(limit(facts.allocatable_storage), divisor.value()).to_string())
+            Ok(divide_up(amount_or(facts.allocatable_storage), divisor.value()).to_string())
         }
         ("requests", "memory" | "ephemeral-storage") => {
-            Ok(divide_up(limit(0), divisor.value()).to_string())
+            Ok(divide_up(amount_or(0), divisor.value()).to_string())
         }
         ("requests" | "limits", r) if r.starts_with("hugepages-") => {
-            Ok(divide_up(limit(0), divisor.value()).to_string())
+            Ok(divide_up(amount_or(0), divisor.value()).to_string())
         }
         _ => Err(unsupported()),
     }
@@ -253,10 +253,10 @@ mod tests {
             ("bare", "limits.ephemeral-storage", "1Gi", "1024"),
             ("bare", "requests.cpu", "", "0"),
         ] {
-            let asked =
+            let selector =
                 serde_json::from_value(json!({"resource": name, "divisor": divisor})).unwrap();
             assert_eq!(
-                resource(&pod(), Some(container), &asked, &facts).unwrap(),
+                resource(&pod(), Some(container), &selector, &facts).unwrap(),
                 expected,
                 "{container} {name} {divisor}"
             );

@@ -1,4 +1,5 @@
-//! A fake mounter: an in-memory mount table over real directories, without quotas.
+//! A fake mounter for tests. It records mounts of real directories in an in-memory table, and does
+//! not support quotas.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -75,11 +76,14 @@ impl Mounter for FakeMounter {
         Ok(())
     }
 
-    fn file_system(&self, what: &FileSystem, target: &Path) -> io::Result<()> {
+    fn file_system(&self, file_system: &FileSystem, target: &Path) -> io::Result<()> {
         std::fs::metadata(target)?;
-        self.table()
-            .entry(target.to_owned())
-            .or_insert_with(|| format!("{} {} {}", what.kind, what.source, what.options));
+        self.table().entry(target.to_owned()).or_insert_with(|| {
+            format!(
+                "{} {} {}",
+                file_system.kind, file_system.source, file_system.options
+            )
+        });
         Ok(())
     }
 

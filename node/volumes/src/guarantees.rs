@@ -5,7 +5,8 @@ use nix::mount::MsFlags;
 use crate::mount_options;
 use crate::mount_table::MountEntry;
 
-/// The options that protect data or the node. A bind mount of a directory and a FUSE client ignore the last two.
+/// The options that protect data or the node. Bind mounts and FUSE mounts ignore `sync` and
+/// `dirsync`.
 const PROTECTIONS: [(&str, MsFlags); 6] = [
     ("ro", MsFlags::MS_RDONLY),
     ("nosuid", MsFlags::MS_NOSUID),
@@ -32,7 +33,7 @@ pub fn missing_guarantees(mount: &MountEntry, options: &[String]) -> Option<Stri
             "these mountOptions, which its kind of volume ignores: {names}"
         ));
     }
-    if mount.is_nfs() && mount.has("nolock") && !mount_options::chooses_locks(&rest) {
+    if mount.is_nfs() && mount.has("nolock") && !mount_options::specifies_locking(&rest) {
         missing.push(NO_LOCKS.to_owned());
     }
     (!missing.is_empty()).then(|| missing.join("; and without "))
@@ -43,7 +44,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_the_user_did_not_choose_is_missing() {
+    fn ignored_options_and_an_unrequested_nolock_are_reported() {
+        // The end of the line in mountinfo, the `mountOptions`, and a part of the expected message.
         for (mounted, options, expected) in [
             ("rw - nfs4 a:/ rw,vers=4.2,local_lock=none", "", None),
             ("rw - nfs a:/ rw,vers=3,local_lock=none", "", None),

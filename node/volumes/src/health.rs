@@ -1,13 +1,15 @@
 //! Checks that the node and each running container can read a remote volume.
 //!
-//! A container keeps the mount that it started with. When the node replaces a shared volume's client, the container still has the old
-//! one, so each is checked through its own root directory.
+//! A *client* is the FUSE process or kernel NFS mount that connects a volume to its file server. It
+//! is *stale* if the server has invalidated its mount, and the node then *aborts* it and starts a
+//! new one. A container keeps the mount that it started with, and so the old client. Each container
+//! is therefore checked through its own root directory.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::mounter::Mounter;
-use crate::probe::{self, Access, Place};
+use crate::probe::{self, Access, RootedPath};
 use crate::space::Space;
 
 /// A running container's mount of a volume.
@@ -46,11 +48,11 @@ pub fn check(volume: &Path, mounts: &[ContainerMount], mounter: &dyn Mounter) ->
             mounts: vec![MountState::Lost; mounts.len()],
         });
     }
-    let places = Vec::from_iter(mounts.iter().map(|mount| Place {
+    let paths = Vec::from_iter(mounts.iter().map(|mount| RootedPath {
         root: format!("/proc/{}/root", mount.pid).into(),
         path: mount.path.clone(),
     }));
-    let reading = match probe::read(volume, &places, probe::TIMEOUT, mounter) {
+    let reading = match probe::read(volume, &paths, probe::TIMEOUT, mounter) {
         Ok(reading) => reading?,
         Err(error) => {
             return Some(Health {
@@ -69,15 +71,20 @@ pub fn check(volume: &Path, mounts: &[ContainerMount], mounter: &dyn Mounter) ->
     })
 }
 
+/// Classifies a container's mount from the results of reading the volume on the node and in the
+/// container. Different device numbers mean that the container sees another file system than the
+/// node's current mount.
 fn state(volume: Access, container: Access, is_sub_path: bool) -> MountState {
     let devices = volume.device.zip(container.device);
-    let is_other_device = devices.is_some_and(|(current, held)| current != held);
-    // An aborted NFS mount may start to work again, and fencing could no longer abort it, so it
-    // counts as lost. Any other working file system is one that the container mounted itself.
-    let is_disowned = container.is_stale() || is_other_device && container.is_nfs;
-    // A subPath is exempt: it can be another NFS export, and it becomes stale when its file is
-    // deleted.
-    let is_lost = is_other_device && container.error.is_some() || is_disowned && !is_sub_path;
+    let is_other_device = devices.is_some_and(|(current, in_container)| current != in_container);
+    // If that other file system is NFS, it is a mount that the node has aborted and replaced. It
+    // may start to work again, and the node could then no longer cut off its writes, so it counts
+    // as lost. Any other working file system is one that the container mounted itself.
+    let is_stale_or_old_nfs = container.is_stale() || is_other_device && container.is_nfs;
+    // That rule does not apply to a subPath: it can be another NFS export, and it becomes stale
+    // when its file is deleted.
+    let is_lost =
+        is_other_device && container.error.is_some() || is_stale_or_old_nfs && !is_sub_path;
     if is_lost || volume.is_stale() {
         return MountState::Lost;
     }
@@ -93,19 +100,26 @@ mod tests {
     use super::MountState::{Failing, Lost, Readable};
     use super::*;
 
-    const NFS: u64 = 9;
+    const NFS_DEVICE: u64 = 9;
 
     #[test]
     fn a_mount_is_lost_only_if_waiting_cannot_help() {
         let access = |device, error| Access {
             device: Some(device).filter(|device| *device != 0),
             error: Some(error).filter(|error| *error != 0),
-            is_nfs: device == NFS,
+            is_nfs: device == NFS_DEVICE,
         };
+        // `volume` and `container` are `(device number, errno)`, where 0 means none.
         for (case, volume, container, is_sub_path, expected) in [
             ("healthy", (1, 0), (1, 0), false, Readable),
             ("chroot", (1, 0), (0, 0), false, Readable),
-            ("evicted", (1, ESHUTDOWN), (1, ESHUTDOWN), true, Lost),
+            (
+                "blocklisted by Ceph",
+                (1, ESHUTDOWN),
+                (1, ESHUTDOWN),
+                true,
+                Lost,
+            ),
             ("stale export", (0, ESTALE), (0, ESTALE), false, Lost),
             ("deleted", (1, ENOENT), (1, ENOENT), false, Lost),
             (
@@ -119,9 +133,9 @@ mod tests {
             ("old client", (2, 0), (1, ENOTCONN), false, Lost),
             ("old subPath", (2, 0), (1, ENOTCONN), true, Lost),
             ("old NFS mount", (2, 0), (0, ESTALE), false, Lost),
-            ("aborted NFS mount", (2, 0), (NFS, 0), false, Lost),
+            ("aborted NFS mount", (2, 0), (NFS_DEVICE, 0), false, Lost),
             ("mounted over", (2, 0), (1, 0), false, Readable),
-            ("nested export", (2, 0), (NFS, 0), true, Readable),
+            ("nested export", (2, 0), (NFS_DEVICE, 0), true, Readable),
             (
                 "deleted subPath",
                 (1, 0),

@@ -12,14 +12,14 @@ use crate::error::{Cause, io};
 pub(crate) fn prepare(source: &HostPathVolumeSource) -> Result<PathBuf, Cause> {
     let path = PathBuf::from(&source.path);
     let kind = source.type_.as_deref().unwrap_or("");
-    let wrong = |expected| Cause::HostPathType {
+    let wrong_type = |expected| Cause::HostPathType {
         path: source.path.clone(),
         expected,
     };
-    let found = fs::metadata(&path).ok();
+    let metadata = fs::metadata(&path).ok();
     match kind {
         // An empty type has no check, but container runtimes create a missing path as a directory.
-        "" | "DirectoryOrCreate" if found.is_none() => {
+        "" | "DirectoryOrCreate" if metadata.is_none() => {
             DirBuilder::new()
                 .recursive(true)
                 .mode(0o755)
@@ -27,29 +27,29 @@ pub(crate) fn prepare(source: &HostPathVolumeSource) -> Result<PathBuf, Cause> {
                 .map_err(io("create", &path))?;
         }
         "" => {}
-        "FileOrCreate" if found.is_none() => create_file(&path)?,
-        "DirectoryOrCreate" | "Directory" if !found.as_ref().is_some_and(|m| m.is_dir()) => {
-            return Err(wrong("a directory"));
+        "FileOrCreate" if metadata.is_none() => create_file(&path)?,
+        "DirectoryOrCreate" | "Directory" if !metadata.as_ref().is_some_and(|m| m.is_dir()) => {
+            return Err(wrong_type("a directory"));
         }
-        "FileOrCreate" | "File" if !found.as_ref().is_some_and(|m| m.is_file()) => {
-            return Err(wrong("a file"));
+        "FileOrCreate" | "File" if !metadata.as_ref().is_some_and(|m| m.is_file()) => {
+            return Err(wrong_type("a file"));
         }
-        "Socket" if !found.as_ref().is_some_and(|m| m.file_type().is_socket()) => {
-            return Err(wrong("a socket file"));
+        "Socket" if !metadata.as_ref().is_some_and(|m| m.file_type().is_socket()) => {
+            return Err(wrong_type("a socket file"));
         }
         "CharDevice"
-            if !found
+            if !metadata
                 .as_ref()
                 .is_some_and(|m| m.file_type().is_char_device()) =>
         {
-            return Err(wrong("a character device"));
+            return Err(wrong_type("a character device"));
         }
         "BlockDevice"
-            if !found
+            if !metadata
                 .as_ref()
                 .is_some_and(|m| m.file_type().is_block_device()) =>
         {
-            return Err(wrong("a block device"));
+            return Err(wrong_type("a block device"));
         }
         _ => {}
     }

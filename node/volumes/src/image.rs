@@ -1,6 +1,7 @@
 //! Image volumes: an image's layers as one read-only overlay.
 //!
-//! The layers are listed in a file beside the mount, so that garbage collection keeps them even if the image's tag has moved.
+//! The layers are listed in a file beside the mount, so that image garbage collection keeps them
+//! even if the image's tag has moved.
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
@@ -40,7 +41,8 @@ pub fn mount(
     let list = target.with_extension("layers");
     let lines = layers.iter().map(|layer| format!("{}\n", layer.display()));
     fs::write(&list, lines.collect::<String>()).map_err(io("write", &list))?;
-    // An overlay without an upper directory needs two lower ones, and none of them twice.
+    // An overlay without an upper directory needs at least two lower directories, and rejects
+    // duplicates. So add two empty ones, and skip repeated layers.
     let empty = ["empty-0", "empty-1"].map(|name| target.with_extension(name));
     empty.iter().try_for_each(|directory| create(directory))?;
     let mut lower: Vec<&PathBuf> = Vec::new();
@@ -68,7 +70,7 @@ pub fn mount(
 /// The layers that the pod's image volumes use.
 pub fn layers(pod_dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(pod_dir.join(DIRECTORY)).into_iter().flatten();
-    // Only the lists can be read: the other entries are directories.
+    // Every entry that can be read as a file is a list of layers. The others are directories.
     let lists = entries.filter_map(|entry| fs::read_to_string(entry.ok()?.path()).ok());
     (lists.flat_map(|list| Vec::from_iter(list.lines().map(PathBuf::from)))).collect()
 }
@@ -79,7 +81,7 @@ mod tests {
     use crate::FakeMounter;
 
     #[test]
-    fn a_repeated_layer_is_mounted_once_and_remembered() {
+    fn a_repeated_layer_is_mounted_once_and_recorded() {
         let dir = tempfile::tempdir().unwrap();
         let (pod, layer) = (dir.path().join("pod"), dir.path().to_owned());
         let (twice, mounter) = ([layer.clone(), layer], FakeMounter::default());

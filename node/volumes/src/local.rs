@@ -16,8 +16,8 @@ use crate::error::{Cause, io};
 use crate::mounter::Mounter;
 use crate::{mount_options, ownership};
 
-/// Mounts the volume at `target` and applies `fsGroup`, blocking until both are done. Of the `options`, a
-/// directory gets only the flags that a bind mount can have.
+/// Mounts the volume at `target` and applies `fsGroup`, blocking until both are done. If the volume
+/// is a directory, only those `options` apply that are flags of a bind mount, such as `noexec`.
 pub(crate) fn mount(
     source: &LocalVolumeSource,
     options: &[String],
@@ -26,14 +26,14 @@ pub(crate) fn mount(
     mounter: &dyn Mounter,
 ) -> Result<(), Cause> {
     let path = Path::new(&source.path);
-    let found = match fs::metadata(path) {
+    let metadata = match fs::metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             return Err(Cause::NoPath(source.path.clone()));
         }
-        found => found.map_err(io("stat", path))?,
+        metadata => metadata.map_err(io("stat", path))?,
     };
-    let is_device = found.file_type().is_block_device();
-    if !is_device && !found.is_dir() {
+    let is_device = metadata.file_type().is_block_device();
+    if !is_device && !metadata.is_dir() {
         let why = format!(
             "{}: only directory and block device are supported",
             source.path

@@ -1,5 +1,6 @@
 //! The directories of the built-in local-path provisioner. Each volume has one in a *root*: the
-//! directory `volumes` in the node's data directory or in a `nodePath`.
+//! directory `volumes` in the node's data directory or in a `nodePath`, the directory that a
+//! StorageClass names instead.
 //!
 //! A directory is created before its PersistentVolume, and is never created again if it goes
 //! missing. Deletion has two steps. [`retire`] moves the directory aside before the
@@ -47,9 +48,9 @@ pub fn make(
     bytes: Option<u64>,
     mounter: &dyn Mounter,
 ) -> io::Result<Directory> {
-    let path = place(root, name)?;
+    let path = volume_path(root, name)?;
     create(root)?;
-    // Only pods reach the volumes, through their own mounts.
+    // Keep the machine's other users out. Pods reach their volumes through their own mounts.
     fs::set_permissions(root, Permissions::from_mode(0o700))?;
     create(&path)?;
     fs::set_permissions(&path, Permissions::from_mode(0o777))?;
@@ -59,7 +60,8 @@ pub fn make(
         Some(bytes) if fs::read_dir(&path)?.next().is_none() => {
             quota::assign(&directory, bytes).map(|()| true)?
         }
-        // Data that was written without a limit never gets one.
+        // A directory that already has files is never put into a new quota project, which would not
+        // count them. Only an existing limit is changed.
         Some(bytes) => quota::resize(&directory, Some(bytes))?,
     };
     parent.sync_all()?;
@@ -92,7 +94,7 @@ pub fn is_marked(root: &Path) -> bool {
 /// # Errors
 /// As [`make`].
 pub fn resize(root: &Path, name: &str, bytes: u64, mounter: &dyn Mounter) -> io::Result<Directory> {
-    let path = place(root, name)?;
+    let path = volume_path(root, name)?;
     let is_limited = mounter.supports_quotas(&File::open(root)?)
         && quota::resize(&File::open(&path)?, Some(bytes))?;
     Ok(Directory { path, is_limited })
@@ -104,7 +106,7 @@ pub fn resize(root: &Path, name: &str, bytes: u64, mounter: &dyn Mounter) -> io:
 /// # Errors
 /// As [`make`].
 pub fn retire(root: &Path, name: &str) -> io::Result<PathBuf> {
-    let path = place(root, name)?;
+    let path = volume_path(root, name)?;
     match fs::symlink_metadata(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(path),
         found => found?,
@@ -114,7 +116,7 @@ pub fn retire(root: &Path, name: &str) -> io::Result<PathBuf> {
         create(&retired_dir)
             .and_then(|()| caravel_host::files::rename(&path, retired_dir.join(name)))
     };
-    // A concurrent purge removes the parent directory when it is empty, so the rename is retried.
+    // A concurrent purge removes `retired_dir` when it is empty, so the rename is retried.
     let has_lost_race = |result: &io::Result<()>| {
         result
             .as_ref()
@@ -125,8 +127,7 @@ pub fn retire(root: &Path, name: &str) -> io::Result<PathBuf> {
         .find(|result| !has_lost_race(result))
         .unwrap_or_else(attempt);
     match moved.as_ref().map_err(io::Error::kind) {
-        // The disk is too full for a rename. Delete in place, since that is how it gets space
-        // again.
+        // The disk is too full for a rename. Delete the directory in place, which frees space.
         Err(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => delete(&path)?,
         _ => moved?,
     }
@@ -135,7 +136,8 @@ pub fn retire(root: &Path, name: &str) -> io::Result<PathBuf> {
 }
 
 fn delete(path: &Path) -> io::Result<()> {
-    // This fails if quotas have been turned off, and the data must be deleted all the same.
+    // Lift the quota. That fails if quotas have been turned off, and the data must be deleted
+    // anyway.
     let _ = File::open(path).and_then(|directory| quota::resize(&directory, None));
     caravel_tree::remove(path)
 }
@@ -156,12 +158,12 @@ pub fn retired(root: &Path) -> Vec<String> {
 /// # Errors
 /// As [`make`]. The next call resumes the deletion.
 pub fn purge(root: &Path, name: &str) -> io::Result<()> {
-    delete(&place(&root.join(RETIRED), name)?)?;
+    delete(&volume_path(&root.join(RETIRED), name)?)?;
     let _ = fs::remove_dir(root.join(RETIRED));
     Ok(())
 }
 
-fn place(root: &Path, name: &str) -> io::Result<PathBuf> {
+fn volume_path(root: &Path, name: &str) -> io::Result<PathBuf> {
     let is_valid = name.starts_with("pvc-")
         && name.len() <= 255
         && name
@@ -192,15 +194,20 @@ mod tests {
     }
 
     #[test]
-    fn a_released_root_is_recognized() {
+    fn a_root_created_by_an_earlier_release_is_recognized() {
         let disk = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/upgrade/local-path");
         let root = disk.join(DIRECTORY);
         assert!(is_marked(&root) && !is_marked(&disk));
-        assert!(place(&root, "pvc-kept").unwrap().join("word").is_file());
+        assert!(
+            volume_path(&root, "pvc-kept")
+                .unwrap()
+                .join("word")
+                .is_file()
+        );
     }
 
     #[test]
-    fn each_volume_is_purged_by_itself() {
+    fn each_volume_is_purged_separately() {
         let root = tempfile::tempdir().unwrap();
         for name in ["pvc-1", "pvc-2"] {
             let path = make(root.path(), name).unwrap();
@@ -212,14 +219,17 @@ mod tests {
     }
 
     #[test]
-    fn directories_come_and_go_and_nothing_else() {
+    fn creation_and_deletion_are_idempotent_and_reject_invalid_names() {
         let top = tempfile::tempdir().unwrap();
         let root = top.path().join("volumes");
         assert_eq!(remove(&root, "pvc-a").unwrap(), root.join("pvc-a"));
-        let made = make(&root, "pvc-1_n_c").unwrap();
-        fs::write(made.join("file"), "kept").unwrap();
-        assert_eq!(make(&root, "pvc-1_n_c").unwrap(), made);
-        assert_eq!(fs::read_to_string(made.join("file")).unwrap(), "kept");
+        let directory_path = make(&root, "pvc-1_n_c").unwrap();
+        fs::write(directory_path.join("file"), "kept").unwrap();
+        assert_eq!(make(&root, "pvc-1_n_c").unwrap(), directory_path);
+        assert_eq!(
+            fs::read_to_string(directory_path.join("file")).unwrap(),
+            "kept"
+        );
         for bad in [
             "", ".", "..", "pvc-a/b", "../x", ".going", "pvc-a b", "photos",
         ] {

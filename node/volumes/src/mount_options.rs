@@ -46,7 +46,7 @@ pub(crate) fn split(options: &[String]) -> (MsFlags, Vec<&str>) {
 }
 
 /// Whether the options of an NFS mount say where its locks are kept, as `lock`, `nolock` and `local_lock` do.
-pub(crate) fn chooses_locks(options: &[&str]) -> bool {
+pub(crate) fn specifies_locking(options: &[&str]) -> bool {
     options
         .iter()
         .any(|option| option.ends_with("lock") || option.starts_with("local_lock="))

@@ -15,7 +15,8 @@ pub struct MountEntry {
     pub(crate) source: String,
     /// The options of the mount and of its file system.
     pub(crate) options: Vec<String>,
-    /// The kernel has dropped the mounted directory from its parent, so this mount cannot be bound again. A FUSE client can cause that.
+    /// Whether the kernel considers the mount's source directory deleted, so that it cannot be
+    /// bind-mounted again. A FUSE file system can cause that by invalidating the directory's entry.
     pub(crate) is_unlinked: bool,
 }
 
@@ -70,9 +71,9 @@ pub(crate) fn all() -> io::Result<Vec<MountEntry>> {
 /// directories may be links to another disk. The last component is not resolved: it may be the
 /// mount point of a file system that does not respond.
 pub(crate) fn as_in_mount_table(path: &Path) -> PathBuf {
-    let resolved = path.ancestors().skip(1).find_map(|above| {
-        let rest = path.strip_prefix(above).ok()?;
-        Some(above.canonicalize().ok()?.join(rest))
+    let resolved = path.ancestors().skip(1).find_map(|ancestor| {
+        let rest = path.strip_prefix(ancestor).ok()?;
+        Some(ancestor.canonicalize().ok()?.join(rest))
     });
     resolved.unwrap_or_else(|| path.to_owned())
 }

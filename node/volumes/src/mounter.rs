@@ -27,7 +27,7 @@ pub trait Mounter: Send + Sync {
     /// Bind-mounts the open file or directory `source` at `target`.
     fn bind(&self, source: BorrowedFd<'_>, target: &Path) -> io::Result<()>;
     /// Mounts any other file system at `target`.
-    fn file_system(&self, what: &FileSystem, target: &Path) -> io::Result<()>;
+    fn file_system(&self, file_system: &FileSystem, target: &Path) -> io::Result<()>;
     /// Lists the mount points at or below `top`, deepest first. The paths begin with `top` even if
     /// it contains a symlink.
     fn below(&self, top: &Path) -> io::Result<Vec<PathBuf>>;
@@ -37,7 +37,7 @@ pub trait Mounter: Send + Sync {
     fn supports_quotas(&self, parent: &File) -> bool;
     /// Runs `work`, which a dead server or disk may block. Fails with [`Cause::Blocked`] if it takes too long; call again for its result.
     fn with_deadline(&self, operation: Operation, path: &Path, work: Work) -> Result<(), Cause>;
-    /// The clients of shared file systems.
+    /// The interface that connects to shared file systems (NFS, CephFS and GlusterFS).
     fn clients(&self) -> &dyn Clients;
 
     /// The topmost mount at `target`, from the kernel's mount table. The fake has none.
@@ -50,21 +50,22 @@ pub trait Mounter: Send + Sync {
         Ok(())
     }
 
-    /// Like `unmount`, for a file system whose release may block.
+    /// Like `unmount`, for a file system that may block while it flushes, such as NFS.
     fn unmount_external(&self, target: &Path) -> io::Result<()> {
         self.unmount(target)
     }
 
-    /// Reads only the mount table, so it never waits for the file system.
+    /// Whether `target` is a mount point. This reads only the mount table, so it never waits for
+    /// the file system.
     fn is_mounted(&self, target: &Path) -> io::Result<bool> {
         Ok(self.below(target)?.iter().any(|path| path == target))
     }
 }
 
-/// Whether `path` belongs to a volume whose storage may block, which is any type but those in
-/// `OWN`.
+/// Whether `path` belongs to a volume whose storage may block, which is any type but those that the
+/// node creates itself (`NODE_MANAGED`).
 pub(crate) fn is_external(path: &Path) -> bool {
-    const OWN: [&str; 5] = [
+    const NODE_MANAGED: [&str; 5] = [
         "projected",
         "secret",
         "configmap",
@@ -75,7 +76,7 @@ pub(crate) fn is_external(path: &Path) -> bool {
         .parent()
         .and_then(|parent| parent.file_name()?.to_str());
     let kind = kind.and_then(|name| name.strip_prefix("kubernetes.io~"));
-    !kind.is_some_and(|kind| OWN.contains(&kind))
+    !kind.is_some_and(|kind| NODE_MANAGED.contains(&kind))
 }
 
 /// The arguments of `mount(2)`.
@@ -130,8 +131,9 @@ impl Mounter for KernelMounter {
     }
 
     fn tmpfs(&self, target: &Path, bytes: Option<u64>) -> io::Result<()> {
-        // Use `statx`, not the mount table: every pod has a tmpfs, and the table grows with the
-        // pods. The path is on the node's own disk, so this cannot block.
+        // Detect an existing mount with `statx`. Reading the mount table would be slow, since this
+        // runs for every pod and the table grows with the number of pods. The path is on the node's
+        // own disk, so this cannot block.
         let found = statx(CWD, target, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())?;
         if found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
             return Ok(());
@@ -177,16 +179,16 @@ impl Mounter for KernelMounter {
         .map_err(io::Error::from)
     }
 
-    fn file_system(&self, what: &FileSystem, target: &Path) -> io::Result<()> {
+    fn file_system(&self, file_system: &FileSystem, target: &Path) -> io::Result<()> {
         if self.is_mounted(target)? {
             return Ok(());
         }
         mount(
-            Some(what.source.as_str()),
+            Some(file_system.source.as_str()),
             target,
-            Some(what.kind),
-            what.flags,
-            Some(what.options.as_str()),
+            Some(file_system.kind),
+            file_system.flags,
+            Some(file_system.options.as_str()),
         )
         .map_err(io::Error::from)
     }
@@ -218,7 +220,8 @@ impl Mounter for KernelMounter {
     /// be killed. A thread blocked there would keep the daemon from exiting, and so from releasing
     /// its ports and locks.
     fn unmount_external(&self, target: &Path) -> io::Result<()> {
-        // Lazily, without resolving the path, and without a helper program.
+        // Unmount lazily (`-l`), without resolving the path (`-c`), and without a helper program
+        // (`-i`).
         let umount = Command::new("umount")
             .args(["-l", "-c", "-i"])
             .arg(target)

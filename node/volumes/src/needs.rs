@@ -50,7 +50,8 @@ pub enum Source {
 #[error(transparent)]
 pub struct TokenFailure(pub Arc<dyn std::error::Error + Send + Sync>);
 
-/// The fetched objects. One that is absent does not exist, unless `failures` names it.
+/// The fetched objects. An object that is missing here does not exist in the cluster, unless
+/// `failures` lists it.
 #[derive(Debug, Clone, Default)]
 pub struct Objects {
     /// ConfigMaps by name.
@@ -134,7 +135,7 @@ pub fn needs(pod: &Pod) -> Needs {
             }
             needs.trust_bundles |= source.cluster_trust_bundle.is_some();
             if let Some(token) = &source.service_account_token {
-                needs.tokens.insert(request(token));
+                needs.tokens.insert(token_request(token));
             }
         }
     }
@@ -142,7 +143,7 @@ pub fn needs(pod: &Pod) -> Needs {
 }
 
 /// Builds the token request for a `serviceAccountToken` projection.
-pub(crate) fn request(
+pub(crate) fn token_request(
     token: &k8s_openapi::api::core::v1::ServiceAccountTokenProjection,
 ) -> TokenRequest {
     TokenRequest {

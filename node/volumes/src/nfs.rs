@@ -1,12 +1,12 @@
 //! Mounts NFS with `mount(2)`, so that the node needs no `mount.nfs` helper.
 //!
 //! The server is pinged first, because a mount that waits for it cannot be cancelled. If the
-//! options name no version, the server's newest is negotiated, as `mount.nfs` does. A path that is
-//! already mounted is not accessed, since its server may be down.
+//! options name no version, the newest one that the server supports is negotiated, as `mount.nfs`
+//! does. A path that is already mounted is not accessed, since its server may be down.
 //!
 //! File locks in version 3 need `rpc.statd` on the node and the lock manager on the server. Without
-//! them `mount.nfs` would refuse to mount. Here the locks stay local to the node, and `guarantees`
-//! reports that.
+//! them `mount.nfs` would refuse to mount. Here the locks stay local to the node, and the node
+//! warns about that (`guarantees.rs`).
 
 mod rpc;
 
@@ -26,8 +26,8 @@ use crate::mount_table::{self, MountEntry};
 use crate::mounter::{FileSystem, Mounter};
 
 const PORT: u16 = 2049;
-const ANSWERS_WITHIN: Duration = Duration::from_secs(8);
-/// Newest first.
+const PING_TIMEOUT: Duration = Duration::from_secs(8);
+/// The protocol versions to try, newest first.
 const VERSIONS: [&str; 4] = ["4.2", "4.1", "4.0", "3"];
 
 /// Creates `target` and mounts the export there.
@@ -68,28 +68,32 @@ fn negotiate(
     target: &Path,
     mounter: &dyn Mounter,
 ) -> io::Result<()> {
-    let server = reach(&source.server, port(options))?;
-    let (mut refusal, mut last) = (None, io::Error::from(io::ErrorKind::Unsupported));
-    for Attempt { what, adds_locks } in attempts(source, options, server) {
-        if adds_locks && !can_lock(&what, server) {
+    let server = reachable_address(&source.server, port(options))?;
+    let (mut refusal, mut last_error) = (None, io::Error::from(io::ErrorKind::Unsupported));
+    for Attempt {
+        file_system,
+        adds_locks,
+    } in attempts(source, options, server)
+    {
+        if adds_locks && !can_lock(&file_system, server) {
             continue;
         }
-        let Err(error) = mounter.file_system(&what, target) else {
+        let Err(error) = mounter.file_system(&file_system, target) else {
             return Ok(());
         };
         match error.raw_os_error() {
             Some(ENODEV) => return Err(error),
-            _ if adds_locks => last = error,
-            Some(EPROTONOSUPPORT | EINVAL | EOPNOTSUPP) => last = error,
+            _ if adds_locks => last_error = error,
+            Some(EPROTONOSUPPORT | EINVAL | EOPNOTSUPP) => last_error = error,
             // The path may be exported for version 3 only.
             Some(ENOENT | EPERM) => refusal = refusal.or(Some(error)),
             _ => {
-                last = error;
+                last_error = error;
                 break;
             }
         }
     }
-    let error = refusal.unwrap_or(last);
+    let error = refusal.unwrap_or(last_error);
     let hint = match error.raw_os_error() {
         Some(EINVAL) => "; check mountOptions",
         _ => "",
@@ -108,38 +112,38 @@ pub(crate) fn port(options: &[String]) -> u16 {
 }
 
 /// Returns the first of the server's addresses that responds to a ping.
-fn reach(server: &str, port: u16) -> io::Result<SocketAddr> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+fn reachable_address(server: &str, port: u16) -> io::Result<SocketAddr> {
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     for address in (server.trim_matches(['[', ']']), port).to_socket_addrs()? {
-        last = match rpc::ping(address, rpc::NFS, ANSWERS_WITHIN) {
+        last_error = match rpc::ping(address, rpc::NFS, PING_TIMEOUT) {
             Ok(()) => return Ok(address),
             Err(error) => match error.kind() {
                 io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => io::Error::new(
                     io::ErrorKind::TimedOut,
-                    format!("no response from {address} within {ANSWERS_WITHIN:?}"),
+                    format!("no response from {address} within {PING_TIMEOUT:?}"),
                 ),
                 _ => error,
             },
         };
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Whether a version 3 mount can use the server's file locks.
-fn can_lock(what: &FileSystem, server: SocketAddr) -> bool {
+fn can_lock(file_system: &FileSystem, server: SocketAddr) -> bool {
     let port_mapper = |host| SocketAddr::new(host, rpc::PORT_MAPPER_PORT);
-    !shares_local_locks(what, &mount_table::all().unwrap_or_default())
+    !shares_local_locks(file_system, &mount_table::all().unwrap_or_default())
         && rpc::is_running(port_mapper(Ipv4Addr::LOCALHOST.into()), rpc::STATUS)
         && rpc::is_running(port_mapper(server.ip()), rpc::LOCK_MANAGER)
 }
 
 /// Whether the export is already mounted with `nolock`. A node's mounts of one export see each
 /// other's local locks, and a new mount that used the server's locks would not see them.
-fn shares_local_locks(what: &FileSystem, mounts: &[MountEntry]) -> bool {
+fn shares_local_locks(file_system: &FileSystem, mounts: &[MountEntry]) -> bool {
     let is_same = |mount: &MountEntry| {
-        mount.source.trim_end_matches('/') == what.source.trim_end_matches('/')
+        mount.source.trim_end_matches('/') == file_system.source.trim_end_matches('/')
     };
-    !what.options.contains("nosharecache")
+    !file_system.options.contains("nosharecache")
         && mounts
             .iter()
             .any(|mount| is_same(mount) && mount.has("nolock"))
@@ -147,7 +151,7 @@ fn shares_local_locks(what: &FileSystem, mounts: &[MountEntry]) -> bool {
 
 #[derive(Debug, PartialEq)]
 struct Attempt {
-    what: FileSystem,
+    file_system: FileSystem,
     /// Whether the attempt turns on version 3 locking that the options did not request. If so, an
     /// attempt with `nolock` follows.
     adds_locks: bool,
@@ -186,7 +190,7 @@ fn attempts(source: &NFSVolumeSource, options: &[String], server: SocketAddr) ->
         let mut all = vec![format!("vers={version}"), format!("addr={}", server.ip())];
         all.extend(rest.iter().map(|option| (*option).to_owned()));
         let with = |suffix: &str, adds_locks| Attempt {
-            what: FileSystem {
+            file_system: FileSystem {
                 kind: "nfs",
                 source: format!("{host}:{}", source.path),
                 flags,
@@ -194,7 +198,7 @@ fn attempts(source: &NFSVolumeSource, options: &[String], server: SocketAddr) ->
             },
             adds_locks,
         };
-        if version.starts_with('3') && !mount_options::chooses_locks(&rest) {
+        if version.starts_with('3') && !mount_options::specifies_locking(&rest) {
             vec![with(",lock", true), with(",nolock", false)]
         } else {
             vec![with("", false)]
@@ -208,20 +212,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_are_the_kernels() {
+    fn mount_options_are_translated_for_the_kernel() {
         let source = NFSVolumeSource {
             server: "files".into(),
             path: "/data".into(),
             read_only: Some(true),
         };
         let server = "10.0.0.7:2049".parse().unwrap();
-        let of = |options: &[&str]| {
+        let mounts_for = |options: &[&str]| {
             let options: Vec<String> = options.iter().map(|&option| option.to_owned()).collect();
             let all = attempts(&source, &options, server).into_iter();
-            Vec::from_iter(all.map(|attempt| attempt.what))
+            Vec::from_iter(all.map(|attempt| attempt.file_system))
         };
-        let all = of(&[]);
-        let options: Vec<&str> = all.iter().map(|what| what.options.as_str()).collect();
+        let all = mounts_for(&[]);
+        let options: Vec<&str> = all
+            .iter()
+            .map(|file_system| file_system.options.as_str())
+            .collect();
         assert_eq!(
             options,
             [
@@ -234,20 +241,20 @@ mod tests {
         );
         assert_eq!(all[0].source, "files:/data");
         assert_eq!(all[0].flags, MsFlags::MS_RDONLY);
-        assert_eq!(of(&["nfsvers=4", "retry=2"]), all[..3]);
-        let one = of(&["nfsvers=4.1,hard", "noatime", "bg"]);
+        assert_eq!(mounts_for(&["nfsvers=4", "retry=2"]), all[..3]);
+        let one = mounts_for(&["nfsvers=4.1,hard", "noatime", "bg"]);
         assert_eq!(one.len(), 1);
         assert_eq!(one[0].options, "vers=4.1,addr=10.0.0.7,hard");
         assert_eq!(one[0].flags, MsFlags::MS_RDONLY | MsFlags::MS_NOATIME);
         for choice in ["lock", "nolock"] {
-            let all = of(&["vers=3", choice]);
+            let all = mounts_for(&["vers=3", choice]);
             assert_eq!(all.len(), 1);
             assert_eq!(all[0].options, format!("vers=3,addr=10.0.0.7,{choice}"));
         }
     }
 
     #[test]
-    fn a_mount_joins_the_local_locks_of_its_export() {
+    fn a_mount_uses_local_locks_if_its_export_is_already_mounted_with_nolock() {
         for (mounted, options, expected) in [
             ("files:/data rw,nolock", "vers=3", true),
             ("files:/data rw", "vers=3", false),
@@ -256,13 +263,17 @@ mod tests {
         ] {
             let line = format!("1 0 0:9 / /m rw - nfs {mounted}");
             let mounts = [MountEntry::parse(line.as_bytes()).unwrap()];
-            let what = FileSystem {
+            let file_system = FileSystem {
                 kind: "nfs",
                 source: "files:/data/".into(),
                 flags: MsFlags::empty(),
                 options: options.into(),
             };
-            assert_eq!(shares_local_locks(&what, &mounts), expected, "{line}");
+            assert_eq!(
+                shares_local_locks(&file_system, &mounts),
+                expected,
+                "{line}"
+            );
         }
     }
 }

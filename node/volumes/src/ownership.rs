@@ -19,12 +19,12 @@ use rustix::io::Errno;
 /// # Errors
 /// The owner or mode of a file cannot be changed.
 pub fn apply_fs_group(path: &std::path::Path, pod: &Pod) -> io::Result<()> {
-    give(&File::open(path)?, pod)
+    apply_to_volume(&File::open(path)?, pod)
 }
 
 /// Does nothing if the Pod has no `fsGroup`, or if its policy is `OnRootMismatch` and the volume's
 /// root already matches.
-pub(crate) fn give(volume: &File, pod: &Pod) -> io::Result<()> {
+pub(crate) fn apply_to_volume(volume: &File, pod: &Pod) -> io::Result<()> {
     let context = pod
         .spec
         .as_ref()
@@ -92,9 +92,10 @@ fn apply_to_entry(entry: &Entry<'_>, group: u32) -> io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     match openat(entry.parent, entry.name, flags, Mode::empty()) {
         Ok(opened) => set_ownership(opened, group),
-        // Skipping the file would let the root mark the volume as done.
+        // Fail instead of skipping the file. Otherwise the root would get the group, and
+        // `OnRootMismatch` would never visit the file again.
         Err(errno) if is_outage(errno) => Err(errno.into()),
-        // Deleted or replaced meanwhile.
+        // The file was deleted or replaced meanwhile.
         Err(_) => Ok(()),
     }
 }
@@ -117,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_but_links_becomes_the_groups() {
+    fn every_file_gets_the_group_and_symlinks_are_not_followed() {
         let dir = tempfile::tempdir().unwrap();
         let volume = dir.path().join("v");
         fs::create_dir_all(volume.join("a")).unwrap();
@@ -137,7 +138,7 @@ mod tests {
             json!({"spec": {"containers": [], "securityContext": {"fsGroup": group}}}),
         )
         .unwrap();
-        give(&File::open(&volume).unwrap(), &pod).unwrap();
+        apply_to_volume(&File::open(&volume).unwrap(), &pod).unwrap();
         let mode = |path: &str| fs::metadata(dir.path().join(path)).unwrap().mode() & 0o7777;
         assert_eq!(mode("v") & 0o2770, 0o2770);
         assert_eq!(mode("v/a") & 0o2770, 0o2770);

@@ -92,11 +92,11 @@ pub fn source(
             "failed to fetch PVC from API server: persistentvolumeclaims \"{name}\" not found"
         ));
     };
-    let owner = || {
+    let is_owner = || {
         let mut owners = found.metadata.owner_references.iter().flatten();
         owners.any(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref())
     };
-    if volume.ephemeral.is_some() && !owner() {
+    if volume.ephemeral.is_some() && !is_owner() {
         let pod = pod.metadata.name();
         return refused(format!(
             "PVC {claim} was not created for pod {namespace}/{pod} (pod is not owner)"
@@ -113,17 +113,17 @@ pub fn source(
         return refused("PVC is not bound".to_owned());
     };
     let spec = bound.spec.clone().unwrap_or_default();
-    let of = spec.claim_ref.as_ref().and_then(|of| of.uid.as_ref());
-    if of != found.metadata.uid.as_ref() {
+    let bound_uid = spec.claim_ref.as_ref().and_then(|claim| claim.uid.as_ref());
+    if bound_uid != found.metadata.uid.as_ref() {
         return refused("failed to fetch PV: the volume is bound to another claim".to_owned());
     }
     let mode = spec.volume_mode.as_deref().unwrap_or("Filesystem");
     let (as_device, as_directory) = uses(pod, &volume.name);
-    let wrong = match mode {
+    let wrong_field = match mode {
         "Block" => as_directory.then_some("volumeMounts"),
         _ => as_device.then_some("volumeDevices"),
     };
-    if let Some(field) = wrong {
+    if let Some(field) = wrong_field {
         return refused(format!(
             "volume {} has volumeMode {mode}, but is specified in {field}",
             volume.name
@@ -213,7 +213,7 @@ mod tests {
         )
         .unwrap();
         let volume = &pod.spec.as_ref().unwrap().volumes.as_ref().unwrap()[0];
-        let gone = "Unable to attach or mount volumes: unmounted volumes=[v], unattached volumes=[], failed to process volumes=[v] : error processing PVC n/c: ";
+        let claim_error = "Unable to attach or mount volumes: unmounted volumes=[v], unattached volumes=[], failed to process volumes=[v] : error processing PVC n/c: ";
         for (objects, want) in [
             (
                 objects("Bound", json!({"local": {"path": data}})),
@@ -232,19 +232,19 @@ mod tests {
                 objects("Bound", json!({"flexVolume": {"driver": "d"}})),
                 "MountVolume.SetUp failed for volume \"v\" : volumes of kind flexVolume are not supported by this version of Caravel".to_owned(),
             ),
-            (objects("Pending", json!({})), format!("{gone}PVC is not bound")),
+            (objects("Pending", json!({})), format!("{claim_error}PVC is not bound")),
             (
                 Objects::default(),
-                format!("{gone}failed to fetch PVC from API server: persistentvolumeclaims \"c\" not found"),
+                format!("{claim_error}failed to fetch PVC from API server: persistentvolumeclaims \"c\" not found"),
             ),
         ] {
             let mounter = FakeMounter::default();
             let got = setup(dir.path(), &pod, volume, "c", &objects, &mounter);
-            let said = match got {
+            let output = match got {
                 Ok(path) => path.display().to_string(),
                 Err(cause) => cause.of("v").to_string(),
             };
-            assert!(said.ends_with(&want), "{said}");
+            assert!(output.ends_with(&want), "{output}");
         }
     }
 }

@@ -22,18 +22,18 @@ use crate::wait::wait;
 pub(crate) use process::{Access, Reading};
 pub use process::{COMMAND, main};
 
-/// A volume that takes longer to read counts as unresponsive.
+/// A volume that takes longer than this to read counts as unresponsive.
 pub const TIMEOUT: Duration = Duration::from_secs(15);
 /// The most paths in one probe. They must fit on a command line, and the result into a pipe's
 /// buffer.
-const MAX_PLACES: usize = 128;
+const MAX_PATHS: usize = 128;
 
 /// The probes that were killed and are not reaped yet, with their volumes.
 static KILLED: PerHost<Mutex<Vec<(PathBuf, Child)>>> = PerHost::new(Mutex::default);
 
 /// A path that is resolved as if `root` were the root directory.
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct RootedPath {
     pub root: PathBuf,
     pub path: PathBuf,
 }
@@ -49,11 +49,11 @@ pub fn space(volume: &Path, mounter: &dyn Mounter) -> io::Result<Space> {
     }
 }
 
-/// Probes the volume and `places`. Returns `None` unless a remote file system is mounted at
+/// Probes the volume and `paths`. Returns `None` unless a remote file system is mounted at
 /// `volume`, and fails with `TimedOut` if it does not respond.
 pub(crate) fn read(
     volume: &Path,
-    places: &[Place],
+    paths: &[RootedPath],
     timeout: Duration,
     mounter: &dyn Mounter,
 ) -> io::Result<Option<Reading>> {
@@ -67,8 +67,8 @@ pub(crate) fn read(
     }
     let mut command = Command::new("/proc/self/exe");
     command.arg(COMMAND).arg(volume);
-    for place in places.iter().take(MAX_PLACES) {
-        command.arg(&place.root).arg(&place.path);
+    for rooted in paths.iter().take(MAX_PATHS) {
+        command.arg(&rooted.root).arg(&rooted.path);
     }
     let output = run(command, volume, Instant::now() + timeout)?;
     Ok(Some(serde_json::from_slice(&output)?))
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_that_cannot_be_killed_holds_back_only_those_of_its_volume() {
+    fn an_unkillable_probe_blocks_only_the_probes_of_its_volume() {
         let mut stuck = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let input = stuck.stdin.take();
         killed().push(("/hung".into(), stuck));

@@ -1,7 +1,8 @@
 //! Project quotas on XFS and ext4, which limit the size of a directory tree.
 //!
-//! A directory's owner can change its project ID, so the ID that was assigned is kept in a trusted attribute, and only that one is
-//! used to change a limit. Needs `quotactl_fd` (Linux 5.14).
+//! A directory's owner can change its project ID, so the ID that was assigned is kept in a
+//! `trusted.` extended attribute, and only that ID is used to change a limit. This module needs
+//! `quotactl_fd` (Linux 5.14).
 
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
@@ -15,9 +16,11 @@ use rustix::fs::{XattrFlags, fgetxattr, fsetxattr};
 
 /// The extended attribute of a directory that holds its project ID.
 pub const ATTRIBUTE: &str = "trusted.caravel.project";
-/// IDs are taken from `FIRST_ID..2 * FIRST_ID`, above those of administrators, containerd and the kubelet.
+/// IDs are taken from `FIRST_ID..2 * FIRST_ID`, above the IDs that administrators, containerd and
+/// the kubelet use.
 const FIRST_ID: u32 = 1 << 30;
-/// Empty files use no blocks, so their number is limited too.
+/// A project gets one inode for this many bytes of its limit. Inodes need a limit too, because
+/// empty files use no blocks.
 const BYTES_PER_INODE: u64 = 1024;
 const MIN_INODES: u64 = 4096;
 
@@ -135,7 +138,8 @@ pub(crate) fn resize(directory: &File, bytes: Option<u64>) -> io::Result<bool> {
 
 fn set(file: &File, id: u32, bytes: Option<u64>) -> io::Result<()> {
     let mut limits = Limits {
-        // Whole 4 KiB blocks, and never zero, which means no limit.
+        // The limit is in KiB, rounded up to 4 KiB blocks. It is at least one block, because zero
+        // means no limit.
         blocks_hard: bytes.map_or(0, |bytes| bytes.div_ceil(4096).max(1) * 4),
         inodes_hard: bytes.map_or(0, |bytes| (bytes / BYTES_PER_INODE).max(MIN_INODES)),
         valid: libc::QIF_LIMITS,
@@ -175,16 +179,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_released_volume_keeps_its_project() {
+    fn the_project_id_recorded_by_an_earlier_release_is_read() {
         if caravel_support::skip::without_root() {
             return;
         }
-        // As `getfattr --dump` prints it, since git stores no attributes.
+        // The fixture is the output of `getfattr --dump`, since git stores no extended attributes.
         let dump = include_str!("../../../tests/upgrade/local-path/attributes");
-        let (name, value) = dump
-            .lines()
-            .find_map(|limits| limits.split_once('='))
-            .unwrap();
+        let (name, value) = dump.lines().find_map(|line| line.split_once('=')).unwrap();
         let volume = tempfile::tempdir().unwrap();
         let directory = File::open(volume.path()).unwrap();
         assert_eq!(assigned(&directory), None);

@@ -24,7 +24,8 @@ mod memory;
 
 /// An attempt stops after this many failed volumes, because each may have waited for a server.
 const MAX_FAILURES: usize = 8;
-/// Each file of a Secret takes a page, and twice that during an update. Even a pod with a small memory limit gets this much.
+/// The smallest size of the tmpfs of a secret or projected volume, even if the pod's memory limit
+/// is lower. Each file takes at least a page, and twice that during an update.
 const MIN_SECRET_BYTES: u64 = 16 << 20;
 
 /// Sets up all of the Pod's volumes except image volumes, and returns their paths by name. It is
@@ -139,12 +140,13 @@ fn setup_volume(
     Ok(dir)
 }
 
-/// Writes a volume's files. The start of an ephemeral container can do that during a refresh, so writers take turns. The lock is on
-/// the parent directory, which no container can open.
+/// Writes a volume's files. The start of an ephemeral container can do that during a refresh, so a
+/// file lock serializes the writers. The lock is on the parent directory, which no container can
+/// open.
 fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<bool, Cause> {
     let parent = dir.parent().unwrap_or(dir);
-    let turn = fs::File::open(parent).map_err(io("open", parent))?;
-    turn.lock().map_err(io("lock", parent))?;
+    let lock = fs::File::open(parent).map_err(io("open", parent))?;
+    lock.lock().map_err(io("lock", parent))?;
     writer::write(dir, files, group)
 }
 
@@ -164,38 +166,43 @@ fn empty_dir(
     mounter: &dyn Mounter,
 ) -> Result<(), Cause> {
     let group = fs_group(pod);
-    let fresh = !dir.exists();
-    let unknown =
+    let is_first_setup = !dir.exists();
+    let is_unknown =
         |medium: &&str| !matches!(*medium, "" | "Memory") && !medium.starts_with("HugePages");
-    if let Some(medium) = source.medium.as_deref().filter(unknown).filter(|_| fresh) {
+    if let Some(medium) = source
+        .medium
+        .as_deref()
+        .filter(is_unknown)
+        .filter(|_| is_first_setup)
+    {
         return Err(Cause::Field(format!("unknown storage medium {medium:?}")));
     }
-    // A directory with files is either mounted already, or was created as a plain directory by an
-    // earlier release.
+    // Do not mount hugetlbfs over a directory with files. It is either mounted already, or an
+    // earlier release created it as a plain directory.
     let has_files = std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
     let huge =
         (source.medium.as_deref()).filter(|medium| medium.starts_with("HugePages") && !has_files);
     let page_size = huge.map(|medium| huge_pages::page_size(pod, medium));
     let page_size = page_size
-        .filter(|size| fresh || size.is_ok())
+        .filter(|size| is_first_setup || size.is_ok())
         .transpose()
         .map_err(Cause::Field)?;
     // After a reboot the directory still exists, but the file system that is mounted on it is new.
-    let mounts = page_size.is_some() || source.medium.as_deref() == Some("Memory");
-    let is_new = fresh
-        || mounts
+    let needs_mount = page_size.is_some() || source.medium.as_deref() == Some("Memory");
+    let is_new = is_first_setup
+        || needs_mount
             && !mounter
                 .below(dir)
                 .is_ok_and(|all| all.iter().any(|path| path == dir));
     create(dir)?;
     if let Some(bytes) = page_size {
-        let what = FileSystem {
+        let file_system = FileSystem {
             kind: "hugetlbfs",
             source: "nodev".into(),
             flags: nix::mount::MsFlags::MS_NOSUID | nix::mount::MsFlags::MS_NODEV,
             options: format!("pagesize={bytes}"),
         };
-        (mounter.file_system(&what, dir)).map_err(io("mount hugetlbfs on", dir))?;
+        (mounter.file_system(&file_system, dir)).map_err(io("mount hugetlbfs on", dir))?;
     }
     if source.medium.as_deref() == Some("Memory") {
         let bytes = memory::of_empty_dir(source, pod, facts);
@@ -211,8 +218,8 @@ fn empty_dir(
         let mode = source
             .mode
             .map_or(default, |mode| mode.unsigned_abs() & 0o1777);
-        let of_group = if group.is_some() { 0o2770 } else { 0 };
-        fs::set_permissions(dir, Permissions::from_mode(mode | of_group))
+        let group_bits = if group.is_some() { 0o2770 } else { 0 };
+        fs::set_permissions(dir, Permissions::from_mode(mode | group_bits))
             .map_err(io("set permissions of", dir))?;
         if let Some(group) = group {
             chown(dir, None, Some(group)).map_err(io("set the group of", dir))?;
@@ -294,7 +301,8 @@ mod tests {
         assert!(refresh(&pod_dir, &pod, &objects, &facts).is_empty());
         assert_eq!(fs::read_to_string(first["conf"].join("a")).unwrap(), "2");
 
-        // An earlier release has set up the volumes that are not in use too. Their objects are not fetched.
+        // A refresh skips the volumes that no container mounts. An earlier release set those up
+        // too, but their objects are not fetched.
         pod.spec.as_mut().unwrap().containers.clear();
         assert!(refresh(&pod_dir, &pod, &Objects::default(), &facts).is_empty());
 
@@ -304,7 +312,7 @@ mod tests {
         assert_eq!(fs::read_to_string(host.join("mine")).unwrap(), "stays");
     }
 
-    /// Every volume has the file `file`.
+    /// Returns a pod with a volume for each kind of API object. Every volume has the file `file`.
     fn pod_of_all_sources() -> Pod {
         let bundle = json!({"name": "b", "optional": true, "path": "file"});
         let mounts = [
@@ -348,9 +356,10 @@ mod tests {
     }
 
     #[test]
-    fn a_failing_volume_keeps_its_content_and_stops_no_other() {
+    fn a_failing_volume_keeps_its_content_and_the_others_are_refreshed() {
         let pod = pod_of_all_sources();
         let facts = Facts::default();
+        // The faults to inject (see the `match` below), and the volumes that then fail.
         for (faults, expected) in [
             ("deleted", "items"),
             ("renamed", "items"),
@@ -446,11 +455,12 @@ mod tests {
     }
 
     #[test]
-    fn volumes_in_memory_follow_the_pods_limit() {
+    fn the_size_of_a_tmpfs_depends_on_the_pods_memory_limit() {
         let facts = Facts {
             allocatable_memory: 1 << 30,
             ..Facts::default()
         };
+        // The pod's memory limit, the emptyDir's `sizeLimit`, and the two tmpfs sizes in MiB.
         for (limit, size_limit, empty_dir, secret) in [
             ("0", "0", 1024, 256),
             ("64Mi", "0", 64, 64),

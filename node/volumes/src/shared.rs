@@ -2,8 +2,9 @@
 //!
 //! A *share* is a remote file system that holds one directory for each volume. A *client* is a FUSE
 //! process or a kernel NFS mount that is connected to it. Each pod has its own client for each
-//! volume, so that fencing can *abort* it, which discards its pending writes. A client's local
-//! directory is its *home*:
+//! volume, so that the client can be *aborted*, which discards its pending writes. That is how a
+//! pod is fenced before another node takes over its volume. A client is *stale* if the server has
+//! invalidated its mount. A client's local directory is its *home*:
 //!
 //! ```text
 //! <pod directory>/volumes/caravel.io~shared-fs/<volume>/   the home
@@ -47,7 +48,9 @@ const ROOT: &str = "share";
 const TARGET: &str = "mount";
 /// A container's start waits this long to learn whether a mount is stale.
 const STALE_CHECK: Duration = Duration::from_secs(3);
-/// An NFS server that is starting may refuse good handles for a moment, and an abort discards the writes of every container.
+/// The delay before a mount that looks stale is checked a second time. An NFS server that is
+/// starting may reject valid file handles for a moment, and a needless abort would discard the
+/// pending writes of all of the pod's containers.
 const STALE_RECHECK: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
 
 /// Returns the mount point that the pod's containers use for the PersistentVolume.
@@ -135,15 +138,16 @@ pub fn mount(
 /// node mount the volume.
 ///
 /// # Errors
-/// The client may still write; try again.
+/// The client may still write, so the caller must try again.
 pub fn unmount(target: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
     remove(home(target), mounter)
 }
 
-/// Aborts the clients of a pod whose processes were sent SIGKILL. Needs neither the daemon nor a server.
+/// Aborts the clients of a pod whose processes were sent SIGKILL. This needs neither the daemon nor
+/// a server.
 ///
 /// # Errors
-/// A client may still write. The others were aborted.
+/// One of the clients could not be aborted, and may still write. The other clients were aborted.
 pub fn abort(pod_dir: &Path, mounter: &dyn Mounter) -> io::Result<()> {
     let homes = match fs::read_dir(pod_dir.join(HOMES)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -197,7 +201,8 @@ fn remove(home: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
         .map_err(failed("unmount", home))
 }
 
-/// Removing the mount point also detaches its copies in other mount namespaces, which would keep the client running.
+/// Unmounts everything at or below `path`, and removes the directory. Removing the mount point also
+/// detaches its copies in other mount namespaces, which would keep the client running.
 fn detach(path: &Path, mounter: &dyn Mounter) -> io::Result<()> {
     for mounted in mounter.below(path)? {
         mounter.unmount_external(&mounted)?;

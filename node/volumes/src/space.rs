@@ -25,8 +25,8 @@ pub struct Space {
     pub read_only: bool,
 }
 
-/// Measures the file system that contains `directory`. This blocks while it does not respond, so
-/// use `probe::space` for a volume.
+/// Measures the file system that contains `directory`. This blocks while the file system does not
+/// respond, so use `probe::space` for a volume.
 ///
 /// # Errors
 /// The path does not exist, or is not a directory.

@@ -14,11 +14,11 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat, openat2};
 use nix::sys::stat::{Mode, fchmod, mkdirat};
 
-use crate::content::inside;
+use crate::content::relative_path;
 use crate::deadline::Operation;
 use crate::error::{Cause, io as failed};
 use crate::mounter::{Mounter, is_external};
-use crate::probe::{self, Place};
+use crate::probe::{self, RootedPath};
 
 /// Bind-mounts the path `sub` of `volume` below the Pod's directory, and returns the mount point. A
 /// missing subPath is created as a directory. `index` distinguishes a container's mounts.
@@ -37,7 +37,7 @@ pub fn sub_path(
     if Path::new(sub) == Path::new(".") {
         return Ok(volume.to_owned());
     }
-    let sub = inside(sub)?;
+    let sub = relative_path(sub)?;
     let target = pod_dir
         .join("volume-subpaths")
         .join(volume_name)
@@ -48,12 +48,14 @@ pub fn sub_path(
     }
     let (volume, owned_target) = (volume.to_owned(), target.clone());
     let work = move |mounter: &dyn Mounter| {
-        // Let a probe process resolve the path first, because that may block indefinitely.
-        let part = Place {
+        // Resolve the path in a child process first. On a remote volume that may block
+        // indefinitely, and a blocked thread would keep the daemon from exiting.
+        let rooted = RootedPath {
             root: volume.clone(),
             path: PathBuf::from(&sub),
         };
-        probe::read(&volume, &[part], probe::TIMEOUT, mounter).map_err(failed("read", &volume))?;
+        probe::read(&volume, &[rooted], probe::TIMEOUT, mounter)
+            .map_err(failed("read", &volume))?;
         bind(&volume, &sub, &owned_target, mounter)
     };
     mounter.with_deadline(Operation::SubPath, &target, Box::new(work))?;
@@ -61,19 +63,19 @@ pub fn sub_path(
 }
 
 fn bind(volume: &Path, sub: &str, target: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
-    let part = match open_inside(volume, sub) {
+    let source = match open_inside(volume, sub) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             create_inside(volume, sub).and_then(|()| open_inside(volume, sub))
         }
         other => other,
     }
     .map_err(failed("open subPath", &volume.join(sub)))?;
-    let is_dir = File::from(part.try_clone().map_err(failed("open", volume))?)
+    let is_dir = File::from(source.try_clone().map_err(failed("open", volume))?)
         .metadata()
         .map_err(failed("stat", volume))?
         .is_dir();
-    // Drop the mount of an earlier start. Its source may have been replaced, as a ConfigMap's files
-    // are.
+    // Drop the mount from an earlier start of the container. Its source may have been replaced, as
+    // a ConfigMap's files are.
     mounter.unmount(target).map_err(failed("unmount", target))?;
     if target.exists() && target.is_dir() != is_dir {
         caravel_tree::remove(target).map_err(failed("replace", target))?;
@@ -94,7 +96,7 @@ fn bind(volume: &Path, sub: &str, target: &Path, mounter: &dyn Mounter) -> Resul
         }
     }
     mounter
-        .bind(part.as_fd(), target)
+        .bind(source.as_fd(), target)
         .map_err(failed("bind", target))
 }
 
@@ -122,8 +124,8 @@ fn create_inside(volume: &Path, sub: &str) -> io::Result<()> {
             // with a symlink by now, which must not be followed.
             Ok(()) => {
                 let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-                let made = openat(&parent, part, flags, Mode::empty())?;
-                fchmod(made, mode)?;
+                let created = openat(&parent, part, flags, Mode::empty())?;
+                fchmod(created, mode)?;
             }
             Err(nix::Error::EEXIST) => {}
             Err(error) => return Err(error.into()),
@@ -149,9 +151,9 @@ mod tests {
         let volume = tempfile::tempdir().unwrap();
         fs::set_permissions(&volume, PermissionsExt::from_mode(0o2777)).unwrap();
         create_inside(volume.path(), "a/b").unwrap();
-        for made in ["a", "a/b"] {
-            let mode = fs::metadata(volume.path().join(made)).unwrap().mode();
-            assert_eq!(mode & 0o7777, 0o2777, "{made}");
+        for created in ["a", "a/b"] {
+            let mode = fs::metadata(volume.path().join(created)).unwrap().mode();
+            assert_eq!(mode & 0o7777, 0o2777, "{created}");
         }
     }
 
@@ -166,16 +168,16 @@ mod tests {
         symlink("/etc/passwd", volume.join("absolute")).unwrap();
         let mounter = FakeMounter::default();
         let mut index = 0;
-        let mut try_it = |sub: &str| {
+        let mut mount_sub_path = |sub: &str| {
             index += 1;
             sub_path(&pod, "v", &volume, "c", index, sub, &mounter)
         };
         for good in ["dir", "dir/file", "link", "new/deep", ".", "./"] {
-            assert!(try_it(good).is_ok(), "{good}");
+            assert!(mount_sub_path(good).is_ok(), "{good}");
         }
         assert!(volume.join("new/deep").is_dir());
         for bad in ["../x", "out/passwd", "absolute", "/etc"] {
-            assert!(try_it(bad).is_err(), "{bad}");
+            assert!(mount_sub_path(bad).is_err(), "{bad}");
         }
         let bound: Vec<_> = mounter
             .mounts()

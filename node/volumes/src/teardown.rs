@@ -26,7 +26,8 @@ pub fn teardown(pod_dir: &Path, mounter: &dyn Mounter) -> io::Result<Vec<PathBuf
         };
         match mounter.with_deadline(Operation::Unmount, &mounted, Box::new(work)) {
             Ok(()) => {}
-            // A lazy unmount leaves the mount table before it waits for the file system.
+            // A lazy unmount removes the mount from the table before it waits for the file system,
+            // so the directory can still be deleted.
             Err(Cause::Blocked) => blocked.push(mounted),
             Err(cause) => return Err(io::Error::other(cause)),
         }

@@ -1,4 +1,4 @@
-//! Waits in a blocking thread for something that sends no notification.
+//! Blocks the calling thread until a condition holds that can only be polled.
 
 use std::time::{Duration, Instant};
 

@@ -34,21 +34,22 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
         return Ok(false);
     }
     if let Some(group) = group {
-        share(dir, group).map_err(failed("set the group of", dir))?;
+        set_group(dir, group).map_err(failed("set the group of", dir))?;
     }
     let stamp = caravel_host::clock::machine_now()
         .strftime("..%Y_%m_%d_%H_%M_%S.%9f")
         .to_string();
-    let fresh = dir.join(&stamp);
+    let new_dir = dir.join(&stamp);
     DirBuilder::new()
         .mode(0o755)
-        .create(&fresh)
-        .map_err(failed("create", &fresh))?;
+        .create(&new_dir)
+        .map_err(failed("create", &new_dir))?;
     for (path, file) in files {
-        let target = fresh.join(path);
-        if let Err(error) = write_file(&fresh, &target, file, group) {
-            // The files of each failed attempt would add up, and leave no room for a later one.
-            let _ = caravel_tree::remove(&fresh);
+        let target = new_dir.join(path);
+        if let Err(error) = write_file(&new_dir, &target, file, group) {
+            // Remove the partial files. Otherwise failed attempts would fill the tmpfs, and no
+            // later one could succeed.
+            let _ = caravel_tree::remove(&new_dir);
             return Err(failed("write", &target)(error));
         }
     }
@@ -65,8 +66,8 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
         let visible = dir.join(name);
         let to = Path::new(DATA).join(name);
         // A directory here is the mount point of another volume.
-        let covered = fs::symlink_metadata(&visible).is_ok_and(|meta| meta.is_dir());
-        if !covered && fs::read_link(&visible).ok().as_deref() != Some(to.as_path()) {
+        let is_mount_point = fs::symlink_metadata(&visible).is_ok_and(|meta| meta.is_dir());
+        if !is_mount_point && fs::read_link(&visible).ok().as_deref() != Some(to.as_path()) {
             // The runtime may have left a file here as a mount point.
             let _ = fs::remove_file(&visible);
             symlink(&to, &visible).map_err(failed("link", &visible))?;
@@ -88,8 +89,9 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
     Ok(true)
 }
 
-/// Gives the directory to the `fsGroup`. With the setgid bit, the directories and links below it inherit the group.
-fn share(dir: &Path, group: u32) -> io::Result<()> {
+/// Sets the directory's group to the `fsGroup`. With the setgid bit, the directories and links
+/// below it inherit the group.
+fn set_group(dir: &Path, group: u32) -> io::Result<()> {
     std::os::unix::fs::chown(dir, None, Some(group))?;
     let mode = fs::metadata(dir)?.permissions().mode();
     fs::set_permissions(dir, fs::Permissions::from_mode(mode | 0o2550))

@@ -1,4 +1,5 @@
-//! Builds the file of a `clusterTrustBundle` projection. Follows `pkg/kubelet/clustertrustbundle`.
+//! Builds the file of a `clusterTrustBundle` projection. It follows upstream's
+//! `pkg/kubelet/clustertrustbundle`.
 
 use std::collections::BTreeSet;
 
@@ -59,7 +60,7 @@ mod tests {
             let text = String::from_iter(
                 bodies
                     .iter()
-                    .map(|it| format!("note\r\n{BEGIN}\r\n{it}\r\n{END}\r\n")),
+                    .map(|body| format!("note\r\n{BEGIN}\r\n{body}\r\n{END}\r\n")),
             );
             let spec = json!({"signerName": signer, "trustBundle": text});
             serde_json::from_value(

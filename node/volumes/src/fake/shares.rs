@@ -1,4 +1,6 @@
-//! Fake clients of one shared file system, which is a real directory.
+//! Fake clients of a shared file system such as NFS, for tests. A real local directory stands in
+//! for the file system (the *share*). A *client* is one pod's connection to it, and is identified
+//! by its *home*, the local directory that holds its mounts.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,9 +17,9 @@ use crate::shared::{Clients, Secret, home};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShareState {
     Live,
-    /// Its pending writes were discarded.
+    /// The client was cut off, and its pending writes were discarded.
     Aborted,
-    /// Its pending writes were flushed.
+    /// The client has stopped after flushing its pending writes.
     Unmounted,
 }
 

@@ -1,26 +1,29 @@
-//! Finds volumes after the node's data directory was moved. A PersistentVolume's path cannot change (ADR 54).
+//! Finds local-path volumes after the node's data directory was moved. A PersistentVolume's path is
+//! immutable, so it still names the old location (ADR 54). A *root* is a directory that has one
+//! subdirectory for each volume.
 //!
-//! A directory that is still at the volume's path always wins, and none is ever created.
+//! If a directory still exists at the PersistentVolume's path, that one is used. This module never
+//! creates a volume's directory.
 
 use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use super::{is_marked, place};
+use super::{is_marked, volume_path};
 
 /// A file that lists the root's former paths, one per line.
 const MOVED_FROM: &str = ".moved-from";
 
 /// Returns the directory in `root` of a volume that was created at `path` and is no longer there.
 pub fn find(root: &Path, path: &Path) -> Option<PathBuf> {
-    let moved = place(root, path.file_name()?.to_str()?).ok()?;
+    let moved = volume_path(root, path.file_name()?.to_str()?).ok()?;
     (moved.is_dir() && is_missing(path)).then_some(moved)
 }
 
 /// The copy in `root` of a volume that is still at `path`. A link or a bind mount is not a copy.
 pub fn stale_copy(root: &Path, path: &Path) -> Option<PathBuf> {
-    let copy = place(root, path.file_name()?.to_str()?).ok()?;
+    let copy = volume_path(root, path.file_name()?.to_str()?).ok()?;
     let inode = |path: &Path| {
         fs::metadata(path)
             .ok()
@@ -29,13 +32,16 @@ pub fn stale_copy(root: &Path, path: &Path) -> Option<PathBuf> {
     (inode(&copy)? != inode(path)?).then_some(copy)
 }
 
-/// Whether the volume `name` has moved from the root `former` to `root`. The move is recorded, so
-/// that a repeated deletion is not mistaken for one on a disk that is not mounted.
+/// Whether the volume `name` has moved from the root `former` to `root`.
+///
+/// The first time that it finds a moved volume, it adds `former` to the file `MOVED_FROM`. A
+/// deletion that is retried finds the directory in neither root. Without that file, this would look
+/// as if the disk of `former` were not mounted.
 ///
 /// # Errors
-/// An invalid name.
+/// `name` is not a valid volume name.
 pub fn belongs_to(root: &Path, former: &Path, name: &str) -> io::Result<bool> {
-    let path = place(former, name)?;
+    let path = volume_path(former, name)?;
     let record = root.join(MOVED_FROM);
     let known = fs::read_to_string(&record).unwrap_or_default();
     let is_known = known.lines().any(|line| Path::new(line) == former);
@@ -43,7 +49,7 @@ pub fn belongs_to(root: &Path, former: &Path, name: &str) -> io::Result<bool> {
         return Ok(is_known && is_missing(&path) && !is_marked(former));
     }
     if !is_known {
-        // A full disk must not prevent a deletion.
+        // Ignore errors, because a full disk must not prevent a deletion.
         let _ = fs::File::options()
             .append(true)
             .create(true)
@@ -65,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_volume_follows_its_root_only_once_it_has_left_the_old_one() {
+    fn a_volume_counts_as_moved_only_if_it_is_in_the_new_root_and_not_in_the_old_one() {
         for (in_old, in_new, is_moved) in [
             (false, true, true),
             (true, true, false),
@@ -93,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_released_record_is_read() {
+    fn a_list_of_former_roots_written_by_an_earlier_release_is_read() {
         let root =
             Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/upgrade/local-path/volumes");
         for (former, expected) in [

@@ -35,7 +35,8 @@ pub(super) fn is_running(port_mapper: SocketAddr, program: Program) -> bool {
         &arguments,
         LOOKUP_TIMEOUT,
     );
-    // The call was accepted, with an empty verifier, and has succeeded.
+    // The words are the record mark, the ID, REPLY, the reply status (0: accepted), the verifier's
+    // flavor and length (0: empty), the accept status (0: success), and the port.
     let Ok([_, _, _, 0, _, 0, 0, port @ 1..=0xffff]) = reply else {
         return false;
     };
@@ -43,7 +44,7 @@ pub(super) fn is_running(port_mapper: SocketAddr, program: Program) -> bool {
     ping(address, program, LOOKUP_TIMEOUT).is_ok()
 }
 
-/// Returns the first words of the reply, from its record mark on.
+/// Makes a call, and returns the first 32-bit words of the reply, starting with its record mark.
 fn call<const WORDS: usize>(
     address: SocketAddr,
     (program, version): Program,
@@ -51,7 +52,8 @@ fn call<const WORDS: usize>(
     arguments: &[u32],
     timeout: Duration,
 ) -> io::Result<[u32; WORDS]> {
-    // The record mark, the ID, CALL and RPC 2 come first. The credentials and the verifier are empty.
+    // The words are the record mark (set below), the ID, CALL (0), the RPC version (2), the
+    // procedure to call, and empty credentials and an empty verifier of two words each.
     let mut message = vec![0, ID, 0, 2, program, version, procedure, 0, 0, 0, 0];
     message.extend(arguments);
     message[0] = LAST_FRAGMENT | (4 * (message.len() as u32 - 1));
@@ -95,8 +97,8 @@ mod tests {
     #[test]
     fn a_program_runs_if_it_is_registered_and_responds() {
         let running = server(40, vec![0, ID, REPLY]).port();
-        let stranger = server(40, vec![0, 7, 7]).port();
-        for (port, expected) in [(running, true), (stranger, false), (0, false)] {
+        let not_rpc = server(40, vec![0, 7, 7]).port();
+        for (port, expected) in [(running, true), (not_rpc, false), (0, false)] {
             let port_mapper = server(56, vec![0, ID, REPLY, 0, 0, 0, 0, port.into()]);
             assert_eq!(is_running(port_mapper, STATUS), expected, "{port}");
         }

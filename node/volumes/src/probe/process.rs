@@ -1,5 +1,6 @@
 //! The probe process, `caravel probe-volume VOLUME [ROOT PATH]...`. It reads the volume and each
-//! `PATH` inside its `ROOT`, and prints a [`Reading`] as JSON. It may block indefinitely.
+//! `PATH` inside its `ROOT`, and prints a [`Reading`] as JSON. It is a separate process because a
+//! read of a remote volume may block indefinitely.
 
 use std::ffi::OsString;
 use std::io;
@@ -17,13 +18,14 @@ use crate::space::{self, Space};
 
 /// The name of the subcommand.
 pub const COMMAND: &str = "probe-volume";
-const REFERENCE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
 /// The output of a probe. Errors are errno values.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Reading {
     pub volume: Access,
     pub space: Result<Space, i32>,
+    /// The result for each `ROOT PATH` pair.
     pub places: Vec<Access>,
 }
 
@@ -56,11 +58,11 @@ pub fn main(arguments: &[OsString]) -> io::Result<()> {
 }
 
 fn read(volume: &Path, places: &[OsString]) -> Reading {
-    let number = |error: io::Error| error.raw_os_error().unwrap_or(nix::libc::ENOTDIR);
+    let errno_of = |error: io::Error| error.raw_os_error().unwrap_or(nix::libc::ENOTDIR);
     let (places, _) = places.as_chunks::<2>();
     Reading {
-        volume: access(open(volume, REFERENCE, Mode::empty())),
-        space: space::of(volume).map_err(number),
+        volume: access(open(volume, PATH_ONLY, Mode::empty())),
+        space: space::of(volume).map_err(errno_of),
         places: Vec::from_iter(
             places
                 .iter()
@@ -71,9 +73,9 @@ fn read(volume: &Path, places: &[OsString]) -> Reading {
 
 /// Opens `path` without escaping `root`, since a container controls the symlinks below it.
 fn open_inside(root: &Path, path: &Path) -> Result<OwnedFd, Errno> {
-    let root = open(root, REFERENCE, Mode::empty())?;
+    let root = open(root, PATH_ONLY, Mode::empty())?;
     let confined = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-    openat2(root, path, REFERENCE, Mode::empty(), confined)
+    openat2(root, path, PATH_ONLY, Mode::empty(), confined)
 }
 
 fn access(opened: Result<OwnedFd, Errno>) -> Access {
@@ -81,7 +83,8 @@ fn access(opened: Result<OwnedFd, Errno>) -> Access {
     let result = match opened {
         Ok(file) => query_server(&file, &mut device),
         Err(errno @ (Errno::STALE | Errno::NOTCONN | Errno::SHUTDOWN)) => Err(errno),
-        // A container may have exited, or changed its root directory.
+        // Other errors say nothing about the mount: the container may have exited, or changed its
+        // root directory.
         Err(_) => Ok(false),
     };
     // `EACCES` is not a failure: a `root_squash` export may deny the node what it allows a
@@ -121,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_is_resolved_inside_its_root() {
+    fn a_path_is_resolved_inside_its_root() {
         let root = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink("/proc", root.path().join("link")).unwrap();
         let inside = root.path().to_str().unwrap();

@@ -31,15 +31,15 @@ mod tests {
 
     #[test]
     fn the_size_is_one_that_the_pod_requests() {
-        let (one, two) = (
+        let (one_size, two_sizes) = (
             json!({"hugepages-2Mi": "4Mi"}),
             json!({"hugepages-2Mi": "4Mi", "hugepages-1Gi": "1Gi"}),
         );
         for (requests, medium, size) in [
-            (&one, "HugePages", Some(2 << 20)),
-            (&two, "HugePages-1Gi", Some(1 << 30)),
-            (&two, "HugePages", None),
-            (&one, "HugePages-1Gi", None),
+            (&one_size, "HugePages", Some(2 << 20)),
+            (&two_sizes, "HugePages-1Gi", Some(1 << 30)),
+            (&two_sizes, "HugePages", None),
+            (&one_size, "HugePages-1Gi", None),
             (&json!({}), "HugePages", None),
         ] {
             let pod = json!({"spec": {"containers": [{"resources": {"requests": requests}}]}});

@@ -16,10 +16,11 @@ pub(super) fn of_pod(pod: &Pod, facts: &Facts) -> Option<u64> {
         .min()
 }
 
+/// The volume's `sizeLimit`, or the result of [`of_pod`] if that is less.
 pub(super) fn of_empty_dir(source: &EmptyDirVolumeSource, pod: &Pod, facts: &Facts) -> Option<u64> {
-    let own = source.size_limit.as_ref();
-    let own = own.and_then(|limit| positive(Quantity::parse(&limit.0).ok()?.value()));
-    own.into_iter().chain(of_pod(pod, facts)).min()
+    let size_limit = source.size_limit.as_ref();
+    let size_limit = size_limit.and_then(|limit| positive(Quantity::parse(&limit.0).ok()?.value()));
+    size_limit.into_iter().chain(of_pod(pod, facts)).min()
 }
 
 fn positive(bytes: i64) -> Option<u64> {

@@ -1,8 +1,9 @@
-//! Moves each FUSE client into its own cgroup, and resets the OOM score that it inherits from the
-//! daemon.
+//! Moves each FUSE client, the process that serves a CephFS or GlusterFS mount, into its own
+//! cgroup, and resets the OOM score that it inherits from the daemon.
 //!
 //! The cgroup is not the pod's: a client must outlive its pod's processes to flush their writes.
-//! The symlink `client.cgroup` in the client's home records the cgroup's path.
+//! The symlink `client.cgroup` in the client's state directory, its *home*, records the cgroup's
+//! path.
 
 use std::fs;
 use std::io;
@@ -18,16 +19,18 @@ pub fn cgroup(cgroup_parent: &str) -> String {
     format!("{}/mounts", cgroup_parent.trim_end_matches('/'))
 }
 
-/// Moves the launcher process `pid` into a new cgroup. It must not have started the client yet.
+/// Moves the shell `pid`, which will start the client, into a new cgroup. It must not have started
+/// the client yet.
 pub(super) fn confine(pid: u32, home: &Path, cgroup_parent: &str) -> io::Result<()> {
-    // The kernel then kills the pods that exceed their requests before an ordinary client, and a client that leaks before the daemon.
-    let unprotected = fs::write(format!("/proc/{pid}/oom_score_adj"), "0");
+    // With an adjustment of 0, the OOM killer prefers pods that exceed their memory requests to a
+    // client of ordinary size, and prefers a client that leaks memory to the daemon.
+    let score_reset = fs::write(format!("/proc/{pid}/oom_score_adj"), "0");
     let name = digest(&[&home.to_string_lossy()]);
     let group = format!("{}/{name}", cgroup(cgroup_parent));
     std::os::unix::fs::symlink(&group, home.join(LINK))?;
     let hierarchy = Hierarchy::detect();
     hierarchy.create_leaf(&group)?;
-    hierarchy.attach(&group, pid).and(unprotected)
+    hierarchy.attach(&group, pid).and(score_reset)
 }
 
 /// Removes the cgroup of a client that has exited. A client started by release 0.5.0 has none.

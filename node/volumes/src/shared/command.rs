@@ -1,4 +1,5 @@
-//! The command lines of the FUSE clients. Both stay in the foreground and log to standard error. Pure.
+//! Builds the command lines of `glusterfs` and `ceph-fuse`, the FUSE clients that mount a remote
+//! file system (a *share*). Both stay in the foreground and log to standard error.
 
 use std::net::Ipv6Addr;
 
@@ -20,13 +21,15 @@ pub(super) fn glusterfs(share: &Share, servers: &[String]) -> ClientCommand {
         "--no-daemon",
         "--log-file=/dev/stderr",
         "--log-level=ERROR",
-        // Otherwise close() returns before the writes, and an unmount drops them.
+        // Otherwise close() returns before the writes have reached the server, and an unmount drops
+        // them.
         "--xlator-option=*-write-behind.flush-behind=off",
     ];
     let mut arguments = Vec::from(fixed.map(String::from));
-    // An abort cannot reset a connection that the client has already closed, so the kernel must
-    // drop its unsent writes within fencing's safety margin. This also bounds a mount's wait for a
-    // dead brick.
+    // When a pod is fenced, its client is killed and its connections are reset, so that no write
+    // arrives after another node has taken over the volume. A connection that the client has
+    // already closed cannot be reset, so the kernel must give up on its unsent data within a few
+    // seconds. The timeout also limits how long a mount waits for a dead brick.
     if !options(share).any(|option| option.contains("tcp-user-timeout")) {
         arguments.push("--xlator-option=*-client-*.transport.tcp-user-timeout=5".into());
     }

@@ -1,5 +1,7 @@
-//! Creates and deletes volumes' directories on a share, for the provisioner. Each operation runs in
-//! the background with its own client, and the caller polls for the result.
+//! Creates and deletes volumes' directories on a *share*, a remote file system with one directory
+//! for each volume. Each operation runs in the background, and the caller polls for the result. It
+//! mounts the share through its own *client*, a FUSE process or a kernel NFS mount, whose local
+//! directory is its *home*.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -58,7 +60,7 @@ pub fn poll(
 }
 
 /// Stops the clients that a previous run of the daemon left behind. Nothing is lost, since the
-/// server repeats its requests.
+/// provisioner repeats its requests.
 pub fn clean_up(kubelet_dir: &Path, mounter: &Arc<dyn Mounter>) {
     let entries = |path| {
         fs::read_dir(path)
@@ -83,11 +85,12 @@ fn apply(change: Change, root: &File, share: &Share) -> Result<(), Cause> {
         return caravel_tree::remove_at(root, share.directory.as_ref())
             .map_err(failed("delete", &path));
     }
-    // As for local-path volumes, a container may run as any user.
+    // Make the directory world-writable, like a local-path volume, because a container may run as
+    // any user.
     let mode = Mode::from_raw_mode(0o777);
     let created = match mkdirat(root, &share.directory, mode) {
         Ok(()) | Err(Errno::EXIST) => fchmod(open_directory(root, share, OFlags::RDONLY)?, mode),
-        refused => refused,
+        failure => failure,
     };
     created
         .and_then(|()| fsync(root))

@@ -1,4 +1,5 @@
-//! Runs a FUSE client as a process that outlives the daemon.
+//! Runs a FUSE client (`ceph-fuse` or `glusterfs`) as a process that outlives the daemon. Its mount
+//! point, PID file and log are in a local directory, its *home*.
 //!
 //! The client inherits a lock on its PID file. While that lock is held, the client is alive, so its
 //! PID cannot have been reused.
@@ -25,7 +26,8 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(40);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The shell script that starts a client. It first waits for a line on stdin, which the daemon
-/// sends after moving it into its cgroup. It records the client's PID even if the daemon dies, and
+/// sends after moving it into its cgroup. Its stdout is the locked PID file, which the client
+/// inherits as descriptor 9. The script records the client's PID even if the daemon dies, and
 /// leaves the client for init to reap.
 const LAUNCHER: &str =
     r#"read -r go || exit; command -v "$0" >/dev/null || exit 127; "$0" "$@" 9>&1 >&2 & echo $!"#;
@@ -41,9 +43,9 @@ pub(super) fn start(client: &ClientCommand, home: &Path, cgroup_parent: &str) ->
     let deadline = Instant::now() + MOUNT_TIMEOUT;
     let is_mounted = || KernelMounter.is_mounted(&root).unwrap_or(false);
     wait(deadline, || is_mounted() || !is_running(home));
-    // GlusterFS mounts before it connects.
-    let left = deadline.saturating_duration_since(Instant::now());
-    let reading = probe::read(&root, &[], left, &KernelMounter);
+    // GlusterFS mounts before it connects to a server, so check that the mount can be read.
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    let reading = probe::read(&root, &[], remaining, &KernelMounter);
     if matches!(reading, Ok(Some(Reading { space: Ok(_), .. }))) && is_mounted() {
         return Ok(());
     }
@@ -110,7 +112,7 @@ pub(super) fn is_running(home: &Path) -> bool {
     }
 }
 
-/// An unmounted client exits when it has flushed its cache.
+/// Waits for an unmounted client to exit, which it does once it has flushed its cache.
 pub(super) fn wait_for_exit(home: &Path) -> io::Result<()> {
     if wait(Instant::now() + FLUSH_TIMEOUT, || !is_running(home)) {
         return Ok(());
@@ -134,7 +136,7 @@ pub(super) fn abort(home: &Path) -> io::Result<()> {
     Err(io::Error::other("the client has not exited"))
 }
 
-/// Empties the log of the client behind `target` if it is too large.
+/// Empties the log of the client that serves the mount point `target` if it is too large.
 pub fn trim_log(target: &Path) {
     let path = home(target).join(LOG);
     if fs::metadata(&path).is_ok_and(|log| log.len() > MAX_LOG) {

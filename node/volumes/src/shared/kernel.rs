@@ -1,4 +1,7 @@
 //! The real [`Clients`]: the kernel's NFS client, and FUSE programs for CephFS and GlusterFS.
+//!
+//! A *client* is one connection to a remote file system (a *share*), and its *home* is the local
+//! directory that holds its mount and its state. *Aborting* a client discards its pending writes.
 
 use std::fs::{self, File};
 use std::io;
@@ -46,6 +49,7 @@ impl Clients for KernelMounter {
             set_flags(share, &root).map_err(failed("apply mountOptions to", &root))?;
             File::create(home.join(LIVE)).map_err(failed("write in", home))?;
         }
+        // Read the mount in a child process first, because opening it here could block forever.
         probe::read(&root, &[], probe::TIMEOUT, self).map_err(failed("read", &root))?;
         open_mount(&root).map_err(failed("open", &root))
     }
@@ -73,7 +77,8 @@ impl Clients for KernelMounter {
     }
 }
 
-/// The Gluster client tries its servers in order, and waits up to two minutes for a dead one.
+/// Returns the share's servers, starting with a reachable one. The Gluster client tries its servers
+/// in order, and waits up to two minutes for a dead one.
 fn reachable_first(share: &Share) -> Vec<String> {
     let is_reachable = |server: &String| {
         let mut addresses = (server.as_str(), GLUSTERD_PORT)

@@ -1,4 +1,7 @@
 //! An NFS mount with its own superblock, which can be flushed or aborted without affecting other pods' mounts.
+//!
+//! To *abort* a mount is to discard its pending writes, so that none of them reaches the server
+//! after another node has taken over the volume.
 
 use std::io;
 use std::net::SocketAddr;
@@ -40,8 +43,8 @@ pub(super) fn server(root: &Path) -> io::Result<Option<SocketAddr>> {
     }))
 }
 
-/// Flushes pending writes before the unmount. The mount is then still in the mount table, where an
-/// abort or a restarted daemon can find it.
+/// Flushes pending writes before the unmount. If the flush hangs, the mount is thus still in the
+/// mount table, where an abort or a restarted daemon can find it.
 pub(super) fn flush(root: &Path) -> io::Result<()> {
     if server(root)?.is_none() || remount_read_only(root).status()?.success() {
         return Ok(());
@@ -69,7 +72,8 @@ pub(super) fn abort(root: &Path) -> io::Result<()> {
         }
         status.is_some_and(|status| status.success())
     });
-    // `ss` lists the connections that it has reset, and silently skips the others.
+    // Succeed if there is no connection, or if `ss -K` lists one. It lists the connections that it
+    // has reset, and silently skips those that it cannot reset.
     let is_reset = !lists_connections(server, "-Htn")? || lists_connections(server, "-HtnK")?;
     if is_clean && is_reset {
         return Ok(());
@@ -87,8 +91,9 @@ fn lists_connections(server: SocketAddr, options: &str) -> io::Result<bool> {
     Ok(!output.stdout.is_empty())
 }
 
-/// The remount succeeds once no file is open for writing and no page is dirty, and needs the server
-/// only to flush. It runs as a process because it can block indefinitely.
+/// Returns the command that remounts `root` read-only, which flushes it. The remount succeeds once
+/// no file is open for writing and no page is dirty, and needs the server only to flush. It runs as
+/// a process because it can block indefinitely.
 fn remount_read_only(root: &Path) -> Command {
     let mut command = Command::new("mount");
     command

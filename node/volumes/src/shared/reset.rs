@@ -11,7 +11,7 @@ use nix::sys::signal::{self, Signal};
 use nix::sys::socket::{setsockopt, sockopt::Linger};
 use nix::unistd::Pid;
 
-/// The process is killed even if this fails.
+/// Kills the process. It is sent SIGKILL even if its connections cannot be reset.
 pub(super) fn kill(pid: i32) -> io::Result<()> {
     let send = |signal: Signal| signal::kill(Pid::from_raw(pid), signal);
     // Stop the process first, so that it cannot open another connection.
@@ -78,13 +78,13 @@ mod tests {
         let (mut server, _) = listener.accept().unwrap();
         client.set_nonblocking(true).unwrap();
         while client.write(&[0; 4096]).is_ok() {}
-        let mut holder = Command::new("sleep")
+        let mut socket_owner = Command::new("sleep")
             .arg("60")
             .stdin(OwnedFd::from(client))
             .spawn()
             .unwrap();
-        kill(holder.id().try_into().unwrap()).unwrap();
-        holder.wait().unwrap();
+        kill(socket_owner.id().try_into().unwrap()).unwrap();
+        socket_owner.wait().unwrap();
         let received = io::copy(&mut server, &mut io::sink());
         assert_eq!(received.unwrap_err().kind(), ErrorKind::ConnectionReset);
     }

@@ -1,4 +1,8 @@
-//! Shared volumes over fake clients, and the start of real ones. `shared-fs.sh` and `cephfs.sh` in `tests/e2e/storage` mount the file systems.
+//! Tests volumes on shared file systems with fake clients, and the command lines and startup of the
+//! real FUSE clients. A *client* is one pod's connection to the file system, and *aborting* it
+//! discards its pending writes.
+//!
+//! Real file systems are mounted by `shared-fs.sh` and `cephfs.sh` in `tests/e2e/storage`.
 
 use std::sync::Arc;
 
@@ -44,12 +48,15 @@ fn a_volume_is_created_mounted_aborted_and_deleted() {
     change(Change::Delete).unwrap();
     change(Change::Create).unwrap();
     mount().unwrap();
-    let (first, _) = mounter.share_at(&target).unwrap();
+    let (first_client, _) = mounter.share_at(&target).unwrap();
 
     mounter.unmount(&target).unwrap();
     assert!(!is_usable(&target, &*mounter));
     mount().unwrap();
-    assert_eq!(mounter.share_at(&target), Some((first, data.clone())));
+    assert_eq!(
+        mounter.share_at(&target),
+        Some((first_client, data.clone()))
+    );
 
     abort(node.path(), &*mounter).unwrap();
     assert!(!is_usable(&target, &*mounter));
@@ -61,13 +68,13 @@ fn a_volume_is_created_mounted_aborted_and_deleted() {
     let health = crate::health::check(&target, &container, &*mounter).unwrap();
     assert_eq!(health.mounts, [crate::health::MountState::Lost]);
     mount().unwrap();
-    let (second, _) = mounter.share_at(&target).unwrap();
+    let (second_client, _) = mounter.share_at(&target).unwrap();
 
     mounter.set_shares_reachable(false);
     assert!(unmount(&target, &*mounter).is_err() && change(Change::Delete).is_err());
     mounter.set_shares_reachable(true);
     unmount(&target, &*mounter).unwrap();
-    let states = [first, second].map(|id| mounter.share_state(id));
+    let states = [first_client, second_client].map(|id| mounter.share_state(id));
     assert_eq!(states, [ShareState::Aborted, ShareState::Unmounted]);
     assert!(data.exists() && !home(&target).exists());
     change(Change::Delete).unwrap();
@@ -129,7 +136,7 @@ fn the_options_of_fstab_are_translated_for_gluster() {
 }
 
 #[test]
-fn the_cause_is_not_the_advice_that_follows_it() {
+fn the_cause_of_a_failure_is_extracted_from_the_clients_log() {
     for (log, expected) in [
         (
             "glusterfs: unrecognized option '--a'\nTry `glusterfs --help' for more\ninformation.\n",
@@ -163,7 +170,7 @@ fn a_client_that_mounts_nothing_is_an_error() {
             ],
             environment: None,
         };
-        // Nobody can create this cgroup, and the client starts all the same.
+        // This cgroup cannot be created, which must not keep the client from starting.
         let error = fuse::start(&client, home.path(), "/cgroup.procs").unwrap_err();
         assert_eq!(error.to_string(), expected);
     }
