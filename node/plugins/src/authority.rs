@@ -1,6 +1,7 @@
 //! Replaces the `:authority` header of every request on a gRPC connection with `localhost`.
 //!
-//! Go's gRPC clients send the socket's path there, plain or percent-encoded. Go's servers accept that; the `h2` crate resets the stream.
+//! Go's gRPC clients put the Unix socket's path into that header, plain or percent-encoded. Go's
+//! servers accept such a value, but the `h2` crate resets the stream.
 
 use std::io;
 use std::pin::Pin;
@@ -13,8 +14,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::UnixStream;
 use tonic::transport::server::Connected;
 
-const PREFACE: usize = 24;
-const FRAME_HEADER: usize = 9;
+const PREFACE_BYTES: usize = 24;
+const FRAME_HEADER_BYTES: usize = 9;
 /// HTTP/2's default frame size, which the server does not raise. It also limits one request's
 /// headers.
 const MAX_FRAME: usize = 16_384;
@@ -52,27 +53,27 @@ impl Rewriter {
     /// error.
     fn feed(&mut self, bytes: &[u8]) -> Option<()> {
         self.input.put(bytes);
-        if !self.past_preface && self.input.len() >= PREFACE {
-            self.output.put(self.input.split_to(PREFACE));
+        if !self.past_preface && self.input.len() >= PREFACE_BYTES {
+            self.output.put(self.input.split_to(PREFACE_BYTES));
             self.past_preface = true;
         }
-        while self.past_preface && self.input.len() >= FRAME_HEADER {
+        while self.past_preface && self.input.len() >= FRAME_HEADER_BYTES {
             let length = usize::try_from((&self.input[..3]).get_uint(3)).ok();
             let length = length.filter(|length| *length <= MAX_FRAME)?;
-            if self.input.len() < FRAME_HEADER + length {
+            if self.input.len() < FRAME_HEADER_BYTES + length {
                 break;
             }
-            let frame = self.input.split_to(FRAME_HEADER + length);
+            let frame = self.input.split_to(FRAME_HEADER_BYTES + length);
             match frame[3] {
-                HEADERS | CONTINUATION => self.headers(&frame)?,
+                HEADERS | CONTINUATION => self.rewrite_headers(&frame)?,
                 _ => self.output.put(frame),
             }
         }
         Some(())
     }
 
-    fn headers(&mut self, frame: &[u8]) -> Option<()> {
-        let (flags, mut fragment) = (frame[4], &frame[FRAME_HEADER..]);
+    fn rewrite_headers(&mut self, frame: &[u8]) -> Option<()> {
+        let (flags, mut fragment) = (frame[4], &frame[FRAME_HEADER_BYTES..]);
         if frame[3] == HEADERS {
             self.block = (Vec::new(), flags);
             if flags & PADDED != 0 {
@@ -105,7 +106,7 @@ impl Rewriter {
         self.output.put_uint(block.len() as u64, 3);
         self.output
             .put_slice(&[HEADERS, END_HEADERS | self.block.1 & END_STREAM]);
-        self.output.put(&frame[5..FRAME_HEADER]);
+        self.output.put(&frame[5..FRAME_HEADER_BYTES]);
         self.output.put(&block[..]);
         Some(())
     }
@@ -175,20 +176,20 @@ mod tests {
     }
 
     #[test]
-    fn the_authority_is_replaced_however_the_block_is_cut() {
+    fn the_authority_is_replaced_however_the_input_is_split() {
         let headers = [(&b":authority"[..], &b"/a/b.sock"[..]), (b"x", b"y")];
         let block = loona_hpack::Encoder::new().encode(headers);
         let padded = [&[2], &block[..3], &[0, 0]].concat();
         let data = frame(0, END_STREAM, b"data");
         let input = [
-            vec![b'P'; PREFACE],
+            vec![b'P'; PREFACE_BYTES],
             frame(HEADERS, PADDED, &padded),
             frame(CONTINUATION, END_HEADERS, &block[3..]),
             data.clone(),
         ];
         let plain = b"\0\x0a:authority\x09localhost\0\x01x\x01y";
         let expected = [
-            vec![b'P'; PREFACE],
+            vec![b'P'; PREFACE_BYTES],
             frame(HEADERS, END_HEADERS, plain),
             data,
         ];
@@ -202,13 +203,13 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_frame_ends_the_connection() {
+    fn a_malformed_frame_is_a_protocol_error() {
         for bad in [
-            vec![0xff; FRAME_HEADER],
+            vec![0xff; FRAME_HEADER_BYTES],
             frame(HEADERS, PADDED, &[9]),
             frame(HEADERS, END_HEADERS, &[0xff]),
         ] {
-            let input = [vec![b'P'; PREFACE], bad].concat();
+            let input = [vec![b'P'; PREFACE_BYTES], bad].concat();
             assert_eq!(Rewriter::new().feed(&input), None);
         }
     }

@@ -24,7 +24,7 @@ pub async fn of_pod(api: &Api, pod: &Pod) -> Result<BTreeMap<String, Claimed>, C
     let mut found = BTreeMap::new();
     for name in needs(pod).claims {
         let claims = api.namespaced::<PersistentVolumeClaim>(namespace);
-        let claim = optional(
+        let claim = none_if_not_found(
             "persistentvolumeclaim",
             &name,
             api.request(claims.get(&name)).await,
@@ -38,7 +38,7 @@ pub async fn of_pod(api: &Api, pod: &Pod) -> Result<BTreeMap<String, Claimed>, C
         let volume = match bound {
             Some(volume) => {
                 let volumes = caravel_client::Api::<PersistentVolume>::all(api.client());
-                optional(
+                none_if_not_found(
                     "persistentvolume",
                     &volume,
                     api.request(volumes.get(&volume)).await,
@@ -55,7 +55,7 @@ pub async fn of_pod(api: &Api, pod: &Pod) -> Result<BTreeMap<String, Claimed>, C
     Ok(found)
 }
 
-fn optional<K>(
+fn none_if_not_found<K>(
     kind: &'static str,
     name: &str,
     response: kube::Result<K>,

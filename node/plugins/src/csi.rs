@@ -1,15 +1,17 @@
-//! CSI volumes on this node. Follows `pkg/volume/csi` and the kubelet's volume manager.
+//! Sets up and tears down the CSI volumes on this node. It follows upstream's `pkg/volume/csi` and
+//! the kubelet's volume manager.
 //!
-//! The node keeps a *record* (`csi.json`) with one `Use` for each pod and volume. Each step is
-//! recorded before the driver is called, and removed from the record only after the driver has
-//! undone it (ADR 25). A crash therefore never leaves a mount that the node does not know.
-//! Operations on one volume are serialized.
+//! The node keeps a *record*, the file `csi.json`, with one `Use` for each pod and volume. Each
+//! step is recorded before the driver is called, and removed from the record only after the driver
+//! has undone it (ADR 25). A crash therefore never leaves a mount that the node does not know.
+//! Operations on one volume are serialized. These are the fields of a `Use` in the order in which
+//! they are set, each with the step that follows:
 //!
 //! ```text
-//! record attached    list the volume in volumesInUse, and wait for the attachment
-//! record staged      NodeStageVolume
-//! record published   NodePublishVolume
-//! record ready_in    containers may start
+//! set attached    list the volume in volumesInUse, and wait for the attachment
+//! set staged      NodeStageVolume
+//! set published   NodePublishVolume
+//! set ready_in    containers may start
 //! ```
 
 mod attachment;
@@ -52,13 +54,15 @@ pub struct Csi {
     pods: Pods,
     health: watch::Sender<Health>,
     mounter: Arc<dyn Mounter>,
-    /// The registered drivers. If several have the same name, as during a rolling update, the last
-    /// is used.
+    /// The registered drivers. If several have the same name, as during a rolling update, the one
+    /// that registered last is used.
     drivers: watch::Sender<Vec<Arc<Driver>>>,
     uses: Arc<Record<Uses>>,
     /// One lock for each volume.
     locks: Locks,
+    /// Serializes the updates of the CSINode.
     writing_node_info: Arc<Mutex<()>>,
+    /// Serializes the updates of the Node's `volumesInUse`.
     writing_in_use: Arc<Mutex<()>>,
 }
 
@@ -73,7 +77,7 @@ struct Use {
     handle: String,
     /// The volume's names in the pod's spec.
     names: Vec<String>,
-    /// Whether it is listed in the Node's `volumesInUse`.
+    /// Whether the volume is listed in the Node's `volumesInUse`.
     attached: bool,
     /// The staging path, if the volume may have been staged.
     staged: Option<PathBuf>,
@@ -160,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_released_record_is_read() {
+    fn a_record_written_by_an_earlier_release_is_read() {
         let fixtures = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/upgrade/plugins");
         let record = open_record(Path::new(fixtures)).unwrap();
         let (target, used) = record.lock()["pod-uid"].clone().pop_first().unwrap();

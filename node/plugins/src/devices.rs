@@ -1,4 +1,5 @@
-//! The device plugins' devices, and their allocation to containers. Follows `pkg/kubelet/cm/devicemanager`.
+//! Tracks the devices of device plugins, and their allocation to containers. It follows upstream's
+//! `pkg/kubelet/cm/devicemanager`.
 //!
 //! Devices are allocated when a container first starts, not at pod admission. After a reboot, a
 //! container therefore waits for its plugin instead of failing its pod.
@@ -40,8 +41,10 @@ pub struct Devices {
     pods: Pods,
     dra: Dra,
     resources: Arc<Mutex<BTreeMap<String, Resource>>>,
+    /// The `[capacity, allocatable]` of each resource.
     counts: watch::Sender<BTreeMap<String, [usize; 2]>>,
     state: Arc<Record<State>>,
+    /// One lock for each resource.
     allocating: Locks,
 }
 
@@ -63,6 +66,7 @@ struct Device {
     numa_nodes: Vec<i64>,
 }
 
+/// The state that survives restarts, in the file `devices.json`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct State {
@@ -83,10 +87,11 @@ struct Allocation {
     /// Whether the container is an init container other than a sidecar. The pod's later containers
     /// may then reuse these devices.
     reusable: bool,
-    /// The plugin requires `PreStartContainer` before every start.
+    /// Whether the plugin requires `PreStartContainer` before every start.
     pre_start: bool,
     /// The ID of the boot in which the plugin returned `edits`.
     boot: String,
+    /// The environment variables, mounts and device nodes to add to the container.
     edits: Edits,
 }
 
@@ -169,7 +174,8 @@ impl Devices {
         statuses
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<String, Resource>) -> T) -> T {
+    /// Applies `change` to the resources, and publishes their new counts.
+    fn update_resources<T>(&self, change: impl FnOnce(&mut BTreeMap<String, Resource>) -> T) -> T {
         let mut resources = self.resources.lock();
         let result = change(&mut resources);
         let count = |resource: &Resource| [resource.devices.len(), resource.healthy().count()];
@@ -205,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_released_record_is_read() {
+    fn a_record_written_by_an_earlier_release_is_read() {
         let fixtures = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/upgrade/plugins");
         let record = open_record(Path::new(fixtures)).unwrap();
         let state = record.lock();

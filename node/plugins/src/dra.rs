@@ -1,7 +1,9 @@
-//! Dynamic resource allocation on this node: drivers prepare the devices of a pod's ResourceClaims. Follows `pkg/kubelet/cm/dra`.
+//! Dynamic resource allocation on this node: drivers prepare the devices of a pod's ResourceClaims.
+//! It follows upstream's `pkg/kubelet/cm/dra`.
 //!
-//! A claim is recorded before its drivers are called, and removed from the record after they have unprepared it (ADR 25). Operations on one claim are
-//! serialized.
+//! The node keeps a *record* of the claims in the file `claims.json`. A claim is added before its
+//! drivers are called, and removed after they have unprepared it, so that a crash never leaves a
+//! prepared claim that the node does not know (ADR 25). Operations on one claim are serialized.
 
 mod client;
 pub(crate) mod driver;
@@ -40,7 +42,7 @@ pub struct Dra {
     locks: Locks,
 }
 
-/// The key is the claim's UID.
+/// The recorded claims, by UID.
 type Claims = BTreeMap<String, Claim>;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -157,7 +159,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_container_gets_the_devices_of_its_requests_from_the_released_record() {
+    fn a_container_gets_its_devices_from_a_record_written_by_an_earlier_release() {
         let fixtures = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/upgrade/plugins");
         let record = open_record(Path::new(fixtures)).unwrap();
         for (uid, request, expected) in [

@@ -1,8 +1,9 @@
 //! The node's side of CSI drivers, device plugins and DRA drivers: registers them, calls them, and records what they have set up.
 //!
 //! [`Csi`], [`Devices`] and [`Dra`] are cloneable handles. Each keeps a *record*, a JSON file in
-//! the data directory that lists what is set up, and opening a handle only reads that file. Every
-//! component here is auxiliary: a failing plugin must not make the node NotReady.
+//! the data directory that lists what is set up, and opening a handle only reads that file. The
+//! crate's background tasks do not count towards the node's readiness, because a failing plugin
+//! must not make the node NotReady.
 
 mod api_error;
 mod authority;

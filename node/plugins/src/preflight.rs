@@ -1,4 +1,5 @@
-//! Checks the plugins' records without starting a node.
+//! Checks the *records*, the JSON files that list the CSI volumes, devices and ResourceClaims that
+//! are set up on the node, without starting the node.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! A device plugin registers again after the component that watched it has panicked.
+//! Tests that a device plugin registers again after the supervised task (the *component*) that
+//! watched it has panicked and was restarted.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -165,7 +166,8 @@ async fn assert_recovers(
 ) {
     let name = component.name();
     let statuses = Statuses::default();
-    let allocatable = async |count: usize| {
+    // A resource's counts are `[capacity, allocatable]`.
+    let wait_for_allocatable = async |count: usize| {
         let mut counts = devices.counts();
         counts
             .wait_for(|counts| counts.get(RESOURCE) == Some(&[1, count]))
@@ -173,11 +175,11 @@ async fn assert_recovers(
             .unwrap();
     };
     let scenario = async {
-        allocatable(1).await;
+        wait_for_allocatable(1).await;
         assert!(statuses.inject_panic(name));
-        allocatable(0).await;
+        wait_for_allocatable(0).await;
         assert_eq!(statuses.unready(), None);
-        allocatable(1).await;
+        wait_for_allocatable(1).await;
     };
     tokio::select! {
         result = tokio::time::timeout(Duration::from_secs(120), scenario) => result.unwrap(),

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub node_name: String,
-    /// Volumes and devices that were set up in another boot are set up again.
+    /// The kernel's boot ID. Volumes and devices that were set up in another boot are set up again.
     pub boot_id: String,
-    /// Holds the records.
+    /// The directory of the JSON files that list which volumes, devices and claims are set up.
     pub data_dir: PathBuf,
-    /// Holds the plugins' sockets and the pods' volumes.
+    /// The directory of the plugins' sockets and the pods' volumes.
     pub kubelet_dir: PathBuf,
-    /// The clients of shared volumes get their cgroups below it.
+    /// The cgroup below which the FUSE processes of CephFS and GlusterFS volumes get their cgroups.
     pub cgroup_parent: String,
 }

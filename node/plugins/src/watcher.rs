@@ -1,6 +1,6 @@
 //! Registers the plugins that put a socket into `plugins_registry`, for as long as that socket exists.
 //!
-//! Follows `pkg/kubelet/pluginmanager`.
+//! It follows upstream's `pkg/kubelet/pluginmanager`.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
@@ -30,8 +30,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 const MAX_ENTRIES: usize = 256;
 const MAX_DEPTH: usize = 3;
 
-/// A socket's path, inode and modification time. The path alone is not enough, since a restarted
-/// plugin creates a new socket there.
+/// A socket's path, inode number, and modification time in seconds and nanoseconds. The path alone
+/// is not enough, since a restarted plugin creates a new socket there.
 type Socket = (PathBuf, u64, i64, i64);
 
 #[derive(Clone)]
@@ -44,7 +44,8 @@ pub struct PluginWatcher {
 }
 
 impl PluginWatcher {
-    /// The plugins are deregistered when the component stops, and found again when it restarts.
+    /// Returns the supervised task that watches the directory. The plugins are deregistered when it
+    /// stops, and found again when it restarts.
     pub fn component(self) -> Component {
         Component::restarting("plugin-watcher", Arc::new(self), Self::run).auxiliary()
     }

@@ -1,14 +1,14 @@
 //! The node's part of attaching a volume. The node lists the volume in `volumesInUse` first, and
 //! mounts it only if the same version of the Node also lists it in `volumesAttached`. The
-//! controller removes a volume from `volumesAttached` before it detaches it, so a mount cannot race
-//! with a detach.
+//! attach/detach controller removes a volume from `volumesAttached` before it detaches it, so a
+//! mount cannot race with a detach.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use caravel_api::csi::{attachment_name, split_unique_name};
 use caravel_node_state::api::code;
-use caravel_pod::shared_fs::DRIVER;
+use caravel_pod::shared_fs::DRIVER as SHARED_FS_DRIVER;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::api::{Patch, PatchParams};
@@ -26,6 +26,8 @@ const MAX_CONFLICTS: usize = 8;
 /// the `resourceVersion` that the write replaced.
 const CONFIRMED: &str = "caravel.io/volumes-confirmed";
 
+/// Writes the volumes that this node's pods use to the Node's `volumesInUse`, and returns the
+/// updated Node.
 pub(super) async fn report_in_use(csi: &Csi) -> Result<Node, CsiError> {
     let _guard = csi.writing_in_use.lock().await;
     let nodes = caravel_client::Api::<Node>::all(csi.api.client());
@@ -34,7 +36,7 @@ pub(super) async fn report_in_use(csi: &Csi) -> Result<Node, CsiError> {
     let mut conflicts = 0;
     loop {
         let node = csi.api.request(nodes.get(name)).await?;
-        let body = report(&node, &csi.in_use());
+        let body = in_use_patch(&node, &csi.in_use());
         let patch = Patch::Merge(&body);
         match csi
             .api
@@ -47,28 +49,33 @@ pub(super) async fn report_in_use(csi: &Csi) -> Result<Node, CsiError> {
     }
 }
 
-/// Builds the patch for `volumesInUse`. An earlier patch that released a volume may have timed out
-/// and still arrive. Its `resourceVersion` precondition must fail then, so a patch that lists
-/// shared volumes always changes the Node.
-fn report(node: &Node, in_use: &BTreeSet<String>) -> Value {
+/// Builds the patch that sets `volumesInUse` to `in_use`.
+///
+/// An earlier patch that removed a volume may have timed out, and may still reach the server after
+/// this one. Its `resourceVersion` precondition must fail then, or it would free a volume that is
+/// in use again. But a patch that changes nothing leaves the `resourceVersion` as it is. So if the
+/// list is unchanged and has a volume of the built-in driver `caravel.io/shared-fs`, the patch also
+/// changes the annotation [`CONFIRMED`].
+fn in_use_patch(node: &Node, in_use: &BTreeSet<String>) -> Value {
     let version = &node.metadata.resource_version;
     let mut patch =
         json!({"metadata": {"resourceVersion": version}, "status": {"volumesInUse": in_use}});
-    let is_shared =
-        |name: &String| split_unique_name(name).is_some_and(|(driver, _)| driver == DRIVER);
-    if in_use.iter().any(is_shared) && listed(node) == *in_use {
+    let is_shared = |name: &String| {
+        split_unique_name(name).is_some_and(|(driver, _)| driver == SHARED_FS_DRIVER)
+    };
+    if in_use.iter().any(is_shared) && listed_in_use(node) == *in_use {
         patch["metadata"]["annotations"] = json!({CONFIRMED: version});
     }
     patch
 }
 
-fn listed(node: &Node) -> BTreeSet<String> {
+fn listed_in_use(node: &Node) -> BTreeSet<String> {
     let lists = node.status.iter().flat_map(|status| &status.volumes_in_use);
     lists.flatten().cloned().collect()
 }
 
 pub(super) async fn repair_in_use(csi: &Csi, node: &Node) {
-    if listed(node) != csi.in_use()
+    if listed_in_use(node) != csi.in_use()
         && let Err(error) = report_in_use(csi).await
     {
         tracing::warn!(%error, "volumesInUse not written");
@@ -133,15 +140,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_has_a_precondition_and_defeats_a_late_release() {
-        for (driver, confirmed) in [(DRIVER, Some("7")), ("csi.example.com", None)] {
+    fn a_patch_has_a_precondition_and_always_changes_a_node_with_a_shared_volume() {
+        for (driver, confirmed) in [(SHARED_FS_DRIVER, Some("7")), ("csi.example.com", None)] {
             let name = caravel_api::csi::unique_name(driver, "a");
             let node =
                 json!({"metadata": {"resourceVersion": "7"}, "status": {"volumesInUse": [name]}});
             let node: Node = serde_json::from_value(node).unwrap();
-            let release = report(&node, &BTreeSet::new());
-            assert_eq!(release["metadata"], json!({"resourceVersion": "7"}));
-            let repeated = report(&node, &listed(&node));
+            let removal = in_use_patch(&node, &BTreeSet::new());
+            assert_eq!(removal["metadata"], json!({"resourceVersion": "7"}));
+            let repeated = in_use_patch(&node, &listed_in_use(&node));
             assert_eq!(
                 repeated["metadata"]["annotations"][CONFIRMED].as_str(),
                 confirmed

@@ -13,7 +13,8 @@ use super::{Csi, node_info};
 use crate::registration::{RegistrationError, check_driver_name};
 use crate::socket::{call, channel};
 
-/// How long to wait for a driver to register, which takes a moment after it or the daemon restarts.
+/// How long to wait for a driver to register, which takes a moment after the driver or this daemon
+/// restarts.
 const REGISTRATION_WAIT: Duration = Duration::from_secs(5);
 
 /// Deregisters the driver when dropped.

@@ -1,5 +1,5 @@
-//! The node's step of expanding a volume, which follows the step of the driver's resizer. Follows
-//! `operationexecutor/node_expander.go`.
+//! Expands a CSI volume on the node (`NodeExpandVolume`), after the driver's external resizer has
+//! expanded it in the storage backend. It follows upstream's `operationexecutor/node_expander.go`.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use caravel_volumes::Claimed;
 use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim as Claim, PersistentVolumeClaimCondition as Condition, Pod,
 };
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as QuantityText;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use tonic::Code;
@@ -28,8 +28,8 @@ const ERROR: &str = "NodeResizeError";
 const PENDING: &str = "FileSystemResizePending";
 const RESIZE_CONDITIONS: [&str; 4] = ["Resizing", PENDING, ERROR, "ControllerResizeError"];
 
-/// Returns the size to expand to, if the claim is waiting for the node's step.
-fn pending(claimed: &Claimed) -> Option<&Text> {
+/// Returns the size to expand to, if the claim is waiting for the node to expand the volume.
+fn pending_size(claimed: &Claimed) -> Option<&QuantityText> {
     let (status, volume) = (claimed.claim.status.as_ref()?, claimed.volume.as_ref()?);
     let size = volume.spec.as_ref()?.capacity.as_ref()?.get(STORAGE)?;
     let stages = status.allocated_resource_statuses.as_ref();
@@ -48,11 +48,11 @@ fn pending(claimed: &Claimed) -> Option<&Text> {
     is_due.then_some(size)
 }
 
-fn bytes(size: &Text) -> i64 {
+fn bytes(size: &QuantityText) -> i64 {
     Quantity::parse(&size.0).map_or(0, |quantity| quantity.value())
 }
 
-fn requested(claim: &Claim) -> Option<i64> {
+fn requested_bytes(claim: &Claim) -> Option<i64> {
     let resources = claim.spec.as_ref()?.resources.as_ref()?;
     resources.requests.as_ref()?.get(STORAGE).map(bytes)
 }
@@ -87,7 +87,7 @@ async fn record_size(csi: &Csi, volume: &Volume, size: i64) {
 
 /// Expands the volume if its claim is waiting for that. The caller holds the volume's lock. A
 /// failure only emits an Event, since the volume is usable at its old size.
-pub(super) async fn if_pending(
+pub(super) async fn expand_if_pending(
     csi: &Csi,
     pod: &Pod,
     volume: &Volume,
@@ -96,12 +96,12 @@ pub(super) async fn if_pending(
 ) {
     let is_expandable = features.contains(&Feature::Expand) && !volume.read_only;
     let claimed = volume.claimed.as_ref().filter(|_| is_expandable);
-    let Some((claimed, size)) = claimed.and_then(|claimed| Some((claimed, pending(claimed)?)))
+    let Some((claimed, size)) = claimed.and_then(|claimed| Some((claimed, pending_size(claimed)?)))
     else {
         return;
     };
     let expanded = async {
-        let claim = report(
+        let claim = patch_resize_status(
             csi,
             &claimed.claim,
             Some("NodeResizeInProgress"),
@@ -109,7 +109,7 @@ pub(super) async fn if_pending(
             None,
         )
         .await?;
-        let message = message(csi, pod, volume, features, bytes(size)).await?;
+        let message = expand_request(csi, pod, volume, features, bytes(size)).await?;
         let mut client = driver.client();
         let Err(failure) = call(TIMEOUT, message, |request| {
             client.node_expand_volume(request)
@@ -117,20 +117,20 @@ pub(super) async fn if_pending(
         .await
         else {
             record_size(csi, volume, bytes(size)).await;
-            return report(csi, &claim, None, Some(size), None).await;
+            return patch_resize_status(csi, &claim, None, Some(size), None).await;
         };
         let stage = match failure.code() {
             Code::InvalidArgument | Code::OutOfRange | Code::NotFound => "NodeResizeInfeasible",
             // The user has since requested another size, and the resizer acts on it only once this
             // resize is marked infeasible.
-            _ if requested(&claim).is_some_and(|wanted| wanted != bytes(size)) => {
+            _ if requested_bytes(&claim).is_some_and(|wanted| wanted != bytes(size)) => {
                 "NodeResizeInfeasible"
             }
             _ => "NodeResizeInProgress",
         };
         if failure.is_final() && failure.code() != Code::FailedPrecondition {
             let message = format!("failed to expand pvc with {failure}");
-            report(csi, &claim, Some(stage), None, Some(message)).await?;
+            patch_resize_status(csi, &claim, Some(stage), None, Some(message)).await?;
         }
         Err(failure.into())
     };
@@ -157,8 +157,8 @@ fn emit_event(csi: &Csi, pod: &Pod, volume: &Volume, result: Result<(), CsiError
     csi.events.pod(pod, kind, reason, message);
 }
 
-/// Returns the claim's capacity if another node has expanded the volume beyond the size `applied`
-/// here.
+/// Returns the claim's capacity if another node has expanded the volume beyond `applied`, the size
+/// that this node has recorded.
 fn missed_size(volume: &Volume, applied: Option<i64>) -> Option<i64> {
     let claim = &volume.claimed.as_ref()?.claim;
     let is_shared = volume
@@ -172,7 +172,7 @@ fn missed_size(volume: &Volume, applied: Option<i64>) -> Option<i64> {
 
 /// Catches up with an expansion on another node. Every node that mounts the volume must expand it,
 /// although the first one already marks the claim as resized. The caller holds the volume's lock.
-pub(super) async fn follow_other_node(
+pub(super) async fn expand_after_other_node(
     csi: &Csi,
     pod: &Pod,
     volume: &Volume,
@@ -185,7 +185,7 @@ pub(super) async fn follow_other_node(
         return;
     };
     let expanded = async {
-        let message = message(csi, pod, volume, features, size).await?;
+        let message = expand_request(csi, pod, volume, features, size).await?;
         let mut client = driver.client();
         let result = call(TIMEOUT, message, |request| {
             client.node_expand_volume(request)
@@ -193,25 +193,26 @@ pub(super) async fn follow_other_node(
         .await;
         // Like the kubelet, do not retry if the driver cannot expand this volume while it is
         // mounted.
-        let is_settled = result.as_ref().err().is_none_or(|failure| {
+        let needs_no_retry = result.as_ref().err().is_none_or(|failure| {
             matches!(
                 failure.code(),
                 Code::Unimplemented | Code::FailedPrecondition
             )
         });
-        if is_settled {
+        if needs_no_retry {
             record_size(csi, volume, size).await;
         }
         Ok(result.map(drop)?)
     };
     let result = expanded.await;
-    // Without a recorded size, the call was only a precaution, and its success needs no Event.
+    // Without a recorded size, this node could not tell whether the volume had grown, and called
+    // the driver only as a precaution. A success then needs no Event.
     if applied.is_some() || result.is_err() {
         emit_event(csi, pod, volume, result);
     }
 }
 
-async fn message(
+async fn expand_request(
     csi: &Csi,
     pod: &Pod,
     volume: &Volume,
@@ -233,11 +234,11 @@ async fn message(
 
 /// Updates the claim's resize status, and fails if the claim has changed since it was read. Passing
 /// a `capacity` marks the resize as complete.
-async fn report(
+async fn patch_resize_status(
     csi: &Csi,
     claim: &Claim,
     stage: Option<&str>,
-    capacity: Option<&Text>,
+    capacity: Option<&QuantityText>,
     error: Option<String>,
 ) -> Result<Claim, CsiError> {
     let status = claim.status.clone().unwrap_or_default();
@@ -277,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_follows_the_claim_from_the_size_that_it_has_applied() {
+    fn a_read_write_many_volume_is_expanded_unless_this_node_has_applied_its_size() {
         let claim = json!({"status": {"capacity": {"storage": "2"}}});
         let claimed = Claimed {
             claim: std::sync::Arc::new(serde_json::from_value(claim).unwrap()),

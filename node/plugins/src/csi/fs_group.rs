@@ -9,7 +9,9 @@ use k8s_openapi::api::core::v1::Pod;
 use super::volume::Volume;
 use super::{Csi, request};
 
-/// Runs on its own thread, not in the shared pool, because the volume's server may be dead.
+/// Applies the pod's `fsGroup` to the volume mounted at `target`, and emits an Event on failure.
+/// The work gets its own thread, because a dead file server would block one of the shared pool
+/// forever.
 pub(super) async fn apply(
     csi: &Csi,
     pod: &Pod,
@@ -24,6 +26,7 @@ pub(super) async fn apply(
         let apply = move || caravel_volumes::apply_fs_group(&path, &pod);
         match caravel_volumes::detached(caravel_volumes::Operation::FsGroup, target, apply).await {
             Some(result) => break result,
+            // An earlier attempt is still running, or no thread is available.
             None => tokio::time::sleep(std::time::Duration::from_secs(1)).await,
         }
     };

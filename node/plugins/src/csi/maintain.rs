@@ -1,4 +1,7 @@
 //! Maintains a running pod's CSI volumes: expands them, republishes them for `requiresRepublish`, and reads their usage.
+//!
+//! Each volume is reconciled once in each *round*. A `Use` is the node's record of one pod's use of
+//! one volume.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,7 +10,7 @@ use caravel_api::ObjectMetaExt;
 use caravel_kubelet::csi::{Feature, Location, Stats, Unit};
 use caravel_node_state::events::Kind;
 use caravel_node_state::pods::VolumeUsage;
-use caravel_pod::shared_fs::DRIVER;
+use caravel_pod::shared_fs::DRIVER as SHARED_FS_DRIVER;
 use caravel_volumes::Objects;
 use k8s_openapi::api::core::v1::Pod;
 
@@ -18,10 +21,11 @@ use super::{Use, expand, request, volume};
 use crate::claims;
 use crate::socket::call;
 
-/// How often claims are polled. A node is not allowed to watch them.
+/// The interval between rounds. Each round polls the claims, because a node is not allowed to watch
+/// them.
 const PERIOD: Duration = Duration::from_secs(15);
 /// Usage is read, and volumes are republished, once in this many rounds.
-const SLOW_EVERY: u32 = 4;
+const ROUNDS_PER_REFRESH: u32 = 4;
 /// A round is skipped if the volume's lock is not free within this time.
 const LOCK_WAIT: Duration = Duration::from_secs(1);
 
@@ -31,7 +35,7 @@ impl Csi {
         let uid = pod.metadata.uid();
         let each = self.uses_of(uid).into_iter();
         let each = each.map(|(target, used)| async move {
-            for round in (0..SLOW_EVERY).cycle() {
+            for round in (0..ROUNDS_PER_REFRESH).cycle() {
                 tokio::time::sleep(PERIOD).await;
                 if !is_published(self, uid, &target) {
                     return;
@@ -46,16 +50,18 @@ impl Csi {
 }
 
 fn is_published(csi: &Csi, uid: &str, target: &Path) -> bool {
-    (csi.uses_of(uid).get(target)).is_some_and(|used| csi.is_ready(used) || used.driver == DRIVER)
+    (csi.uses_of(uid).get(target))
+        .is_some_and(|used| csi.is_ready(used) || used.driver == SHARED_FS_DRIVER)
 }
 
 async fn reconcile(
     csi: &Csi,
     pod: &Pod,
     (target, used): (&Path, &Use),
-    is_slow_round: bool,
+    is_refresh_round: bool,
 ) -> Result<(), CsiError> {
-    if used.driver == DRIVER {
+    if used.driver == SHARED_FS_DRIVER {
+        // The node mounts these volumes itself, so there is no driver to call.
         caravel_host::blocking(|| caravel_volumes::shared::trim_log(target));
         return Ok(());
     }
@@ -63,7 +69,7 @@ async fn reconcile(
     let driver = driver::find(csi, &used.driver).await?;
     let (features, mut client) = (driver.features().await?, driver.client());
     let mut spec = Default::default();
-    if is_slow_round {
+    if is_refresh_round {
         if features.contains(&Feature::Stats) {
             let location = Location {
                 volume_id: used.handle.clone(),
@@ -82,19 +88,19 @@ async fn reconcile(
     if !republishes && !features.contains(&Feature::Expand) {
         return Ok(());
     }
-    let is_this = |name: &str| used.names.iter().any(|own| own == name);
+    let is_this_volume = |name: &str| used.names.iter().any(|own| own == name);
     let mut filtered = pod.clone();
     let volumes = filtered
         .spec
         .iter_mut()
         .filter_map(|spec| spec.volumes.as_mut());
-    volumes.for_each(|all| all.retain(|volume| is_this(&volume.name)));
+    volumes.for_each(|all| all.retain(|volume| is_this_volume(&volume.name)));
     let claims = claims::of_pod(&csi.api, &filtered).await;
     let objects = Objects {
         claims: claims?,
         ..Objects::default()
     };
-    for volume in volume::of_pod(pod, &objects, is_this)? {
+    for volume in volume::of_pod(pod, &objects, is_this_volume)? {
         let name = used.unique_name();
         let guard = tokio::time::timeout(LOCK_WAIT, csi.locks.lock(&name)).await;
         if guard.is_err() || !is_published(csi, uid, target) {
@@ -116,8 +122,8 @@ async fn reconcile(
                 csi.events.pod(pod, Kind::Warning, "FailedMount", message);
             }
         }
-        expand::if_pending(csi, pod, &volume, &driver, &features).await;
-        expand::follow_other_node(csi, pod, &volume, &driver, &features).await;
+        expand::expand_if_pending(csi, pod, &volume, &driver, &features).await;
+        expand::expand_after_other_node(csi, pod, &volume, &driver, &features).await;
     }
     Ok(())
 }

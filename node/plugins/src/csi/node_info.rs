@@ -1,4 +1,5 @@
-//! Publishes the registered drivers in the node's CSINode, labels and annotation. Follows `pkg/volume/csi/nodeinfomanager`.
+//! Publishes the registered CSI drivers in the node's CSINode, and in the Node's topology labels
+//! and `nodeid` annotation. It follows upstream's `pkg/volume/csi/nodeinfomanager`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use crate::socket::call;
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 /// After the daemon starts, drivers have this long to register again before they are removed from
 /// the CSINode.
-const SETTLE: Duration = Duration::from_secs(10);
+const STARTUP_GRACE: Duration = Duration::from_secs(10);
 const PERIOD: Duration = Duration::from_secs(5);
 
 /// Publishes a newly registered driver. Fails if its topology contradicts the node's labels.
@@ -50,8 +51,8 @@ pub(super) async fn add(csi: &Csi, driver: &Driver) -> Result<(), RegistrationEr
 }
 
 impl Csi {
-    /// Returns the component that reconciles the CSINode and the Node's `volumesInUse`. It needs a
-    /// real API server.
+    /// Returns the supervised task that reconciles the CSINode and the Node's `volumesInUse`. It is
+    /// not started while the node runs offline, without an API server.
     pub fn node_info_component(&self, nodes: Store<Node>) -> Component {
         Component::restarting("csi-node", (self.clone(), nodes), run).auxiliary()
     }
@@ -60,13 +61,14 @@ impl Csi {
 async fn run((csi, nodes): (Csi, Store<Node>)) {
     let mut changes = csi.drivers.subscribe();
     let (mut written, mut refreshed) = (None, BTreeMap::new());
-    tokio::time::sleep(SETTLE).await;
+    tokio::time::sleep(STARTUP_GRACE).await;
     loop {
         changes.mark_unchanged();
         if let Some(node) = nodes.get(&ObjectRef::new(&csi.settings.node_name)) {
             let _round = busy();
             refresh_limits(&csi, &mut refreshed).await;
-            // A Node that was deleted and has registered again has another UID.
+            // Include the Node's UID: if the Node is deleted and registers again, the CSINode's
+            // owner reference must be updated.
             let wanted = Some((node.metadata.uid.clone(), entries(&csi)));
             if written != wanted {
                 match write(&csi, &node, false).await {
@@ -85,7 +87,8 @@ async fn run((csi, nodes): (Csi, Store<Node>)) {
     }
 }
 
-/// Refreshes the volume limit of each driver that sets `nodeAllocatableUpdatePeriodSeconds`.
+/// Refreshes the volume limit of each driver that sets `nodeAllocatableUpdatePeriodSeconds`. `due`
+/// has the time of the next check, by driver name.
 async fn refresh_limits(csi: &Csi, due: &mut BTreeMap<String, Instant>) {
     let drivers = csi.drivers.borrow().clone();
     due.retain(|name, at| {
@@ -165,7 +168,8 @@ async fn write(csi: &Csi, node: &Node, only_add: bool) -> kube::Result<()> {
         (api.request(nodes.patch(name, &PatchParams::default(), &Patch::Merge(&patch)))).await?;
     }
 
-    // An entry's ID and topology are immutable, so a changed one is removed first.
+    // The node ID and the topology keys of a CSINode entry are immutable. So a first patch removes
+    // the entries that have changed, and a second one adds them again.
     let is_same = |old: &CSINodeDriver, new: &CSINodeDriver| {
         old.node_id == new.node_id && old.topology_keys == new.topology_keys
     };

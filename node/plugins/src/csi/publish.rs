@@ -1,4 +1,7 @@
 //! Stages and publishes a pod's CSI volumes.
+//!
+//! The node keeps a *record* on disk, with one `Use` for each pod and volume, which says how far
+//! the setup has come.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -7,7 +10,7 @@ use std::path::{Path, PathBuf};
 use caravel_api::ObjectMetaExt;
 use caravel_host::spawn_blocking;
 use caravel_kubelet::csi::{Publish, Stage};
-use caravel_pod::shared_fs::DRIVER;
+use caravel_pod::shared_fs::DRIVER as SHARED_FS_DRIVER;
 use caravel_volumes::{KernelMounter, Mounter as _, Objects};
 use k8s_openapi::api::core::v1::Pod;
 
@@ -64,7 +67,7 @@ impl Csi {
 /// Whether the volume is ready and still mounted. Mounts can vanish without a reboot, and a
 /// container would then write to the node's own disk.
 fn is_usable(csi: &Csi, target: &Path, used: &Use) -> bool {
-    if used.driver == DRIVER {
+    if used.driver == SHARED_FS_DRIVER {
         return csi.is_ready(used) && shared::is_usable(csi, target);
     }
     csi.is_ready(used) && (!used.mounted || is_mounted(target))
@@ -75,18 +78,20 @@ fn is_mounted(path: &Path) -> bool {
     !caravel_host::blocking(|| KernelMounter.below(path)).is_ok_and(|mounts| mounts.is_empty())
 }
 
-/// Attaches, stages and publishes one volume. An error names the failed step in the kubelet's
-/// words.
+/// Attaches, stages and publishes one volume. An error has the kubelet's name for the step that
+/// failed.
 async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf, CsiError> {
     let during =
         |operation: &'static str| move |error: CsiError| error.during(operation, &volume.name);
-    let set_up = during("MountVolume.SetUp");
+    let set_up_failed = during("MountVolume.SetUp");
     let (uid, source) = (pod.metadata.uid(), &volume.source);
-    if source.driver == DRIVER {
-        return shared::set_up(csi, pod, volume).await.map_err(set_up);
+    if source.driver == SHARED_FS_DRIVER {
+        return shared::set_up(csi, pod, volume)
+            .await
+            .map_err(set_up_failed);
     }
     let spec = request::driver_spec(csi, &source.driver).await;
-    let spec = spec.map_err(set_up)?;
+    let spec = spec.map_err(set_up_failed)?;
     let mode = volume
         .claimed
         .as_ref()
@@ -97,7 +102,7 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
         .unwrap_or(vec!["Persistent".into()]);
     if !modes.iter().any(|supported| supported == mode) {
         let driver = source.driver.clone();
-        return Err(set_up(match spec.volume_lifecycle_modes {
+        return Err(set_up_failed(match spec.volume_lifecycle_modes {
             None => CsiError::NoCsiDriver(driver),
             Some(modes) => CsiError::UnsupportedMode {
                 mode,
@@ -115,18 +120,20 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
         ..Use::default()
     };
     let name = used.unique_name();
-    // Read the record only under the lock: another pod's teardown may have handed its staging path
-    // over to this use.
+    // Read the record only under the volume's lock. When another pod that uses the volume is torn
+    // down, it writes the staging path into this use, so that this pod unstages the volume later.
     let recorded = || csi.uses_of(uid).remove(&target);
     if used.attached {
         let guard = csi.locks.lock(&name).await;
         if recorded().is_none() {
-            (csi.record(uid, &target, &used).await).map_err(set_up)?;
+            (csi.record(uid, &target, &used).await).map_err(set_up_failed)?;
         }
         drop(guard);
         (attachment::wait(csi, uid, &used).await).map_err(during("MountVolume.WaitForAttach"))?;
     }
-    let driver = driver::find(csi, &source.driver).await.map_err(set_up)?;
+    let driver = driver::find(csi, &source.driver)
+        .await
+        .map_err(set_up_failed)?;
     let _guard = csi.locks.lock(&name).await;
     if let Some(old) = recorded() {
         (used.staged, used.published) = (old.staged, old.published);
@@ -135,34 +142,38 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
     let features = driver
         .features()
         .await
-        .map_err(|error| set_up(error.into()))?;
+        .map_err(|error| set_up_failed(error.into()))?;
     let message = request::publish(csi, pod, (volume, &used), &spec, &features).await;
-    let message = message.map_err(set_up)?;
-    let mut progress = Progress {
+    let message = message.map_err(set_up_failed)?;
+    let mut setup = VolumeSetup {
         csi,
         driver: &driver,
         uid,
         target: &target,
         used,
     };
-    (progress.stage(volume, &message).await).map_err(during("MountVolume.MountDevice"))?;
-    progress.publish(volume, message).await.map_err(set_up)?;
+    (setup.stage(volume, &message).await).map_err(during("MountVolume.MountDevice"))?;
+    setup
+        .publish(volume, message)
+        .await
+        .map_err(set_up_failed)?;
     let policy = spec.fs_group_policy.as_deref();
-    if volume.gets_group(&features, policy) {
+    if volume.needs_fs_group(&features, policy) {
         // The pod starts even if this fails, as it does on NFS servers that squash root.
         let _ = fs_group::apply(csi, pod, volume, &target).await;
     }
-    progress.used.mounted = is_mounted(&target);
-    expand::if_pending(csi, pod, volume, &driver, &features).await;
-    progress.used.size = expand::applied_size(csi, volume);
-    progress.used.ready_in = Some(csi.settings.boot_id.clone());
-    progress.save().await.map_err(set_up)?;
+    setup.used.mounted = is_mounted(&target);
+    expand::expand_if_pending(csi, pod, volume, &driver, &features).await;
+    setup.used.size = expand::applied_size(csi, volume);
+    setup.used.ready_in = Some(csi.settings.boot_id.clone());
+    setup.save().await.map_err(set_up_failed)?;
     Ok(target)
 }
 
 /// Runs and records the steps of one volume's setup. A step is recorded before its call, and rolled
-/// back only if the driver has returned a final error and mounted nothing.
-struct Progress<'a> {
+/// back only if the driver has reported a definite failure, unlike a timeout, and has mounted
+/// nothing.
+struct VolumeSetup<'a> {
     csi: &'a Csi,
     driver: &'a Driver,
     uid: &'a str,
@@ -170,12 +181,12 @@ struct Progress<'a> {
     used: Use,
 }
 
-impl Progress<'_> {
+impl VolumeSetup<'_> {
     async fn save(&self) -> Result<(), CsiError> {
         (self.csi.record(self.uid, self.target, &self.used)).await
     }
 
-    fn is_staged_for_another(&self) -> bool {
+    fn is_staged_for_another_pod(&self) -> bool {
         let uses = self.csi.uses.lock();
         let mut all = uses.values().flatten();
         all.any(|(target, other)| {
@@ -190,12 +201,12 @@ impl Progress<'_> {
         let path = PathBuf::from(&publish.staging_path);
         let secrets = volume.source.node_stage_secret_ref.as_ref();
         let secrets = request::secrets(self.csi, secrets).await?;
-        let before = self.used.staged.replace(path.clone());
+        let previously_staged = self.used.staged.replace(path.clone());
         self.save().await?;
-        if self.is_staged_for_another() {
+        if self.is_staged_for_another_pod() {
             return Ok(());
         }
-        create(path.clone()).await?;
+        create_directory(path.clone()).await?;
         let message = Stage {
             volume_id: publish.volume_id.clone(),
             publish_context: publish.publish_context.clone(),
@@ -209,7 +220,7 @@ impl Progress<'_> {
             client.node_stage_volume(request)
         })
         .await;
-        if before.is_none()
+        if previously_staged.is_none()
             && result.as_ref().is_err_and(|error| error.is_final())
             && !is_mounted(&path)
         {
@@ -221,10 +232,10 @@ impl Progress<'_> {
     }
 
     async fn publish(&mut self, volume: &Volume, message: Publish) -> Result<(), CsiError> {
-        let before = std::mem::replace(&mut self.used.published, true);
+        let was_published = std::mem::replace(&mut self.used.published, true);
         self.save().await?;
         let parent = self.target.parent().unwrap_or(self.target);
-        create(parent.to_owned()).await?;
+        create_directory(parent.to_owned()).await?;
         if !volume.is_block {
             // Some drivers and backup tools read the kubelet's description of a volume.
             let data = serde_json::json!({
@@ -239,7 +250,7 @@ impl Progress<'_> {
             client.node_publish_volume(request)
         })
         .await;
-        if !before
+        if !was_published
             && result.as_ref().is_err_and(|error| error.is_final())
             && !is_mounted(self.target)
         {
@@ -255,7 +266,7 @@ impl Progress<'_> {
     }
 }
 
-async fn create(path: PathBuf) -> Result<(), CsiError> {
+async fn create_directory(path: PathBuf) -> Result<(), CsiError> {
     let mut builder = std::fs::DirBuilder::new();
     builder.recursive(true).mode(0o750);
     spawn_blocking(move || match builder.create(&path) {

@@ -1,4 +1,4 @@
-//! Builds the requests to a driver from its CSIDriver object, Secrets, tokens and the pod's
+//! Builds the requests to a CSI driver from its CSIDriver object, Secrets, tokens and the pod's
 //! identity.
 
 use std::collections::BTreeMap;
@@ -55,6 +55,7 @@ pub(super) fn fs_group(pod: &Pod) -> Option<i64> {
     pod.spec.as_ref()?.security_context.as_ref()?.fs_group
 }
 
+/// Builds the `NodePublishVolume` request.
 pub(super) async fn publish(
     csi: &Csi,
     pod: &Pod,
@@ -71,22 +72,22 @@ pub(super) async fn publish(
     let account = (account.filter(|name| !name.is_empty())).unwrap_or_else(|| "default".into());
     let mut attributes = volume.source.volume_attributes.clone().unwrap_or_default();
     if spec.pod_info_on_mount == Some(true) {
-        let facts = [
+        let pod_info = [
             ("pod.name", text(&meta.name)),
             ("pod.namespace", text(&meta.namespace)),
             ("pod.uid", text(&meta.uid)),
             ("serviceAccount.name", account.clone()),
             ("ephemeral", volume.claimed.is_none().to_string()),
         ];
-        attributes.extend(facts.map(|(key, value)| (format!("{PREFIX}{key}"), value)));
+        attributes.extend(pod_info.map(|(key, value)| (format!("{PREFIX}{key}"), value)));
     }
     let mut secrets = secrets(csi, volume.source.node_publish_secret_ref.as_ref()).await?;
     if let Some(tokens) = tokens(csi, pod, &account, spec).await? {
-        let place = match spec.service_account_token_in_secrets {
+        let destination = match spec.service_account_token_in_secrets {
             Some(true) => &mut secrets,
             _ => &mut attributes,
         };
-        place.insert(format!("{PREFIX}serviceAccount.tokens"), tokens);
+        destination.insert(format!("{PREFIX}serviceAccount.tokens"), tokens);
     }
     let is_staged = volume.claimed.is_some() && features.contains(&Feature::Stage);
     let staging = is_staged.then(|| volume.staging_path(directory));

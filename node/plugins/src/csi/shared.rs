@@ -1,4 +1,10 @@
-//! The volumes of `caravel.io/shared-fs`. They are recorded and attached as CSI volumes are, but the node mounts them without a driver.
+//! Sets up *shared volumes*: directories on NFS, CephFS or GlusterFS that have the built-in CSI
+//! driver name `caravel.io/shared-fs`. They are attached, and recorded on disk as a `Use`, like
+//! other CSI volumes, but the node mounts them without calling a driver.
+//!
+//! Each pod mounts a volume through its own *client*, a FUSE process or a kernel NFS mount. A
+//! client is *stale* if the file server has invalidated its mount. *Aborting* it discards its
+//! pending writes. A volume is *exclusive* if only one node may use it at a time.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,8 +23,8 @@ use super::{Csi, Use, attachment, fs_group, request};
 const MAX_PER_POD: usize = 16;
 const MAX_PER_NODE: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(45);
-const POLL: Duration = Duration::from_millis(250);
-const POLLS: usize = 40;
+const PREDECESSOR_POLL: Duration = Duration::from_millis(250);
+const MAX_PREDECESSOR_POLLS: usize = 40;
 
 impl Csi {
     /// Whether one of the pod's shared volumes has lost its mount or its client, and must be published again. Aborts stale clients.
@@ -27,7 +33,7 @@ impl Csi {
         uses.retain(|_, used| used.driver == DRIVER);
         let each = uses.keys().map(|target| async move {
             let _guard = self.locks.lock(&target.to_string_lossy()).await;
-            if let Err(error) = run(self, target, shared::abort_if_stale).await {
+            if let Err(error) = run_with_timeout(self, target, shared::abort_if_stale).await {
                 tracing::warn!(%error, target = %target.display(), "a stale mount may remain");
             }
             !is_usable(self, target)
@@ -78,7 +84,7 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
     let mount = move |target: &Path, mounter: &dyn Mounter| {
         shared::mount(&share, &secret, target, &cgroup_parent, mounter)
     };
-    run(csi, &target, mount).await?;
+    run_with_timeout(csi, &target, mount).await?;
     if is_exclusive(spec)
         && !volume.read_only
         && let Err(error) = fs_group::apply(csi, pod, volume, &target).await
@@ -92,13 +98,13 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
 }
 
 pub(super) async fn tear_down(csi: &Csi, target: &Path) -> Result<(), CsiError> {
-    run(csi, target, shared::unmount).await
+    run_with_timeout(csi, target, shared::unmount).await
 }
 
 /// Waits for the pods that this one replaces on this node to unmount the volume, since their
 /// clients may still have writes queued.
 async fn wait_for_predecessors(csi: &Csi, pod: &Pod, used: &Use) -> Result<(), CsiError> {
-    for _ in 0..POLLS {
+    for _ in 0..MAX_PREDECESSOR_POLLS {
         let mut users = csi.uses.lock().clone();
         users.retain(|uid, uses| {
             let has_client = |(target, other): (&PathBuf, &Use)| {
@@ -106,15 +112,15 @@ async fn wait_for_predecessors(csi: &Csi, pod: &Pod, used: &Use) -> Result<(), C
             };
             uid != pod.metadata.uid() && uses.iter().any(has_client)
         });
-        let stays = |uid: &String| {
+        let is_not_replaced = |uid: &String| {
             csi.pods
                 .by_uid(uid)
                 .is_some_and(|view| !is_predecessor(&view.pod, pod))
         };
-        if users.keys().all(stays) {
+        if users.keys().all(is_not_replaced) {
             return Ok(());
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(PREDECESSOR_POLL).await;
     }
     Err(CsiError::Predecessor)
 }
@@ -140,7 +146,7 @@ fn check_limits(csi: &Csi, uid: &str, target: &Path) -> Result<(), CsiError> {
 
 /// Runs `work` on its own thread. Other work on `target` fails until it returns, even after the
 /// timeout.
-async fn run(
+async fn run_with_timeout(
     csi: &Csi,
     target: &Path,
     work: impl FnOnce(&Path, &dyn Mounter) -> Result<(), Cause> + Send + 'static,
@@ -157,7 +163,7 @@ mod tests {
     use serde_json::{from_value, json};
 
     #[test]
-    fn a_pod_waits_only_for_those_that_it_may_replace() {
+    fn a_pod_waits_only_for_the_pods_that_it_may_replace() {
         let pod = from_value(json!({"metadata": {"name": "a"}})).unwrap();
         for (name, deleted, phase, expected) in [
             ("b", None, "Running", false),

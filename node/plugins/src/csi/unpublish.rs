@@ -1,4 +1,7 @@
 //! Unpublishes a pod's CSI volumes, and unstages those that no other pod uses. Never deletes a volume's data.
+//!
+//! The node keeps a *record* on disk, with one `Use` for each pod and volume. A *shared volume* is
+//! one of the built-in driver `caravel.io/shared-fs`, which the node mounts itself.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -8,7 +11,7 @@ use caravel_api::ObjectMetaExt;
 use caravel_host::spawn_blocking;
 use caravel_kubelet::csi::Location;
 use caravel_node_state::events::Kind;
-use caravel_pod::shared_fs::DRIVER;
+use caravel_pod::shared_fs::DRIVER as SHARED_FS_DRIVER;
 use caravel_volumes::{KernelMounter, Mounter as _};
 use k8s_openapi::api::core::v1::Pod;
 
@@ -50,11 +53,12 @@ impl Csi {
         });
         let results = futures::future::join_all(each).await;
         if uses.values().any(|used| used.attached) {
-            // The `csi-node` component would repair a failed report later. For a shared volume,
-            // retry here: if the node died first, fencing could free the volume only while its pod
-            // still exists.
+            // If the update of `volumesInUse` fails, a background task repairs it later. That is
+            // too late for a shared volume: if this node died first, the volume would stay listed.
+            // Fencing, which takes volumes away from a dead node, can free a volume only while its
+            // pod still exists. So retry here, before the pod is deleted.
             while attachment::report_in_use(self).await.is_err()
-                && uses.values().any(|used| used.driver == DRIVER)
+                && uses.values().any(|used| used.driver == SHARED_FS_DRIVER)
                 && !self.health.borrow().is_shutting_down()
             {
                 tokio::time::sleep(REPORT_RETRY).await;
@@ -74,7 +78,8 @@ async fn tear_down_volume(
     let Some(mut used) = csi.uses_of(uid).remove(target) else {
         return Ok(());
     };
-    // A full disk must not keep a pod from being deleted. If the record is stale, calls are repeated, which drivers allow.
+    // Ignore failures to save the record, since a full disk must not keep a pod from being deleted.
+    // An outdated record only causes repeated calls, which drivers allow.
     let record = async |used: &Use| drop(csi.record(uid, target, used).await);
     used.ready_in = None;
     record(&used).await;
@@ -90,7 +95,7 @@ async fn tear_down_volume(
         })
         .await?;
     }
-    if used.driver == DRIVER {
+    if used.driver == SHARED_FS_DRIVER {
         shared::tear_down(csi, target).await?;
     } else {
         remove(target.to_owned()).await?;
@@ -102,7 +107,7 @@ async fn tear_down_volume(
     used.published = false;
     record(&used).await;
     if let Some(path) = &used.staged
-        && !hand_over(csi, (uid, target), &used)
+        && !transfer_staging_path(csi, (uid, target), &used)
     {
         let mut client = driver::find(csi, &used.driver).await?.client();
         let unstaged = call(TIMEOUT, location(path), |request| {
@@ -130,17 +135,18 @@ async fn tear_down_volume(
     Ok(())
 }
 
-/// Hands the staging path over to the volume's other uses, so that the last one unstages it.
-/// Returns whether there was one.
-fn hand_over(csi: &Csi, own: (&str, &Path), used: &Use) -> bool {
+/// Copies the staging path to the volume's other uses, so that the last of them unstages the
+/// volume. Returns whether there is another use. `own` is the pod UID and the target path of
+/// `used`.
+fn transfer_staging_path(csi: &Csi, own: (&str, &Path), used: &Use) -> bool {
     let mut found = false;
     for (uid, uses) in csi.uses.lock().iter_mut() {
         for (target, other) in uses
             .iter_mut()
             .filter(|(_, other)| other.is_same_volume(used))
         {
-            let fits = other.staged.is_none() || other.staged == used.staged;
-            if fits && (uid.as_str(), target.as_path()) != own {
+            let is_compatible = other.staged.is_none() || other.staged == used.staged;
+            if is_compatible && (uid.as_str(), target.as_path()) != own {
                 other.staged.clone_from(&used.staged);
                 found = true;
             }

@@ -27,7 +27,7 @@ pub(super) struct Volume {
     pub read_only: bool,
 }
 
-/// Returns the CSI volumes whose name in the pod is `wanted`.
+/// Returns the CSI volumes for whose name in the pod `wanted` returns true.
 pub(super) fn of_pod(
     pod: &Pod,
     objects: &Objects,
@@ -116,11 +116,11 @@ impl Volume {
 
     /// Returns the CSI `VolumeCapability`. `group` is the pod's `fsGroup`.
     pub fn access(&self, features: &[Feature], group: Option<i64>) -> Access {
-        let counts_writers = features.contains(&Feature::MultiWriter);
+        let has_multi_writer = features.contains(&Feature::MultiWriter);
         let mode = match self.access_modes.first().map(String::as_str) {
             Some("ReadOnlyMany") => Mode::MultiNodeReaderOnly,
             Some("ReadWriteMany") => Mode::MultiNodeMultiWriter,
-            _ if !counts_writers => Mode::SingleNodeWriter,
+            _ if !has_multi_writer => Mode::SingleNodeWriter,
             Some("ReadWriteOncePod") => Mode::SingleNodeSingleWriter,
             _ => Mode::SingleNodeMultiWriter,
         };
@@ -141,13 +141,13 @@ impl Volume {
     }
 
     /// Whether the node changes the files' group to the pod's `fsGroup`, under the driver's `fsGroupPolicy`.
-    pub fn gets_group(&self, features: &[Feature], policy: Option<&str>) -> bool {
+    pub fn needs_fs_group(&self, features: &[Feature], policy: Option<&str>) -> bool {
         let has_type = self
             .source
             .fs_type
             .iter()
             .any(|fs_type| !fs_type.is_empty());
-        let is_once = self
+        let is_read_write_once = self
             .access_modes
             .iter()
             .any(|mode| mode.starts_with("ReadWriteOnce"));
@@ -157,7 +157,7 @@ impl Volume {
             }
             Some("None") => false,
             Some("File") => true,
-            _ => has_type && is_once,
+            _ => has_type && is_read_write_once,
         }
     }
 }
@@ -174,14 +174,18 @@ mod tests {
     }
 
     #[test]
-    fn the_access_mode_follows_what_the_driver_can_tell_apart() {
-        let counting = [Feature::MultiWriter];
+    fn the_access_mode_depends_on_the_drivers_multi_writer_capability() {
+        let multi_writer = [Feature::MultiWriter];
         for (mode, features, expected) in [
             ("ReadWriteOnce", &[][..], Mode::SingleNodeWriter),
             ("ReadWriteOncePod", &[], Mode::SingleNodeWriter),
-            ("ReadWriteOnce", &counting, Mode::SingleNodeMultiWriter),
-            ("ReadWriteOncePod", &counting, Mode::SingleNodeSingleWriter),
-            ("ReadOnlyMany", &counting, Mode::MultiNodeReaderOnly),
+            ("ReadWriteOnce", &multi_writer, Mode::SingleNodeMultiWriter),
+            (
+                "ReadWriteOncePod",
+                &multi_writer,
+                Mode::SingleNodeSingleWriter,
+            ),
+            ("ReadOnlyMany", &multi_writer, Mode::MultiNodeReaderOnly),
             ("ReadWriteMany", &[], Mode::MultiNodeMultiWriter),
         ] {
             let access = volume(mode, "").access(features, None);
@@ -190,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn the_group_is_applied_by_the_drivers_policy() {
+    fn fs_group_is_applied_according_to_the_drivers_policy() {
         for (mode, fs_type, features, policy, expected) in [
             ("ReadWriteOnce", "ext4", &[][..], None, true),
             ("ReadWriteOnce", "", &[], None, false),
@@ -199,7 +203,7 @@ mod tests {
             ("ReadWriteOnce", "ext4", &[], Some("None"), false),
             ("ReadWriteOnce", "ext4", &[Feature::MountGroup], None, false),
         ] {
-            let got = volume(mode, fs_type).gets_group(features, policy);
+            let got = volume(mode, fs_type).needs_fs_group(features, policy);
             assert_eq!(got, expected, "{mode} {fs_type} {features:?} {policy:?}");
         }
     }

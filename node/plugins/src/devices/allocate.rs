@@ -19,8 +19,9 @@ use crate::socket::call;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Devices {
-    /// Allocates the container's devices, and returns the edits from its device plugins and DRA
-    /// drivers. The container keeps the devices until its pod terminates.
+    /// Allocates the container's devices, and returns the *edits* that its device plugins and DRA
+    /// drivers require: environment variables, mounts, device nodes and hooks. The container keeps
+    /// the devices until its pod terminates.
     pub async fn allocate(&self, pod: &Pod, container: &Container) -> Result<Edits, DeviceError> {
         let mut edits = Edits::default();
         for (resource, amount) in limited(container.resources.as_ref()) {
@@ -155,8 +156,10 @@ impl Allocation {
     }
 }
 
-/// Splits the healthy devices into those to take first, because this container or an init container
-/// of its pod had them, and the free ones.
+/// Returns two lists of the healthy devices that a container of `pod` may get. The first has those
+/// to take first: the ones that it had before a reboot (`old`), and those of the pod's init
+/// containers, which have finished. The second has the free ones. `others` are the allocations of
+/// all other containers.
 fn candidates(
     pod: &str,
     old: Option<&Allocation>,
@@ -200,23 +203,25 @@ mod tests {
     #[test]
     fn a_device_is_shared_only_with_an_init_container_of_the_same_pod() {
         let ids = |text: &str| BTreeSet::from_iter(text.chars().map(String::from));
-        let has = |pod: &str, text: &str, reusable| Allocation {
+        let allocation = |pod: &str, text: &str, reusable| Allocation {
             pod: pod.into(),
             ids: ids(text),
             reusable,
             ..Allocation::default()
         };
+        // Each letter is a device ID, and a, b and c are healthy. `expected` has the devices to
+        // take first, and the free ones.
         for (old, others, expected) in [
             (None, vec![], ["", "abc"]),
-            (None, vec![has("other", "a", true)], ["", "bc"]),
-            (None, vec![has("own", "b", false)], ["", "ac"]),
-            (None, vec![has("own", "bc", true)], ["bc", "a"]),
+            (None, vec![allocation("other", "a", true)], ["", "bc"]),
+            (None, vec![allocation("own", "b", false)], ["", "ac"]),
+            (None, vec![allocation("own", "bc", true)], ["bc", "a"]),
             (
                 None,
-                vec![has("own", "bc", true), has("own", "b", false)],
+                vec![allocation("own", "bc", true), allocation("own", "b", false)],
                 ["c", "a"],
             ),
-            (Some(has("own", "cz", false)), vec![], ["c", "ab"]),
+            (Some(allocation("own", "cz", false)), vec![], ["c", "ab"]),
         ] {
             let (first, free) = candidates("own", old.as_ref(), &others, ids("abc"));
             assert_eq!([first.concat(), free.concat()], expected);

@@ -1,4 +1,7 @@
 //! Resolves devices from the spec files of the Container Device Interface (CDI).
+//!
+//! A spec file lists the *edits* of each device: the environment variables, device nodes, mounts
+//! and hooks to add to a container.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -8,7 +11,7 @@ use serde::Deserialize;
 
 use super::edits::Edits;
 
-/// The first directory takes precedence.
+/// The directories of the spec files. The first takes precedence.
 pub(super) const DIRECTORIES: [&str; 2] = ["/var/run/cdi", "/etc/cdi"];
 const MAX_FILE: u64 = 3 << 20;
 
@@ -45,6 +48,7 @@ fn hint(invalid: Option<&(PathBuf, SpecError)>) -> String {
     })
 }
 
+/// A spec file, which has `kind` and `devices`, or one of its devices, which has `name`.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Spec {
@@ -107,14 +111,17 @@ pub(super) fn resolve(mut edits: Edits, directories: &[&str]) -> Result<Edits, C
             let found =
                 devices.filter(|device| missing.remove(&format!("{}={}", spec.kind, device.name)));
             let found = Vec::from_iter(found);
-            for one in (!found.is_empty())
+            // The edits at the top of a file apply once if any of its devices is used.
+            for file_or_device in (!found.is_empty())
                 .then_some(&spec)
                 .into_iter()
                 .chain(found)
             {
-                add(&mut edits, &one.container_edits).map_err(|feature| CdiError::Unsupported {
-                    file: file.clone(),
-                    feature,
+                add(&mut edits, &file_or_device.container_edits).map_err(|feature| {
+                    CdiError::Unsupported {
+                        file: file.clone(),
+                        feature,
+                    }
                 })?;
             }
         }
@@ -140,6 +147,7 @@ fn read(file: &Path) -> Result<Spec, SpecError> {
     Ok(caravel_yaml::from_str(&text)?)
 }
 
+/// Adds `more` to `edits`. An error is the name of an unsupported feature.
 fn add(edits: &mut Edits, more: &ContainerEdits) -> Result<(), &'static str> {
     if !more.net_devices.is_empty() {
         return Err("network devices");
@@ -192,21 +200,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_brings_its_own_edits_and_those_of_its_file() {
+    fn a_device_resolves_to_its_own_edits_and_those_of_its_file() {
         let directory = tempfile::tempdir().unwrap();
         let spec = "\u{feff}kind: a.com/gpu\r\ncontainerEdits: {env: [ALL=1]}\r\ndevices:\r\n\
             - {name: '0', containerEdits: {env: [ONE=a=b], deviceNodes: [{path: /dev/gpu0}, {path: /b, type: b, major: 1, fileMode: 432, gid: 44}], mounts: [{options: [ro, bind, noexec]}]}}\r\n\
             - {name: '1', containerEdits: {env: [OTHER=1]}}\r\n";
         std::fs::write(directory.path().join("a.yaml"), spec).unwrap();
         std::fs::write(directory.path().join("b.json"), "{").unwrap();
-        let of = |name: &str| {
+        let resolve_device = |name: &str| {
             let edits = Edits {
                 cdi: vec![name.into()],
                 ..Edits::default()
             };
             resolve(edits, &[directory.path().to_str().unwrap()])
         };
-        let edits = of("a.com/gpu=0").unwrap();
+        let edits = resolve_device("a.com/gpu=0").unwrap();
         assert_eq!(
             format!("{:?}", edits.forced_env),
             r#"{"ALL": "1", "ONE": "a=b"}"#
@@ -215,7 +223,7 @@ mod tests {
         assert_eq!(edits.devices[1].number, Some((true, 1, 0)));
         assert_eq!(edits.devices[1].access, [Some(0o660), None, Some(44)]);
         assert!(edits.mounts[0].read_only && edits.mounts[0].options == ["noexec"]);
-        let error = of("a.com/gpu=2").unwrap_err().to_string();
+        let error = resolve_device("a.com/gpu=2").unwrap_err().to_string();
         assert!(error.starts_with("unresolvable CDI devices a.com/gpu=2"));
         assert!(error.contains("b.json is invalid"), "{error}");
     }

@@ -1,4 +1,5 @@
-//! The variables, mounts, device nodes and hooks that devices add to a container. Pure.
+//! The environment variables, mounts, device nodes and hooks that devices add to a container. This
+//! module does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,8 @@ pub struct Edits {
     pub(super) env: BTreeMap<String, String>,
     pub(super) mounts: Vec<Mount>,
     pub(super) devices: Vec<Device>,
-    /// Names of CDI devices. They are resolved at each start, since their files change with the driver.
+    /// Names of CDI devices. They are resolved at each start, since their spec files change when
+    /// the driver is upgraded.
     pub(super) cdi: Vec<String>,
     /// Variables from CDI. They override the container's.
     #[serde(skip)]
@@ -72,6 +74,7 @@ impl Edits {
                 .iter()
                 .all(|existing| existing.target != mount.target)
             {
+                // The source belongs to the host and not to the pod, like that of a `hostPath`.
                 let foreign = true;
                 spec.mounts.push(Mount { foreign, ..mount });
             }

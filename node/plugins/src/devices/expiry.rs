@@ -1,4 +1,5 @@
-//! Expires the resources whose device plugin has stopped: they drop to zero, and are removed once no pod requests them.
+//! Expires the resources whose device plugin has stopped: their capacity drops to zero, and are
+//! removed once no pod requests them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,9 +9,9 @@ use tokio::time::Instant;
 
 use super::{Devices, Resource};
 
-/// After the daemon starts, plugins have this long to register again before their resources are
-/// reported as gone. It is also the period of the check.
-const SETTLE: Duration = Duration::from_secs(30);
+/// The period of the check. After the daemon starts, plugins therefore have this long to register
+/// again before their resources are reported as having no devices.
+const CHECK_PERIOD: Duration = Duration::from_secs(30);
 /// A resource keeps its capacity this long without its plugin, as in the kubelet.
 const GRACE: Duration = Duration::from_secs(300);
 
@@ -22,10 +23,12 @@ impl Devices {
 
 async fn run(devices: Devices) {
     loop {
-        tokio::time::sleep(SETTLE).await;
+        tokio::time::sleep(CHECK_PERIOD).await;
         let _round = busy();
         let known = devices.state.lock().resources.clone();
-        let removed = devices.change(|all| {
+        let removed = devices.update_resources(|all| {
+            // Add the resources from before a restart whose plugins have not registered again.
+            // `Err` holds the time since which a plugin is disconnected.
             for name in known {
                 all.entry(name).or_insert(Resource {
                     plugin: Err(Instant::now()),

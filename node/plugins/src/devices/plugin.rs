@@ -16,7 +16,7 @@ use crate::registration::RegistrationError;
 use crate::socket::{self, RpcError, call};
 
 const VERSION: &str = "v1beta1";
-const CONNECT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_RESOURCES: usize = 256;
 
 #[derive(Debug, thiserror::Error)]
@@ -38,10 +38,10 @@ pub(crate) async fn connect(
 ) -> Result<Plugin, RegistrationError> {
     check(resource, versions)?;
     let mut client = DevicePluginClient::new(socket::channel(endpoint)?);
-    let deadline = Instant::now() + CONNECT;
+    let deadline = Instant::now() + CONNECT_TIMEOUT;
     // A plugin may register a moment before it listens.
     let options = loop {
-        match call(CONNECT, Empty {}, |request| {
+        match call(CONNECT_TIMEOUT, Empty {}, |request| {
             client.get_device_plugin_options(request)
         })
         .await
@@ -75,7 +75,7 @@ fn check(resource: &str, versions: &[String]) -> Result<(), RegistrationError> {
     Ok(())
 }
 
-/// Watches the devices until the plugin disconnects, or another has registered its resource.
+/// Watches the devices until the plugin disconnects, or another plugin has registered its resource.
 pub(crate) async fn watch(devices: &Devices, plugin: Plugin) {
     let subscription = Subscription(devices, Arc::new(plugin));
     let resource = &subscription.1.resource;
@@ -108,10 +108,10 @@ impl Subscription<'_> {
         while let Some(update) = updates.message().await.map_err(RpcError::from)? {
             let resource = Resource {
                 plugin: Ok(self.1.clone()),
-                devices: update.all.into_iter().map(read).collect(),
+                devices: update.all.into_iter().map(convert_device).collect(),
             };
-            let is_current = devices.change(|all| {
-                let is_current = is_first || self.own(all).is_some();
+            let is_current = devices.update_resources(|all| {
+                let is_current = is_first || self.resource_if_current(all).is_some();
                 all.extend(is_current.then(|| (name.clone(), resource)));
                 is_current
             });
@@ -123,7 +123,11 @@ impl Subscription<'_> {
         Err(WatchError::Closed)
     }
 
-    fn own<'a>(&self, all: &'a mut BTreeMap<String, Resource>) -> Option<&'a mut Resource> {
+    /// Returns the resource, unless another plugin has registered it since.
+    fn resource_if_current<'a>(
+        &self,
+        all: &'a mut BTreeMap<String, Resource>,
+    ) -> Option<&'a mut Resource> {
         let is_own = |resource: &&mut Resource| {
             resource
                 .plugin
@@ -136,21 +140,21 @@ impl Subscription<'_> {
 
 impl Drop for Subscription<'_> {
     fn drop(&mut self) {
-        self.0.change(|all| {
-            if let Some(resource) = self.own(all) {
+        self.0.update_resources(|all| {
+            if let Some(resource) = self.resource_if_current(all) {
                 resource.plugin = Err(Instant::now());
             }
         });
     }
 }
 
-fn read(device: api::Device) -> (String, Device) {
+fn convert_device(device: api::Device) -> (String, Device) {
     let nodes = device.topology.iter().flat_map(|topology| &topology.nodes);
-    let read = Device {
+    let converted = Device {
         is_healthy: device.health == "Healthy",
         numa_nodes: nodes.map(|node| node.id).collect(),
     };
-    (device.id, read)
+    (device.id, converted)
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! The kubelet's PodResources API, through which exporters such as DCGM's learn which container has
-//! which device.
+//! Serves the kubelet's PodResources API, through which monitoring agents such as NVIDIA's DCGM
+//! exporter learn which container has which device.
 
 use caravel_api::ObjectMetaExt;
 use caravel_kubelet::pod_resources::devices::{NumaNode, Topology};

@@ -19,8 +19,8 @@ use crate::socket::{self, ServeError};
 const DIRECTORY: &str = "device-plugins";
 
 impl Devices {
-    /// Accepts registrations, and watches the plugins' devices. Every start of the component makes
-    /// the plugins register again.
+    /// Returns the supervised task that accepts registrations and watches the plugins' devices.
+    /// Every start of the task makes the plugins register again.
     pub fn registration_component(&self) -> Component {
         Component::restarting("device-plugins", self.clone(), run).auxiliary()
     }

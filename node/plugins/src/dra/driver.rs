@@ -18,9 +18,10 @@ use super::error::DraError;
 use crate::registration::{RegistrationError, check_driver_name};
 use crate::socket::channel;
 
-/// How long to wait for a driver to register, which takes a moment after it or the daemon restarts.
+/// How long to wait for a driver to register, which takes a moment after the driver or this daemon
+/// restarts.
 const REGISTRATION_WAIT: Duration = Duration::from_secs(5);
-/// A driver that is back within this time keeps its slices, as in the kubelet.
+/// A driver that returns within this time keeps its slices, as in the kubelet.
 const GRACE: Duration = Duration::from_secs(30);
 const CHECK_PERIOD: Duration = Duration::from_secs(3);
 
@@ -72,8 +73,8 @@ pub(super) async fn find(dra: &Dra, name: &str) -> Result<Arc<Driver>, DraError>
 }
 
 impl Dra {
-    /// Returns the component that deletes the ResourceSlices of stopped drivers. It needs a real
-    /// API server.
+    /// Returns the supervised task that deletes the ResourceSlices of stopped drivers. It is not
+    /// started while the node runs offline, without an API server.
     pub fn slice_cleanup_component(&self) -> Component {
         Component::restarting(
             "resource-slice-cleanup",
@@ -106,8 +107,8 @@ async fn delete_orphaned_slices(dra: Dra) {
                 last_seen.insert(driver.name.clone(), Instant::now());
             }
         }
-        let gone = last_seen.iter().filter(|(_, seen)| seen.elapsed() >= GRACE);
-        for name in Vec::from_iter(gone.map(|(name, _)| name.clone())) {
+        let expired = last_seen.iter().filter(|(_, seen)| seen.elapsed() >= GRACE);
+        for name in Vec::from_iter(expired.map(|(name, _)| name.clone())) {
             match delete_slices(&dra, &name).await {
                 Ok(()) => drop(last_seen.remove(&name)),
                 Err(error) => tracing::warn!(%error, driver = name, "ResourceSlices not deleted"),

@@ -1,4 +1,6 @@
-//! Prepares a pod's claims before its sandbox is created, and unprepares each after the last pod that uses it here.
+//! Prepares a pod's ResourceClaims before its sandbox is created, and unprepares each claim once no
+//! pod on this node uses it. A *record* ([`Claim`]) is what the node has saved on disk about a
+//! claim.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,6 +58,8 @@ impl Dra {
     }
 }
 
+/// Checks that the pod may use the claim. `is_generated` means that the claim was created for this
+/// pod, which must then own it.
 fn check(pod: &Pod, claim: &ResourceClaim, is_generated: bool) -> Result<(), UnusableClaim> {
     let uid = pod.metadata.uid();
     let mut owners = claim.metadata.owner_references.iter().flatten();
@@ -78,7 +82,8 @@ fn check(pod: &Pod, claim: &ResourceClaim, is_generated: bool) -> Result<(), Unu
     }
 }
 
-/// A force-deleted pod's claim can be replaced while its devices are still prepared here.
+/// Fails if an older claim with the same name is still prepared on this node. That happens when a
+/// pod is force-deleted and its claim is created again.
 fn check_predecessor(
     records: &BTreeMap<String, Claim>,
     claim: &ResourceClaim,
@@ -207,7 +212,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_claim_waits_until_its_predecessor_is_unprepared() {
+    fn a_claim_waits_until_an_older_claim_of_the_same_name_is_unprepared() {
         let record = json!({"namespace": "ns", "name": "c", "pods": ["old"]});
         let records = serde_json::from_value(json!({"uid": record})).unwrap();
         for (name, uid, is_allowed) in [("c", "uid", true), ("c", "new", false), ("d", "new", true)]

@@ -1,4 +1,4 @@
-//! The ResourceClaims that a pod and its containers refer to. Pure.
+//! Finds the ResourceClaims that a pod and its containers refer to, without I/O.
 
 use std::collections::BTreeMap;
 
@@ -8,9 +8,9 @@ use k8s_openapi::api::core::v1::{
 
 use super::error::DraError;
 
-/// Returns the name of the entry's ResourceClaim, or `None` if the control plane has decided that
-/// the pod needs none.
-fn name<'a>(pod: &'a Pod, entry: &'a PodResourceClaim) -> Result<Option<&'a str>, DraError> {
+/// Returns the name of the ResourceClaim for an entry of `spec.resourceClaims`, or `None` if the
+/// control plane has decided that the pod needs none.
+fn claim_name<'a>(pod: &'a Pod, entry: &'a PodResourceClaim) -> Result<Option<&'a str>, DraError> {
     if let Some(name) = &entry.resource_claim_name {
         return Ok(Some(name));
     }
@@ -32,7 +32,7 @@ fn entries(pod: &Pod) -> impl Iterator<Item = &PodResourceClaim> {
 
 /// The claim that the scheduler created for extended resources such as `example.com/gpu: 1`, with
 /// the requests that it covers.
-fn extended(pod: &Pod) -> Option<(&str, &[ContainerExtendedResourceRequest])> {
+fn extended_resource_claim(pod: &Pod) -> Option<(&str, &[ContainerExtendedResourceRequest])> {
     let status = pod
         .status
         .as_ref()?
@@ -43,7 +43,7 @@ fn extended(pod: &Pod) -> Option<(&str, &[ContainerExtendedResourceRequest])> {
 
 /// Whether a claim, and not a device plugin, provides this resource to the pod.
 pub fn is_provided_by_claim(pod: &Pod, resource: &str) -> bool {
-    extended(pod).is_some_and(|(_, requests)| {
+    extended_resource_claim(pod).is_some_and(|(_, requests)| {
         requests
             .iter()
             .any(|request| request.resource_name == resource)
@@ -52,9 +52,9 @@ pub fn is_provided_by_claim(pod: &Pod, resource: &str) -> bool {
 
 /// Returns the claims by name, with whether each was generated for this pod, which must then own it.
 pub(super) fn of_pod(pod: &Pod) -> Result<BTreeMap<&str, bool>, DraError> {
-    let mut all = BTreeMap::from_iter(extended(pod).map(|(name, _)| (name, true)));
+    let mut all = BTreeMap::from_iter(extended_resource_claim(pod).map(|(name, _)| (name, true)));
     for entry in entries(pod) {
-        all.extend(name(pod, entry)?.map(|name| (name, entry.resource_claim_name.is_none())));
+        all.extend(claim_name(pod, entry)?.map(|name| (name, entry.resource_claim_name.is_none())));
     }
     Ok(all)
 }
@@ -73,12 +73,16 @@ pub(super) fn of_container(
         .flatten()
     {
         let entry = entries(pod).find(|entry| entry.name == used.name);
-        if let Some(name) = entry.map(|entry| name(pod, entry)).transpose()?.flatten() {
+        if let Some(name) = entry
+            .map(|entry| claim_name(pod, entry))
+            .transpose()?
+            .flatten()
+        {
             (all.entry(name.to_owned()).or_default())
                 .push(used.request.clone().unwrap_or_default());
         }
     }
-    if let Some((name, requests)) = extended(pod) {
+    if let Some((name, requests)) = extended_resource_claim(pod) {
         for request in requests
             .iter()
             .filter(|request| request.container_name == container.name)
