@@ -2,6 +2,10 @@
 //!
 //! The steps are: save a snapshot, check the repository, remove old snapshots. Nothing is removed
 //! unless a check has shown that a remaining backup has all its data.
+//!
+//! A *backup* is a restic snapshot that is known to capture the volume at a single instant. Any
+//! other snapshot is a *draft*, which is left over from making a backup. A *survey* is a scan of
+//! the volume's metadata, and its *fingerprint* is a hash that changes whenever a file does.
 
 use std::time::Duration;
 
@@ -14,10 +18,10 @@ use crate::error::JobError;
 use crate::repair::{Health, check_and_repair};
 use crate::restic::Restic;
 use crate::snapshot::{self, Snapshot};
-use crate::spawn::side_by_side;
+use crate::spawn::in_parallel;
 
-/// Up to this many obsolete drafts are left until a backup expires too, because removing snapshots
-/// takes about as long as a small backup.
+/// The number of obsolete drafts that may stay in the repository until a backup has to be removed
+/// anyway. Removing snapshots takes about as long as a small backup, so it is done in batches.
 const MAX_DRAFTS: usize = 3;
 
 /// The fields of [`caravel_backup::job::Work::Backup`].
@@ -29,6 +33,7 @@ pub(crate) struct Settings {
     pub saves_all_files: bool,
 }
 
+/// Which files restic reads when it saves a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Files {
     Changed,
@@ -39,7 +44,7 @@ struct Run<'a> {
     context: &'a Context<'a>,
     restic: &'a Restic<'a>,
     settings: Settings,
-    /// Sorted newest first.
+    /// The repository's snapshots, newest first.
     snapshots: Vec<Snapshot>,
     /// The result of the last check, or `None` if the repository has changed since.
     health: Option<Health>,
@@ -56,7 +61,7 @@ pub(crate) fn run(
     settings: Settings,
 ) -> Result<Outcome, JobError> {
     context.source()?;
-    let (survey, snapshots) = side_by_side(|| capture::survey(context), || restic.open_or_create());
+    let (survey, snapshots) = in_parallel(|| capture::survey(context), || restic.open_or_create());
     let mut run = Run {
         context,
         restic,
@@ -98,12 +103,13 @@ impl Run<'_> {
             }
             result = self.save_and_check(capture::survey(self.context)?, files);
         }
-        // restic also fails if the parent snapshot lacks data.
+        // If the check found damage, the new snapshot may refer to lost data, or restic may have
+        // failed because the parent snapshot does. Saving every file again uploads that data anew.
         let may_lack_data = matches!(result, Err(JobError::Incomplete | JobError::Program { .. }));
         if may_lack_data && !is_full(&result) && self.health.is_some() && self.was_damaged {
             result = self.save_and_check(capture::survey(self.context)?, Files::All);
         }
-        if self.health.is_some_and(|health| !health.is_whole) {
+        if self.health.is_some_and(|health| !health.is_intact) {
             self.warn("the repository has lost data, so some earlier backups cannot be restored");
         } else if self.was_damaged {
             self.warn("the repository was damaged, and has been repaired");
@@ -118,8 +124,8 @@ impl Run<'_> {
     fn save_and_check(&mut self, survey: Survey, files: Files) -> Result<Backup, JobError> {
         let restic = self.restic;
         self.health = None;
-        let current = snapshot::holding(&self.snapshots, survey.fingerprint(), &[]);
-        if let (Some(backup), Files::Changed) = (current, files) {
+        let existing = snapshot::with_fingerprint(&self.snapshots, survey.fingerprint(), &[]);
+        if let (Some(backup), Files::Changed) = (existing, files) {
             let read_data = self.settings.read_data.take();
             self.record(check_and_repair(restic, read_data)?);
             return self.require_data(backup);
@@ -136,7 +142,7 @@ impl Run<'_> {
         }
         // Check even after a failed attempt, because the cause may be damage or a lack of space.
         let read_data = self.settings.read_data.take_if(|_| saved.is_ok());
-        let checked = side_by_side(
+        let checked = in_parallel(
             || check_and_repair(restic, read_data),
             || restic.snapshots(),
         );
@@ -148,7 +154,7 @@ impl Run<'_> {
             (Err(error), _) if error.is_damage() => return Err(error),
             (Err(error), _) | (_, Err(error)) => return saved.and(Err(error)),
         };
-        let backup = snapshot::holding(&self.snapshots, &saved?, &earlier);
+        let backup = snapshot::with_fingerprint(&self.snapshots, &saved?, &earlier);
         let backup = backup.ok_or(JobError::NotListed)?;
         let id = backup.id.clone();
         self.require_data(backup).inspect_err(|error| {
@@ -170,14 +176,16 @@ impl Run<'_> {
         Ok(captured.fingerprint)
     }
 
+    /// Records the result of a check of the repository.
     fn record(&mut self, health: Health) {
-        self.was_damaged |= health.was_repaired || !health.is_whole;
+        self.was_damaged |= health.was_repaired || !health.is_intact;
         self.health = Some(health);
     }
 
+    /// Returns `backup` if the repository has all of its data, and fails otherwise.
     fn require_data(&self, backup: Backup) -> Result<Backup, JobError> {
-        let is_whole = self.health.is_some_and(|health| health.is_whole);
-        if is_whole || self.restic.has_all_blobs(&backup.id)? {
+        let is_intact = self.health.is_some_and(|health| health.is_intact);
+        if is_intact || self.restic.has_all_blobs(&backup.id)? {
             return Ok(backup);
         }
         Err(JobError::Incomplete)
@@ -208,7 +216,7 @@ impl Run<'_> {
         // Always keep the restorable backup. After a clock was set back, it may not be the newest.
         expired.retain(|snapshot| snapshot.backup() != restorable || restorable.is_none());
         let has_only_drafts = expired.iter().all(|snapshot| snapshot.backup().is_none());
-        let can_wait = has_only_drafts && expired.len() <= MAX_DRAFTS && health.is_whole;
+        let can_wait = has_only_drafts && expired.len() <= MAX_DRAFTS && health.is_intact;
         if can_wait && result.is_ok() && rejected.is_empty() {
             return Ok(false);
         }

@@ -1,8 +1,9 @@
 //! Saves a point-in-time snapshot of a volume, while pausing its pods as briefly as possible.
 //!
 //! A *survey* is a scan of the volume while its pods run. A *pass* is one run of `restic backup`.
-//! It produces a *draft* snapshot, which is tagged as a backup once it is known to be consistent.
-//! The passes are tried in this order:
+//! It produces a *draft* snapshot, which is tagged as a backup once it is known to be consistent. A
+//! [`View`] is a frozen image of the volume: the metadata of all files, and copies of the changed
+//! ones in a temporary file, the *spool*. The passes are tried in this order:
 //!
 //! 1. A *live* pass saves the volume while the pods run, and is valid if they wrote nothing. It is
 //!    skipped if a busy volume has changed little since the last backup.
@@ -23,25 +24,28 @@ use crate::losses::Losses;
 use crate::pause::Pause;
 use crate::program::Mount;
 use crate::restic::{Draft, Restic};
-use crate::scan::{Scan, mapped, scan, touch};
+use crate::scan::{Scan, mapped_inodes, scan, touch};
 use crate::snapshot::{self, DRAFT, Snapshot};
 use crate::view::{self, Connection, Index, Obstacle, Selection, Spool, State, View};
 
 /// A write that began this many seconds before a pass is assumed to be complete.
 const WRITE_SECONDS: i64 = 10;
-/// restic reads every hole of a sparse file, so the holes may total at most the volume's capacity
-/// plus this.
-const SPARE_HOLES: u64 = 1 << 30;
-/// Up to this many changed files and bytes are copied in a fraction of a second, so they need no live pass.
+/// The number of bytes by which the holes of sparse files may exceed the volume's capacity. They
+/// are limited because restic reads every hole.
+const EXTRA_HOLE_BYTES: u64 = 1 << 30;
+/// If no more than this many files and bytes have changed, the live pass is skipped, because
+/// copying them pauses the pods for only a fraction of a second.
 const FEW_FILES: usize = 2000;
 const FEW_BYTES: u64 = 128 << 20;
 
 /// The state of a volume while its pods run.
 pub(crate) struct Survey {
     source: PathBuf,
-    /// In Unix seconds. A file that was changed since this time may still be receiving that write.
-    recent: i64,
+    /// The start of the survey minus [`WRITE_SECONDS`], in Unix seconds. A write to a file that has
+    /// changed since this time may still be in progress.
+    recent_since: i64,
     state: State,
+    /// The metadata that restic cannot preserve.
     losses: Losses,
 }
 
@@ -62,8 +66,13 @@ pub(crate) fn survey(context: &Context<'_>) -> Result<Survey, JobError> {
     let now = caravel_host::clock::kernel()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
-    let recent = now.as_secs().cast_signed() - WRITE_SECONDS;
-    touch(&source, context.control, &mapped(&context.users()?), None)?;
+    let recent_since = now.as_secs().cast_signed() - WRITE_SECONDS;
+    touch(
+        &source,
+        context.control,
+        &mapped_inodes(&context.users()?),
+        None,
+    )?;
     let mut losses = Losses::default();
     let state = view::read(&source, context.control, None, |entry| {
         losses.add(entry);
@@ -71,7 +80,7 @@ pub(crate) fn survey(context: &Context<'_>) -> Result<Survey, JobError> {
     })?;
     Ok(Survey {
         source,
-        recent,
+        recent_since,
         state,
         losses,
     })
@@ -91,12 +100,12 @@ pub(crate) fn save(
         context,
         restic,
         source: survey.source,
-        recent: survey.recent,
+        recent_since: survey.recent_since,
         max_pause,
         paused: Cell::default(),
     };
     let mut warnings = survey.losses.warnings(|| restic.version())?;
-    let pass = match passes.staged_at_once(&survey.state, parent) {
+    let pass = match passes.try_staged_first(&survey.state, parent) {
         Ok(Some(pass)) => pass,
         Ok(None) | Err(JobError::NoView(_)) => {
             passes.live_first(survey.state, parent, &mut warnings)?
@@ -111,7 +120,7 @@ pub(crate) fn save(
 }
 
 fn check_holes(context: &Context<'_>, scan: &Scan) -> Result<(), JobError> {
-    if scan.holes > context.volume.capacity.saturating_add(SPARE_HOLES) {
+    if scan.holes > context.volume.capacity.saturating_add(EXTRA_HOLE_BYTES) {
         return Err(JobError::Sparse(scan.holes));
     }
     Ok(())
@@ -128,16 +137,18 @@ struct Passes<'a> {
     context: &'a Context<'a>,
     restic: &'a Restic<'a>,
     source: PathBuf,
-    recent: i64,
+    /// See [`Survey::recent_since`].
+    recent_since: i64,
     max_pause: Duration,
     /// The total duration of the pauses so far, including those of failed passes.
     paused: Cell<Duration>,
 }
 
 impl Passes<'_> {
-    /// Runs a staged pass without a live pass before it. Returns `None` if a live pass is
-    /// worthwhile: either much has changed, or the volume is idle and may need no pause at all.
-    fn staged_at_once(
+    /// Runs a staged pass without a live pass before it, if that is cheaper. Returns `None` if a
+    /// live pass is worthwhile: either much has changed, or the volume is idle and may need no
+    /// pause at all.
+    fn try_staged_first(
         &self,
         state: &State,
         parent: Option<&Snapshot>,
@@ -145,18 +156,20 @@ impl Passes<'_> {
         let (Ok(index), Some(parent)) = (&state.index, parent.and_then(Snapshot::backup)) else {
             return Ok(None);
         };
-        // A snapshot's timestamp is later than the state that it captures by about the length of
-        // its pause.
+        // A backup captures the volume at the start of its pause, but gets its timestamp
+        // afterwards. Subtract the pause, so that no change since that backup is missed.
         let earliest =
             parent.time.as_second() - (parent.pause_ms / 1000).cast_signed() - WRITE_SECONDS;
-        let since = earliest.min(self.recent);
+        let since = earliest.min(self.recent_since);
         let (files, bytes) = index.changes_since(since);
-        if state.scan.changed < self.recent || files > FEW_FILES || bytes > FEW_BYTES {
+        if state.scan.changed < self.recent_since || files > FEW_FILES || bytes > FEW_BYTES {
             return Ok(None);
         }
         self.staged(index, &parent.id, since, false).map(Some)
     }
 
+    /// Runs a live pass. If the pods wrote meanwhile, a staged pass follows, or a paused pass if no
+    /// view is possible.
     fn live_first(
         &self,
         before: State,
@@ -175,12 +188,12 @@ impl Passes<'_> {
                 Ok(())
             })?;
         let after = self.read(index.ok().as_ref())?;
-        if before.changed < self.recent && after.scan.fingerprint == before.fingerprint {
+        if before.changed < self.recent_since && after.scan.fingerprint == before.fingerprint {
             return self.pass(draft, after);
         }
         let (obstacle, index) = match after.index {
             Err(obstacle) => (obstacle, None),
-            Ok(index) => match self.staged(&index, &draft.id, self.recent, true) {
+            Ok(index) => match self.staged(&index, &draft.id, self.recent_since, true) {
                 Err(JobError::NoView(obstacle)) => (obstacle, Some(index)),
                 result => return result,
             },
@@ -194,6 +207,8 @@ impl Passes<'_> {
         Ok(pass)
     }
 
+    /// Runs a staged pass that copies the files changed at or after `since`, in Unix seconds.
+    /// `may_be_torn` means that the snapshot `parent` may have read them in the middle of a write.
     fn staged(
         &self,
         earlier: &Index,
@@ -213,7 +228,7 @@ impl Passes<'_> {
         context
             .control
             .report("copying the last changes while the pods are paused");
-        let mapped = &mapped(&context.users()?);
+        let mapped = &mapped_inodes(&context.users()?);
         let selection = Selection {
             since,
             may_be_torn,
@@ -233,8 +248,8 @@ impl Passes<'_> {
         self.paused.set(self.paused.get() + paused);
         let (scan, index) = staged?;
         check_holes(context, &scan)?;
-        // Mark the mapped files as changed. They may be written and unmapped before the next backup
-        // without any change to their timestamps.
+        // Mark the memory-mapped files as changed. They may be written and unmapped before the next
+        // backup without any change to their timestamps.
         touch(source, context.control, mapped, None)?;
         let view = Arc::new(View::new(source, index, Some(spool))?);
         Ok(Pass {
@@ -244,6 +259,7 @@ impl Passes<'_> {
         })
     }
 
+    /// Runs a paused pass. `earlier` is the volume's metadata from the previous scan.
     fn paused(&self, earlier: Option<&Index>, parent: &str) -> Result<Pass, JobError> {
         let Self {
             context, source, ..
@@ -251,8 +267,8 @@ impl Passes<'_> {
         let control = context.control;
         let pause = Pause::begin(context, self.max_pause)?;
         control.report("saving the last changes while the pods are paused");
-        let mapped = mapped(&context.users()?);
-        touch(source, control, &mapped, Some(self.recent))?;
+        let mapped = mapped_inodes(&context.users()?);
+        touch(source, control, &mapped, Some(self.recent_since))?;
         let before = match earlier {
             Some(_) => self.read(earlier)?,
             None => State {
@@ -296,7 +312,8 @@ impl Passes<'_> {
         let Some(view) = &pass.view else {
             return tag();
         };
-        // Versions 0.17.0 and 0.17.1 exit with 0 even if they fail to get the lock.
+        // Skip `restic tag` on 0.17, because 0.17.0 and 0.17.1 exit with 0 even if they fail to get
+        // the lock.
         if self.restic.version()? != (0, 17) {
             match tag() {
                 Err(error) if error.is_locked() => {}

@@ -1,4 +1,6 @@
-//! The checksum that verifies a move: names, contents, types, owners, modes, modification times, links and extended attributes.
+//! Computes the checksum of a directory tree, which verifies a volume that was moved to another
+//! node or restored from a backup. It covers names, contents, file types, owners, modes,
+//! modification times, links and extended attributes.
 //!
 //! It does not depend on the file system, the order of directory entries, or holes. Sockets and
 //! SELinux labels are ignored, since a move does not copy them.
@@ -29,11 +31,11 @@ pub(crate) fn checksum(top: &Path, control: &Control, activity: &str) -> Result<
     // The XOR of the entries' hashes, for each directory that the walk has not finished.
     let mut directories = BTreeMap::<_, [u8; 32]>::new();
     let inode = |stat: &Statx| (stat.stx_dev_minor, stat.stx_ino);
-    let mut last = [0; 32];
+    let mut entry_hash = [0; 32];
     let mut done = 0;
     walk(top, control, |entry| {
         let stat = entry.stat;
-        let mut hash = metadata(entry)?;
+        let mut hash = hash_metadata(entry)?;
         match entry.file_type() {
             FileType::Socket => return Ok(()),
             FileType::Directory => {
@@ -42,29 +44,30 @@ pub(crate) fn checksum(top: &Path, control: &Control, activity: &str) -> Result<
             FileType::Symlink => {
                 hash.update(fs::readlinkat(entry.parent, entry.name, Vec::new())?.as_bytes())
             }
-            FileType::RegularFile => content(entry, &mut hash, |bytes| {
+            FileType::RegularFile => hash_content(entry, &mut hash, |bytes| {
                 done += bytes;
                 control.report(format!("{activity}: {}", mib(done)));
                 control.check().map_err(io::Error::other)
             })?,
             _ => hash.update(format!("{}:{}", stat.stx_rdev_major, stat.stx_rdev_minor)),
         }
-        last = hash.finalize().into();
+        entry_hash = hash.finalize().into();
         let parent = fs::statx(entry.parent, c".", AtFlags::empty(), StatxFlags::INO)?;
         for (sum, byte) in directories
             .entry(inode(&parent))
             .or_default()
             .iter_mut()
-            .zip(last)
+            .zip(entry_hash)
         {
             *sum ^= byte;
         }
         Ok(())
     })?;
-    Ok(hex::encode(last))
+    // The walk visits `top` last, so this hash covers the whole tree.
+    Ok(hex::encode(entry_hash))
 }
 
-fn metadata(entry: &Entry<'_>) -> io::Result<Sha256> {
+fn hash_metadata(entry: &Entry<'_>) -> io::Result<Sha256> {
     let stat = entry.stat;
     let mut hash = Sha256::new_with_prefix(entry.name.to_bytes_with_nul());
     hash.update(format!(
@@ -77,7 +80,8 @@ fn metadata(entry: &Entry<'_>) -> io::Result<Sha256> {
         Err(error) if error.kind() == io::ErrorKind::Unsupported => Vec::new(),
         names => Vec::from_iter(names?),
     };
-    // XFS lists each ACL a second time.
+    // Skip the attributes that depend on the node. XFS lists each ACL a second time, under
+    // `trusted.SGI_`.
     names.retain(|name| {
         name != QUOTA_ATTRIBUTE
             && name != "security.selinux"
@@ -93,10 +97,10 @@ fn metadata(entry: &Entry<'_>) -> io::Result<Sha256> {
     Ok(hash)
 }
 
-fn content(
+fn hash_content(
     entry: &Entry<'_>,
     hash: &mut Sha256,
-    mut count: impl FnMut(u64) -> io::Result<()>,
+    mut on_progress: impl FnMut(u64) -> io::Result<()>,
 ) -> io::Result<()> {
     let size = entry.stat.stx_size;
     hash.update(format!("{size} {};", entry.stat.stx_nlink));
@@ -118,7 +122,7 @@ fn content(
             hash.update(offset.to_le_bytes());
             hash.update(block);
         }
-        count(length)?;
+        on_progress(length)?;
         offset += BLOCK;
     }
     Ok(())
@@ -128,7 +132,7 @@ fn content(
 mod tests {
     use super::*;
 
-    fn after(change: &str) -> String {
+    fn checksum_after(change: &str) -> String {
         let top = tempfile::tempdir().unwrap();
         let script = format!(
             "mkdir a b; echo 1 > a/file; truncate -s 1M hole; ln -s /etc link; mkfifo fifo; {change}; find . -exec touch -hd @9 {{}} +"
@@ -142,8 +146,8 @@ mod tests {
     }
 
     #[test]
-    fn every_difference_but_the_layout_changes_it() {
-        let original = after(":");
+    fn the_checksum_detects_every_change_except_holes_and_inode_numbers() {
+        let original = checksum_after(":");
         for (change, is_equal) in [
             ("head -c 1M /dev/zero > hole", true),
             ("rm -r a; mkdir a; echo 1 > a/file", true),
@@ -154,7 +158,7 @@ mod tests {
             ("chmod +t .", false),
             ("rm fifo", false),
         ] {
-            assert_eq!(after(change) == original, is_equal, "{change}");
+            assert_eq!(checksum_after(change) == original, is_equal, "{change}");
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Condenses a program's standard error into a short message, by keeping its first and last lines.
 //!
-//! restic's reason may come first, before a stack trace, or last, after errors about single files and after many retries.
+//! The reason for a failure of restic may come first, before a stack trace, or last, after errors
+//! about single files and after many retries.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -9,13 +10,13 @@ use std::fmt;
 const LIMIT: usize = 400;
 
 #[derive(Default)]
-pub(crate) struct Complaint {
+pub(crate) struct StderrSummary {
     first: Vec<String>,
     last: VecDeque<String>,
     latest_retry: Option<String>,
 }
 
-impl Complaint {
+impl StderrSummary {
     pub fn push(&mut self, line: &[u8]) {
         // With `--json`, restic 0.18 prints its errors as JSON objects.
         let wrapped: serde_json::Value = serde_json::from_slice(line).unwrap_or_default();
@@ -42,7 +43,7 @@ fn length<'a>(lines: impl IntoIterator<Item = &'a String>) -> usize {
     lines.into_iter().map(String::len).sum()
 }
 
-impl fmt::Display for Complaint {
+impl fmt::Display for StderrSummary {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let lines = self.first.iter().chain(&self.last);
         let lines = lines.chain(self.latest_retry.as_ref().filter(|_| self.first.is_empty()));
@@ -69,11 +70,11 @@ mod tests {
                 "a; reason",
             ),
         ] {
-            let mut complaint = Complaint::default();
+            let mut summary = StderrSummary::default();
             for line in output.lines() {
-                complaint.push(line.as_bytes());
+                summary.push(line.as_bytes());
             }
-            let message = complaint.to_string();
+            let message = summary.to_string();
             assert!(message.contains(expected), "{message}");
             assert!(message.len() < 3 * LIMIT, "{message}");
         }

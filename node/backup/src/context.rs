@@ -17,6 +17,7 @@ use crate::error::{JobError, io};
 /// A waiting job checks this often whether it was cancelled.
 pub(crate) const POLL: Duration = Duration::from_millis(50);
 
+/// The settings and the state of the node that runs the job.
 pub struct Node {
     pub data_dir: PathBuf,
     pub kubelet_dir: PathBuf,
@@ -65,14 +66,15 @@ pub(crate) struct Context<'a> {
 }
 
 /// A pod that has the volume mounted and has processes.
-pub(crate) struct User {
+pub(crate) struct VolumeUser {
     pub uid: String,
     pub cgroup: String,
     pub processes: Vec<i32>,
 }
 
 impl Context<'_> {
-    /// Returns the volume's directory on this node, following a moved data directory.
+    /// Returns the volume's directory on this node. If the node's data directory was moved after
+    /// the volume was created, this is the volume's new location.
     pub fn source(&self) -> Result<PathBuf, JobError> {
         let path = Path::new(&self.volume.path);
         if !path.is_absolute() || !path.parent().is_some_and(|root| root.ends_with(DIRECTORY)) {
@@ -90,7 +92,7 @@ impl Context<'_> {
 
     /// Finds the pods that use the volume. It reads the disk and the cgroups, so it also finds pods
     /// that were deleted from the API.
-    pub fn users(&self) -> Result<Vec<User>, JobError> {
+    pub fn users(&self) -> Result<Vec<VolumeUser>, JobError> {
         let pods = match std::fs::read_dir(self.node.kubelet_dir.join("pods")) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
             pods => pods.map_err(io("list the pods"))?,
@@ -106,7 +108,7 @@ impl Context<'_> {
                 let cgroup = pod_group(&self.node.cgroup_parent, qos, &uid);
                 let processes = Hierarchy::detect().processes(&cgroup);
                 if !processes.is_empty() {
-                    users.push(User {
+                    users.push(VolumeUser {
                         uid,
                         cgroup,
                         processes,

@@ -1,4 +1,6 @@
-//! Creates a volume's new directory from a backup or from another node's archive.
+//! Restores a volume from a backup, and moves a volume between nodes. In a move, the *source* node
+//! exports the volume as a tar archive, and the *target* node imports it. Both a restore and an
+//! import create a new directory for the volume.
 //!
 //! The directory gets its final name only after it is verified and flushed. A directory with that
 //! name may be in use, and is never written again.
@@ -42,6 +44,7 @@ pub(crate) fn restore(
     )
 }
 
+/// Checks that this node can export the volume, and returns the volume's size.
 pub(crate) fn check_source(context: &Context<'_>) -> Result<Outcome, JobError> {
     check_tar(context)?;
     Ok(Outcome::Checked {
@@ -49,6 +52,7 @@ pub(crate) fn check_source(context: &Context<'_>) -> Result<Outcome, JobError> {
     })
 }
 
+/// Deletes the directory that a restore has replaced. Fails if it is not empty.
 pub(crate) fn remove_empty(context: &Context<'_>) -> Result<Outcome, JobError> {
     let path = context.source()?;
     let root = path.parent().unwrap_or(&path);
@@ -57,7 +61,7 @@ pub(crate) fn remove_empty(context: &Context<'_>) -> Result<Outcome, JobError> {
         if std::fs::read_dir(&path)?.next().is_some() {
             return Err(std::io::ErrorKind::DirectoryNotEmpty.into());
         }
-        // Unlike `remove_dir`, this also releases the directory's quota.
+        // Unlike `remove_dir`, these two steps also release the directory's quota.
         local_path::retire(root, &name)?;
         local_path::purge(root, &name)
     };
@@ -65,12 +69,14 @@ pub(crate) fn remove_empty(context: &Context<'_>) -> Result<Outcome, JobError> {
     Ok(Outcome::Checked { bytes: 0 })
 }
 
+/// Checks that this node can import a volume of `bytes`.
 pub(crate) fn check_target(context: &Context<'_>, bytes: u64) -> Result<Outcome, JobError> {
     check_tar(context)?;
     check_space(context, bytes)?;
     Ok(Outcome::Checked { bytes })
 }
 
+/// Waits until no pod uses the volume, and returns its checksum and size.
 pub(crate) fn checksum_of_source(context: &Context<'_>) -> Result<Outcome, JobError> {
     let started = Instant::now();
     while !context.users()?.is_empty() {
@@ -171,7 +177,8 @@ fn disk_usage(context: &Context<'_>) -> Result<u64, JobError> {
     Ok(scan.bytes - scan.holes)
 }
 
-/// Returns the directory that holds the volumes: the data directory, or the class's `nodePath`.
+/// Returns the directory that holds the volumes: the data directory, or the StorageClass's
+/// `nodePath`.
 fn disk(context: &Context<'_>) -> Result<PathBuf, JobError> {
     match &context.volume.node_path {
         None => Ok(context.node.data_dir.clone()),
@@ -231,8 +238,8 @@ impl<'a> Partial<'a> {
             .map_err(io("create the copy"))?
             .path;
         let directory = File::open(&target).map_err(io("open the copy"))?;
-        // The data brings the source's quota attribute with it, so this directory's own is restored
-        // afterwards.
+        // An extended attribute records the directory's quota project. `fill` overwrites it with
+        // the source's value, so save it here and put it back afterwards.
         let project = xattr::get(&target, QUOTA_ATTRIBUTE).unwrap_or_default();
         let filled = fill(&target);
         match project {
@@ -247,6 +254,8 @@ impl<'a> Partial<'a> {
         Ok(target)
     }
 
+    /// Deletes the directory. `retire` renames it for deletion and `purge` deletes what was
+    /// renamed, so the first `purge` finishes an earlier deletion that was interrupted.
     fn discard(&self) -> std::io::Result<()> {
         let purge = || drop(local_path::purge(&self.root, &self.name));
         purge();
@@ -262,6 +271,8 @@ impl Drop for Partial<'_> {
     }
 }
 
+/// Creates the directory `volume.copy` with `fill`, and checks it with `verify`. If an earlier
+/// attempt has already created it, it is only verified.
 fn create(
     context: &Context<'_>,
     bytes: u64,

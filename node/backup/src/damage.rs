@@ -1,8 +1,9 @@
 //! Parses the output of `restic check` into kinds of damage, and chooses the repair.
 //!
-//! A snapshot refers to *blobs*. The store holds them in *packs*, and the *index* says which pack has which blob. A backup uploads
-//! only the blobs that the index lacks. So once a lost pack is removed from the index, a backup that reads every file uploads its
-//! blobs again, and that also repairs the earlier backups with those files.
+//! A snapshot refers to *blobs*. The repository holds them in files called *packs*, and the *index*
+//! says which pack has which blob. A backup uploads only the blobs that the index lacks. So once a
+//! lost pack is removed from the index, a backup that reads every file uploads its blobs again, and
+//! that also repairs the earlier backups with those files.
 //!
 //! `restic check` has the same exit code for damage and for a failed request, so only the lines
 //! that are recognized here count as damage.
@@ -32,7 +33,7 @@ pub(crate) struct Damage {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Repair<'a> {
-    /// The index lists only intact packs.
+    /// No repair is needed or useful, because the index lists only intact packs.
     None,
     /// Run restic with these arguments.
     Run(Vec<&'a str>),
@@ -42,7 +43,7 @@ pub(crate) enum Repair<'a> {
 
 impl Damage {
     /// Records the damage that one line of output reports. Patterns are anchored where possible,
-    /// because other lines contain the names of a tenant's files.
+    /// because some lines contain the names of a tenant's files, which could imitate a message.
     pub fn read(&mut self, line: &str) {
         let pack = line.strip_prefix("pack ").unwrap_or_default();
         let error = line.strip_prefix("error: ").unwrap_or_default();
@@ -94,7 +95,8 @@ impl Damage {
             }
             Repair::Run([vec!["repair", "packs"], corrupt_packs].concat())
         } else if self.has_lost_packs || may_lack_index && !was_repaired {
-            // restic drops an index file that it cannot download. With the cache, it seldom needs to download one.
+            // Keep the cache here. restic drops any index file that it fails to download, and with
+            // the cache it seldom has to download one.
             Repair::Run(vec!["rebuild-index"])
         } else {
             Repair::None
@@ -121,7 +123,8 @@ pub(crate) fn lacks_blob(message: &str) -> bool {
         || message.trim_end().ends_with("not found in index")
 }
 
-/// Whether the message of a failed restore shows that the backup is damaged, and not merely that the store failed.
+/// Whether the message of a failed restore shows that the backup is damaged, and not merely that a
+/// request to the storage backend failed.
 pub(crate) fn shows_damage(message: &str) -> bool {
     let is_lost = ["no such file or directory", "key does not exist"]
         .iter()
@@ -152,11 +155,11 @@ mod tests {
     #[test]
     fn each_kind_of_damage_has_its_repair() {
         let run = |args: &'static str| Repair::Run(args.split(' ').collect());
-        let lacking = "  tree 12: file \"a\" blob 34 not found in index";
+        let missing_blob = "  tree 12: file \"a\" blob 34 not found in index";
         let unindexed =
             "2 additional files were found in the repo, which likely contain duplicate data.";
         let truncated = "pack ab: does not exist\npack cd: unexpected file size: got 1, expected 2";
-        let lost_index = format!("{unindexed}\n{lacking}");
+        let lost_index = format!("{unindexed}\n{missing_blob}");
         for (version, output, expected) in [
             (OLD, "pack ab: does not exist", run("rebuild-index")),
             (
@@ -167,7 +170,7 @@ mod tests {
             (NEW, truncated, run("repair packs cd")),
             (OLD, truncated, Repair::Impossible(vec!["cd"])),
             (OLD, &lost_index, run("rebuild-index")),
-            (OLD, lacking, Repair::None),
+            (OLD, missing_blob, Repair::None),
             (NEW, "  id 12 not found in repository", Repair::None),
             (
                 NEW,
@@ -223,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_files_name_starts_no_repair() {
+    fn a_file_name_that_imitates_a_message_starts_no_repair() {
         let names = "pack ab: does not exist, unexpected pack id, <index/1>: invalid data returned";
         let damage = damage(&format!(
             "  tree 12: file \"{names}\" blob 34 not found in index"

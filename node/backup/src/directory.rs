@@ -1,5 +1,5 @@
-//! Accesses a repository that is a directory. A child process does that, because the directory may
-//! be on a network file system that hangs.
+//! Accesses a restic repository that is a directory and not an S3 bucket. A child process does
+//! that, because the directory may be on a network file system that hangs.
 //!
 //! restic must write a lock and an index before it can delete anything, which fails on a full disk.
 //! The repository therefore has a file of random bytes, the *reserve*. restic ignores it, and it is
@@ -23,7 +23,7 @@ pub(crate) const PROGRAM: &str = "directory";
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const RESERVE: &str = "reserve";
 /// The reserve's size is that of the index plus this many bytes, up to [`MAX_RESERVE`].
-const SPARE: u64 = 256 << 10;
+const SPARE_BYTES: u64 = 256 << 10;
 const MAX_RESERVE: u64 = 256 << 20;
 /// The lines that the child process prints, and their meanings.
 const LISTINGS: [(&str, Listing); 3] = [
@@ -40,8 +40,9 @@ pub(crate) enum Reserve {
     Release,
 }
 
-/// Lists the repository, and fills or releases its reserve. Fails if its base directory is missing,
-/// which restic would create on the node's own disk.
+/// Reports whether the repository is empty, and fills or releases its reserve. Fails if the base
+/// directory is missing, for example because its file system is not mounted: restic would then
+/// create it on the node's own disk.
 pub(crate) fn visit(
     context: &Context<'_>,
     repository: &Repository,
@@ -59,7 +60,7 @@ pub(crate) fn visit(
         if let Event::Line(line) = event {
             listing = LISTINGS
                 .into_iter()
-                .find(|(answer, _)| answer.as_bytes() == line);
+                .find(|(output, _)| output.as_bytes() == line);
         }
         Ok(())
     });
@@ -89,8 +90,8 @@ pub(crate) fn main(args: &[OsString]) -> &'static str {
         // On a full disk, a partial reserve is kept.
         let _ = fill_reserve(&repository);
     }
-    let answer = LISTINGS.iter().find(|(_, known)| *known == listing);
-    answer.map_or("", |(line, _)| line)
+    let output = LISTINGS.iter().find(|(_, known)| *known == listing);
+    output.map_or("", |(line, _)| line)
 }
 
 fn list(repository: &Path) -> Listing {
@@ -105,7 +106,7 @@ fn list(repository: &Path) -> Listing {
 }
 
 fn fill_reserve(repository: &Path) -> io::Result<()> {
-    let mut wanted = SPARE;
+    let mut wanted = SPARE_BYTES;
     for entry in fs::read_dir(repository.join("index"))? {
         wanted += entry?.metadata()?.len();
     }
@@ -154,7 +155,7 @@ mod tests {
             fs::write(repository.join("index/a"), vec![0; index]).unwrap();
             fill_reserve(repository).unwrap();
             let reserve = fs::metadata(repository.join(RESERVE)).unwrap();
-            assert_eq!(reserve.len(), SPARE + index as u64);
+            assert_eq!(reserve.len(), SPARE_BYTES + index as u64);
         }
     }
 }

@@ -73,7 +73,8 @@ pub enum JobError {
     Mismatch,
 }
 
-/// Why a view of a volume is impossible. Its pods then stay paused during the upload.
+/// Why a backup cannot record a *view* of the volume: a frozen image that restic uploads after the
+/// pods have resumed. Without a view, the pods stay paused during the upload.
 #[derive(Debug, thiserror::Error)]
 pub enum Obstacle {
     #[error("the list of its files exceeds {}", mib(*.0 as u64))]

@@ -18,10 +18,12 @@ pub use crate::process::COMMAND;
 use crate::process::{CGROUP, LOW_PID, NOT_FOUND, SIGNALLED};
 use crate::{directory, spawn};
 
-/// The lowest PID of the other commands. The threads of `restic unlock` stay below it.
+/// The lowest PID of any command except `restic unlock`. The thread IDs of `restic unlock` stay
+/// below it.
 const HIGH_PID: u32 = 1000;
 
-/// Runs `program`, which may also be [`directory::PROGRAM`]. Returns the exit code, and the text for standard output.
+/// Runs `program`, which is an executable or the built-in helper [`directory::PROGRAM`]. Returns
+/// the exit code, and the text for standard output.
 ///
 /// # Errors
 /// The program could not be started.
@@ -46,9 +48,9 @@ pub fn main(program: &OsString, args: &[OsString]) -> std::io::Result<(ExitCode,
 
 fn choose_next_pid() {
     if std::env::var_os(LOW_PID).is_some() {
-        // Start a thread only to use up PID 2, which the other commands get on a kernel without
-        // `ns_last_pid`.
-        spawn::side_by_side(|| (), || ());
+        // On a kernel without `ns_last_pid`, the other commands run as PID 2. Start a thread only
+        // to use up that PID, so that `unlock` gets a different one.
+        spawn::in_parallel(|| (), || ());
         return;
     }
     // `/proc` is the node's, so it shows this process's PID on the node. Give restic the same

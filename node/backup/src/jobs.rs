@@ -1,5 +1,6 @@
-//! Runs jobs, one at a time for each volume. A new job cancels the volume's running one, which a
-//! former leader may have started.
+//! Runs the backup, restore and move jobs that the control plane's leader sends to this node, one
+//! at a time for each volume. A new job cancels the volume's running one, which a former leader may
+//! have started.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -17,8 +18,8 @@ use crate::{backup, copy, pause, process, restic, verify};
 
 /// The limit on concurrent jobs. Further jobs wait.
 const MAX_JOBS: usize = 4;
-/// Backups and verifications can take hours, so they leave one slot free for the steps during which
-/// a volume's pods are stopped.
+/// The lower limit for starting a backup or a verification. These can take hours, so they leave one
+/// slot free for the jobs of a restore or a move, during which the volume's pods are stopped.
 const MAX_JOBS_BEFORE_BACKUP: usize = MAX_JOBS - 1;
 
 #[derive(Default)]
@@ -27,6 +28,7 @@ pub struct Jobs {
     pausing: Mutex<()>,
 }
 
+/// A job's entry in `Jobs::running`, with its key. Dropping it removes the entry.
 struct Slot<'a>(&'a Jobs, String);
 
 impl Drop for Slot<'_> {
@@ -58,8 +60,8 @@ impl Jobs {
         control.check().and(result)
     }
 
-    /// Cleans up after a restart: thaws the pods that stayed frozen because the pause guard was
-    /// killed with the daemon, and removes leftover scratch files and cgroups.
+    /// Cleans up after a restart: thaws the pods that stayed frozen because the process that should
+    /// have thawed them was killed with the daemon, and removes leftover scratch files and cgroups.
     pub fn recover(&self, node: &Node) {
         let pausing = self.pausing.lock();
         pause::thaw(&node.run_dir.join(pause::RECORD));
@@ -97,7 +99,7 @@ impl Jobs {
 fn limit(work: &Work) -> usize {
     match work {
         // An import holds its slot while it waits for an export, so limiting exports could
-        // deadlock. The other two are instant.
+        // deadlock. `Find` and `RemoveEmpty` finish at once.
         Work::Export | Work::Find | Work::RemoveEmpty => usize::MAX,
         Work::Backup { .. } | Work::Verify { .. } => MAX_JOBS_BEFORE_BACKUP,
         _ => MAX_JOBS,

@@ -1,4 +1,5 @@
-//! Backs up, restores and moves a node's local volumes for the leader, with the programs restic and GNU tar (ADR 92).
+//! Backs up, restores and moves a node's local volumes with the programs restic and GNU tar (ADR
+//! 92). The control plane's leader sends each step to the node as a *job*.
 //!
 //! A job blocks its thread. It never replaces a volume's files: a restore or an import creates a new directory.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]

@@ -1,5 +1,5 @@
-//! Determines whether a repository has any keys or snapshots, without restic, which cannot list
-//! them if the repository's config is missing.
+//! Determines whether a restic repository has any keys or snapshots, without restic, which cannot
+//! list them if the repository's config is missing.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use rusty_s3::Method;
 use crate::context::{Control, POLL};
 
 const FOLDERS: [&str; 2] = ["keys", "snapshots"];
-/// restic names these files by their SHA-256, and ignores others.
+/// The length of the name of a key or snapshot file, which is its SHA-256 in hex. restic ignores
+/// files with other names.
 const NAME_LENGTH: usize = 64;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The validity of a signed URL, which equals the clock skew that S3 allows.
@@ -22,10 +23,11 @@ const MAX_XML: usize = 1 << 20;
 pub(crate) enum Listing {
     Empty,
     Occupied,
-    /// The listing failed. restic may still reach the store, because it also discovers a bucket's region.
+    /// The listing failed. restic may still reach the store, because it discovers a bucket's
+    /// region, and this module does not.
     Unknown,
     /// The response did not come from an S3 store, but perhaps from a proxy in front of it. restic
-    /// would mistake such a 404 for a missing config.
+    /// would mistake a proxy's 404 for a missing config.
     Foreign,
 }
 
@@ -175,14 +177,20 @@ mod tests {
         let id = "0".repeat(NAME_LENGTH);
         let key = objects(&format!("keys/{id}"));
         let snapshot = objects(&format!("snapshots/{id}"));
-        let nothing = "<ListBucketResult/>".to_owned();
+        let empty_listing = "<ListBucketResult/>".to_owned();
         for (responses, expected) in [
-            (vec![objects("keys/"), nothing.clone()], Listing::Empty),
+            (
+                vec![objects("keys/"), empty_listing.clone()],
+                Listing::Empty,
+            ),
             (vec![error("NoSuchBucket"); 2], Listing::Empty),
             (vec![key], Listing::Occupied),
-            (vec![nothing.clone(), snapshot], Listing::Occupied),
+            (vec![empty_listing.clone(), snapshot], Listing::Occupied),
             (vec![error("AccessDenied")], Listing::Unknown),
-            (vec![nothing.clone(), error("SlowDown")], Listing::Unknown),
+            (
+                vec![empty_listing.clone(), error("SlowDown")],
+                Listing::Unknown,
+            ),
             (vec!["404 page not found".to_owned()], Listing::Foreign),
             (vec!["<html>404</html>".to_owned()], Listing::Foreign),
         ] {

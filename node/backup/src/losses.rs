@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_this_restic_loses_is_reported() {
+    fn only_metadata_that_the_installed_restic_version_loses_is_reported() {
         let year = |year: u64| UNIX_EPOCH + Duration::from_secs((year - 1970) * 31_556_952);
         for (target, modified, version, expected) in [
             ("café".as_bytes(), year(2200), (0, 14), ""),

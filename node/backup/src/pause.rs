@@ -1,6 +1,8 @@
-//! Pauses pods with the cgroup freezer, for a limited time.
+//! Pauses a volume's pods with the cgroup freezer for a limited time, so that a backup is
+//! consistent.
 //!
-//! A guard process both freezes and thaws, so the pause ends in time even if the daemon dies, is stopped or hangs on a disk.
+//! A child process, the *guard*, both freezes and thaws them, so the pause ends in time even if the
+//! daemon dies, is stopped or hangs on a disk.
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
@@ -15,7 +17,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::SigSet;
 use parking_lot::MutexGuard;
 
-use crate::context::{Context, User};
+use crate::context::{Context, VolumeUser};
 use crate::error::{JobError, io};
 
 /// The hidden subcommand that runs [`guard`].
@@ -26,20 +28,20 @@ pub(crate) const RECORD: &str = "paused-pods";
 /// An active pause of a volume's pods. Dropping it resumes them.
 pub(crate) struct Pause<'a> {
     context: &'a Context<'a>,
-    users: Vec<User>,
+    users: Vec<VolumeUser>,
     guard: Child,
     record: PathBuf,
     started: Instant,
     limit: Duration,
-    _turn: MutexGuard<'a, ()>,
+    _pausing: MutexGuard<'a, ()>,
 }
 
 impl<'a> Pause<'a> {
     /// Freezes every pod that uses the volume, for at most `limit`.
     pub fn begin(context: &'a Context<'a>, limit: Duration) -> Result<Self, JobError> {
         context.control.report("pausing the pods");
-        let turn = context.pausing.try_lock_for(Duration::from_secs(3600));
-        let turn = turn.ok_or_else(|| JobError::Stalled("another backup".to_owned()))?;
+        let pausing = context.pausing.try_lock_for(Duration::from_secs(3600));
+        let pausing = pausing.ok_or_else(|| JobError::Stalled("another backup".to_owned()))?;
         context.control.check()?;
         let users = context.users()?;
         let record = context.node.run_dir.join(RECORD);
@@ -63,7 +65,7 @@ impl<'a> Pause<'a> {
             record,
             started,
             limit,
-            _turn: turn,
+            _pausing: pausing,
         };
         pause.excuse_probes(limit);
         let frozen = pause
@@ -111,7 +113,7 @@ impl Drop for Pause<'_> {
 /// Freezes the recorded cgroups, prints a line, and thaws them when standard input closes or `milliseconds` have passed.
 ///
 /// # Errors
-/// They could not be frozen in that time.
+/// The cgroups could not be frozen in that time.
 pub fn guard(record: &Path, milliseconds: &str) -> io::Result<()> {
     SigSet::all().thread_block()?;
     let deadline =
@@ -141,6 +143,7 @@ fn freeze_until(record: &Path, deadline: Instant) -> io::Result<()> {
     Ok(())
 }
 
+/// Thaws the cgroups that the file `record` lists, and deletes the file.
 pub(crate) fn thaw(record: &Path) {
     for cgroup in fs::read_to_string(record).unwrap_or_default().lines() {
         Hierarchy::detect().thaw(cgroup);

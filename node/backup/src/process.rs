@@ -13,11 +13,12 @@ use crate::context::{Context, Node};
 use crate::error::{JobError, io};
 use crate::spawn;
 
-/// The hidden subcommand that runs [`crate::init::main`].
+/// The hidden subcommand that runs [`crate::init::main`], the init process of the PID namespace.
 pub const COMMAND: &str = "backup-init";
 /// The environment variable that names the cgroup to join.
 pub(crate) const CGROUP: &str = "CARAVEL_CGROUP";
-/// The environment variable that is set for `restic unlock`.
+/// The environment variable that makes the init process give the program a low PID. It is set for
+/// `restic unlock`, which must not have the PID that a stale lock records.
 pub(crate) const LOW_PID: &str = "CARAVEL_LOW_PID";
 /// The init process reports a missing or killed program with a shell's exit codes.
 pub(crate) const NOT_FOUND: i32 = 127;
@@ -34,7 +35,8 @@ pub(crate) struct Process {
     cgroup: String,
 }
 
-/// The parent of the programs' cgroups. It is below `services`, which an uninstallation removes.
+/// The parent of the programs' cgroups. It is below the cgroup `services`, so that uninstalling
+/// Caravel removes it too.
 pub(crate) fn cgroups(node: &Node) -> String {
     format!(
         "{}/services/backup",
@@ -56,7 +58,7 @@ impl Process {
     ) -> Result<Self, JobError> {
         let parent = cgroups(context.node);
         let prefix = format!("{program}-{:.200}-", context.volume.name.replace('/', "-"));
-        if running(&parent, &prefix) >= MAX_BLOCKED {
+        if count_running(&parent, &prefix) >= MAX_BLOCKED {
             return Err(JobError::Blocked(program.to_owned()));
         }
         let suffix: u32 = caravel_host::random::value();
@@ -129,7 +131,7 @@ fn create_cgroup(parent: &str, cgroup: &str) -> std::io::Result<()> {
 }
 
 /// Counts the cgroups in `parent` that have processes and whose name starts with `prefix`.
-fn running(parent: &str, prefix: &str) -> usize {
+fn count_running(parent: &str, prefix: &str) -> usize {
     let hierarchy = Hierarchy::detect();
     let directory = hierarchy.directories(parent).pop().unwrap_or_default();
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();

@@ -2,8 +2,9 @@
 //! cancelled or the daemon exits.
 //!
 //! It sees the volume as `./data` in its own mount namespace, mounted with `nosymfollow` and
-//! `nodev`. It also has its own host name, so that restic never tests the PIDs in the locks of the
-//! node's other programs ([`crate::init`]).
+//! `nodev`. It also has its own host name. restic decides whether a lock with its own host name is
+//! stale by signalling the PID in the lock, which would give the wrong result for the lock of a
+//! restic in another PID namespace ([`crate::init`]).
 
 use std::fs::{DirBuilder, File};
 use std::io::Read as _;
@@ -22,7 +23,7 @@ use rustix::fs::{CWD, Mode, OFlags, open};
 use rustix::mount::{MoveMountFlags, move_mount};
 use sha2::{Digest as _, Sha256};
 
-use crate::complaint::Complaint;
+use crate::complaint::StderrSummary;
 use crate::context::{Context, Node, POLL};
 use crate::error::{JobError, io};
 use crate::process::{self, Process};
@@ -30,6 +31,7 @@ use crate::process::{self, Process};
 /// The volume's directory in the program's working directory, and so in a snapshot.
 pub(crate) const DATA: &str = "data";
 const NOSYMFOLLOW: MsFlags = MsFlags::from_bits_retain(256);
+/// The environment variables that the program inherits from the daemon.
 const INHERITED: [&str; 9] = [
     "PATH",
     "HTTP_PROXY",
@@ -45,6 +47,7 @@ const MAX_LINE: usize = 16 << 20;
 /// The stall timeout of a program that walks a volume. It can hang, for example on a file that was
 /// replaced by a FIFO.
 pub(crate) const VOLUME_STALL_TIMEOUT: Duration = Duration::from_secs(900);
+/// A program counts as making progress each time that it has read this many more bytes.
 const STALL_BYTES: u64 = 64 << 10;
 
 #[derive(Clone, Copy)]
@@ -170,7 +173,8 @@ pub(crate) fn run(
     ]
     .map(|pipe| pipe.map(File::from));
     let mut buffers = [Vec::new(), Vec::new()];
-    let mut complaint = Complaint::default();
+    let mut stderr_summary = StderrSummary::default();
+    // The time of the last progress, and the bytes that the program had read by then.
     let mut progress = (Instant::now(), 0);
     let mut written = 0;
     while pipes.iter().any(Option::is_some) {
@@ -179,7 +183,7 @@ pub(crate) fn run(
         let [output, errors] = &mut buffers;
         take_lines(output, |line| observe(Event::Line(line)))?;
         take_lines(errors, |line| {
-            complaint.push(line);
+            stderr_summary.push(line);
             observe(Event::Error(line))
         })?;
         let counters = process.counters();
@@ -196,7 +200,7 @@ pub(crate) fn run(
     }
     // This returns at once, since the init process keeps the pipes open until it exits.
     let status = process.child().wait().map_err(io("wait for a program"))?;
-    complaint.push(&buffers[1]);
+    stderr_summary.push(&buffers[1]);
     let signal = status
         .signal()
         .or(status.code().map(|code| code - process::SIGNALLED));
@@ -207,7 +211,7 @@ pub(crate) fn run(
         _ => Err(JobError::Program {
             program,
             status,
-            output: complaint.to_string(),
+            output: stderr_summary.to_string(),
         }),
     }
 }

@@ -1,4 +1,6 @@
-//! Checks a repository, and repairs its index until that lists only intact packs. [`crate::damage`] defines these terms.
+//! Checks a restic repository, and repairs it until its index lists only intact packs. A snapshot
+//! refers to *blobs*, which are stored in files called *packs*. The *index* says which pack has
+//! which blob.
 
 use caravel_backup::job::Subset;
 
@@ -13,7 +15,7 @@ const MAX_REPAIRS: usize = 4;
 #[derive(Clone, Copy)]
 pub(crate) struct Health {
     /// Whether every snapshot has all its blobs.
-    pub is_whole: bool,
+    pub is_intact: bool,
     pub was_repaired: bool,
 }
 
@@ -25,7 +27,7 @@ pub(crate) fn check_and_repair(
     loop {
         let damage = restic.check(read_data)?;
         let health = Health {
-            is_whole: !damage.has_incomplete_snapshots,
+            is_intact: !damage.has_incomplete_snapshots,
             was_repaired: repairs > 0,
         };
         if !damage.is_found() {
@@ -51,8 +53,8 @@ pub(crate) fn check_and_repair(
             Err(error) if error.is_locked() || error.is_full() => {
                 return Err(JobError::Damaged(format!("its repair failed: {error}")));
             }
-            // Do not report this as damage: if the store is failing, the check takes every pack for
-            // lost.
+            // Do not report this as damage. The storage backend may be failing, and the check then
+            // reports every pack as lost.
             Err(error) => return Err(error),
         }
     }

@@ -1,9 +1,9 @@
-//! Decides whether a claim's repository may be created.
+//! Decides whether the restic repository of a PersistentVolumeClaim may be created.
 //!
 //! `restic init` can destroy an existing repository. Version 0.14 replaces the config and adds a
 //! key whenever it cannot read the config from S3, and versions before 0.17 do so if the config is
-//! missing. It therefore runs only after the store has confirmed that there is no repository. A
-//! failed request is no such confirmation.
+//! missing. It therefore runs only after the storage backend has confirmed that there is no
+//! repository. A failed request is no such confirmation.
 
 use crate::error::JobError;
 use crate::listing::Listing;
@@ -67,6 +67,7 @@ mod tests {
 
     #[test]
     fn only_a_repository_that_does_not_exist_is_created() {
+        // restic's exit code and message, and whether they show that the repository is missing.
         for (code, cause, is_missing) in [
             (1, "Stat: The specified key does not exist.", true),
             (1, "Stat: The specified bucket does not exist", true),
@@ -78,7 +79,7 @@ mod tests {
             (1, "stat /mnt/a/b/config: input/output error", false),
             (12, "wrong password or no key found", false),
         ] {
-            for (listing, expected) in [
+            for (listing, is_created) in [
                 (Listing::Empty, true),
                 (Listing::Unknown, is_missing),
                 (Listing::Occupied, false),
@@ -90,8 +91,8 @@ mod tests {
                     Ok(())
                 };
                 let result = open_or_create(listing, || Err(failure(code, cause)), init);
-                assert_eq!(created.get(), expected, "{listing:?}, {cause}");
-                assert_eq!(result.is_ok(), expected, "{listing:?}, {cause}");
+                assert_eq!(created.get(), is_created, "{listing:?}, {cause}");
+                assert_eq!(result.is_ok(), is_created, "{listing:?}, {cause}");
             }
         }
     }

@@ -1,4 +1,8 @@
-//! Runs the commands of restic (0.14 or later) on one claim's repository.
+//! Runs the commands of restic (0.14 or later) on the repository of one PersistentVolumeClaim.
+//!
+//! In restic's terms, a snapshot refers to *blobs*, which are stored in files called *packs*. The
+//! *index* says which pack has which blob. A command is killed if it reads almost nothing for its
+//! *stall timeout*.
 
 use std::fs::DirBuilder;
 use std::io::Write as _;
@@ -37,12 +41,14 @@ pub(crate) struct Restic<'a> {
     version: OnceLock<(u32, u32)>,
 }
 
+/// Whether a restore uses the node's restic cache, or an empty one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cache {
     Shared,
     Empty,
 }
 
+/// A snapshot that `restic backup` has just saved. The caller decides whether it is consistent.
 pub(crate) struct Draft {
     pub id: String,
     /// An error if some files could not be read.
@@ -140,8 +146,9 @@ impl<'a> Restic<'a> {
         }
     }
 
-    /// Runs a repair command. restic first copies the packs that it will delete. If it then fails
-    /// to read some of their blobs, those copies are kept on the node.
+    /// Runs a repair command. restic first copies the packs that it will delete to the scratch
+    /// directory. If it then fails to read some of their blobs, those copies are kept on the node,
+    /// because the blobs may be intact.
     pub fn repair(&self, args: &[&str]) -> Result<(), JobError> {
         let mut may_have_lost_blobs = false;
         let result = self.run_reading(args, |line| {
@@ -178,7 +185,7 @@ impl<'a> Restic<'a> {
         program::run(self.context, command, QUERY_STALL_TIMEOUT, |_| Ok(()))
     }
 
-    /// Appends a line such as `[0:12] 40.00%  2 / 5 packs` to the job's activity.
+    /// Appends a line such as `[0:12] 40.00%  2 / 5 packs` to the job's progress message.
     fn report_progress(&self, event: &Event<'_>) {
         if let Event::Line(line @ [b'[', ..]) = event {
             let control = self.context.control;
@@ -240,6 +247,8 @@ impl<'a> Restic<'a> {
         repository::open_or_create(listing, || self.snapshots(), || self.run(&["init"]))
     }
 
+    /// If the repository is a directory, checks that it is reachable, and fills or releases its
+    /// *reserve*: a filler file that is deleted to let restic prune on a full disk.
     fn visit_directory(&self, reserve: Reserve) -> Result<(), JobError> {
         if !self.repository.base.starts_with("s3:") {
             directory::visit(self.context, self.repository, reserve)?;
@@ -266,7 +275,8 @@ impl<'a> Restic<'a> {
                     has_checked_packs |= line.starts_with(b"check snapshots");
                     is_silent = false;
                 }
-                // Stop early, because restic 0.14 would retry each lost pack for a minute.
+                // Once restic has reported the lost packs and its output pauses, stop it, because
+                // restic 0.14 would retry each lost pack for a minute.
                 _ if damage.has_lost_packs && has_checked_packs && is_silent => {
                     return Err(JobError::Incomplete);
                 }
@@ -301,8 +311,8 @@ impl<'a> Restic<'a> {
         }
     }
 
-    /// As [`Self::forget`], for a full store. It also removes the data that interrupted commands
-    /// have left.
+    /// As [`Self::forget`], for a full disk or bucket. It also removes the data that interrupted
+    /// commands have left.
     pub fn forget_without_space(&self, ids: &[&str]) -> Result<(), JobError> {
         self.visit_directory(Reserve::Release)?;
         let forgotten = match ids {

@@ -1,7 +1,8 @@
 //! Detects changes in a volume from its inodes' change times (ctime), as restic does.
 //!
-//! Two kinds of write escape that, and [`touch`] covers them. A write through `mmap` updates the
-//! ctime only when it dirties a clean page. A long `write` updates it before the data arrives.
+//! The ctime misses two kinds of write. A write through `mmap` updates the ctime only when it
+//! dirties a clean page, and a long `write` updates it before the data arrives. [`touch`] therefore
+//! updates the ctime of the files that may have received such a write.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -15,7 +16,7 @@ use rustix::fs::{
 };
 use sha2::{Digest as _, Sha256};
 
-use crate::context::{Control, User};
+use crate::context::{Control, VolumeUser};
 use crate::error::{JobError, io};
 
 const MAX_FILES: usize = 10_000_000;
@@ -116,8 +117,8 @@ pub(crate) fn scan(top: &Path, control: &Control) -> Result<Scan, JobError> {
     Ok(scanner.finish())
 }
 
-/// Updates the ctime of the files that are `mapped` or were changed at or after `since` (in Unix
-/// seconds), so that restic reads them again. Their mtimes are preserved.
+/// Updates the ctime of the files whose inode number is in `mapped` or that were changed at or
+/// after `since` (in Unix seconds), so that restic reads them again. Their mtimes are preserved.
 pub(crate) fn touch(
     top: &Path,
     control: &Control,
@@ -145,14 +146,15 @@ pub(crate) fn touch_entry(entry: &Entry<'_>) -> rustix::io::Result<()> {
         last_modification: time(UTIME_OMIT),
     };
     match utimensat(entry.parent, entry.name, &times, AtFlags::SYMLINK_NOFOLLOW) {
-        // It was deleted, or is immutable or append-only.
+        // The file was deleted, or is immutable or append-only.
         Err(rustix::io::Errno::NOENT | rustix::io::Errno::PERM) => Ok(()),
         result => result,
     }
 }
 
-/// The inode numbers of the pods' shared, writable mappings. Devices are not compared, since btrfs reports two for a file.
-pub(crate) fn mapped(users: &[User]) -> BTreeSet<u64> {
+/// Returns the inode numbers of the files that the pods have mapped as shared and writable. Device
+/// numbers are ignored, because btrfs reports different ones in `/proc/PID/maps` and in `stat`.
+pub(crate) fn mapped_inodes(users: &[VolumeUser]) -> BTreeSet<u64> {
     let processes = users.iter().flat_map(|user| &user.processes);
     let maps = processes.filter_map(|pid| File::open(format!("/proc/{pid}/maps")).ok());
     let lines = maps.flat_map(|file| BufReader::new(file).split(b'\n').map_while(Result::ok));

@@ -1,5 +1,6 @@
 //! restic's snapshots and their tags. A snapshot begins as a *draft*. It becomes a *backup*, with
-//! the tag `consistent`, once it is known to capture a single instant.
+//! the tag `consistent`, once it is known to capture the volume at a single instant. Its
+//! *fingerprint* is a hash of the metadata of the volume's files at that instant.
 
 use caravel_backup::Retention;
 use caravel_backup::job::{Backup, Volume};
@@ -15,7 +16,7 @@ pub struct Snapshot {
     id: String,
     pub short_id: String,
     pub time: Timestamp,
-    /// The name of the PersistentVolume.
+    /// The name of the PersistentVolume, which is passed to restic as the host name.
     #[serde(default)]
     pub hostname: String,
     #[serde(default)]
@@ -75,7 +76,7 @@ pub(crate) fn newest<'a>(snapshots: &'a [Snapshot], volume: &str) -> Option<&'a 
 }
 
 /// Finds the newest backup with this fingerprint that is not in `except`.
-pub(crate) fn holding(
+pub(crate) fn with_fingerprint(
     snapshots: &[Snapshot],
     fingerprint: &str,
     except: &[Snapshot],
@@ -94,9 +95,10 @@ fn backups(snapshots: &[Snapshot]) -> impl Iterator<Item = &Snapshot> {
 
 /// Selects the snapshots to remove. `snapshots` must be sorted newest first.
 ///
-/// The backups of an earlier claim with the same name are kept, since those of an empty replacement
-/// would otherwise displace them. A draft is kept while it is the newest snapshot, so that its data
-/// is not uploaded again.
+/// Only the snapshots of the PersistentVolume `volume` are selected. If a claim is deleted and
+/// created again, its new, empty volume shares the repository, and the new backups must not
+/// displace the old volume's. A draft is kept while it is the newest snapshot, so that its data is
+/// not uploaded again.
 pub(crate) fn expired<'a>(
     snapshots: &'a [Snapshot],
     volume: &str,

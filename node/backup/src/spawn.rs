@@ -1,7 +1,7 @@
-//! The threads that a job starts.
+//! The threads that a backup job starts.
 
 /// Runs `first` in this thread and `second` in another, and waits for both.
-pub(crate) fn side_by_side<A, B: Send>(
+pub(crate) fn in_parallel<A, B: Send>(
     first: impl FnOnce() -> A,
     second: impl FnOnce() -> B + Send,
 ) -> (A, B) {
@@ -16,7 +16,7 @@ pub(crate) fn side_by_side<A, B: Send>(
 }
 
 /// Waits on a detached thread for a killed program that is blocked on a file system. The thread
-/// exits when that responds again.
+/// exits when the file system responds again.
 pub(crate) fn reaper(wait: impl FnOnce() + Send + 'static) {
     let _ = caravel_host::spawn_detached("volume-reaper", wait);
 }

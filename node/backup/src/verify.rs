@@ -1,4 +1,5 @@
-//! Proves that a backup can be restored, by restoring it to a scratch directory on the volume's disk.
+//! Verifies a backup by restoring it to a scratch directory on the volume's disk. If the volume has
+//! not changed since the backup, the restored files are also compared with the volume's.
 
 use caravel_backup::job::Outcome;
 
@@ -42,8 +43,8 @@ pub(crate) fn run(
     if is_unchanged() {
         let control = context.control;
         let copy = checksum(&restored, control, "reading the restored files")?;
-        // A concurrent write by a pod can make this fail, so its error counts only if the volume is
-        // unchanged.
+        // A concurrent write by a pod can make this checksum fail, so its error counts only if the
+        // volume is unchanged.
         let original = checksum(&context.source()?, control, "reading the volume");
         was_compared = is_unchanged();
         if was_compared && original? != copy {

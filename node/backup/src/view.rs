@@ -1,12 +1,15 @@
 //! Keeps a point-in-time state of a volume readable after its pods have resumed, on file systems
 //! without snapshots (ADR 92).
 //!
-//! restic reads only the files whose metadata differs from the parent snapshot. A *view* therefore needs the metadata of every file, in the
-//! [`Index`], and the contents of only the changed ones, in the [`Spool`]. Both are filled during the pause, and restic reads them through FUSE.
+//! restic reads only the files whose metadata differs from the parent snapshot. A *view* therefore
+//! needs the metadata of every file, in the [`Index`], and the contents of only the changed ones,
+//! in the [`Spool`]. Both are filled during the pause, and restic reads them through FUSE.
 //!
-//! For example, if a pod has changed `log` since the last backup, the pause lists all files and copies `log`. The pod may then delete
-//! `rows`: restic still sees its old metadata, and takes its contents from the parent. If restic does read a file that is not in the spool,
-//! it gets the volume's own. The view is *stale* if that file has changed since the pause, and the read fails.
+//! For example, if a pod has changed `log` since the last backup, the pause lists all files and
+//! copies `log`. The pod may then delete the unchanged file `rows`: restic still sees its old
+//! metadata, and takes its contents from the parent. If restic does read a file that is not in the
+//! spool, the read is served from the volume itself. The view is *stale* if that file has changed
+//! since the pause, and the read fails.
 
 mod fuse;
 mod index;
@@ -38,13 +41,14 @@ pub(crate) use stage::{Selection, stage};
 
 /// The result of one walk through a volume.
 pub(crate) struct State {
+    /// The volume's size, and a hash of its metadata.
     pub scan: Scan,
     pub index: Result<Index, Obstacle>,
 }
 
-/// Walks the volume, and builds its scan and index. `earlier` avoids reading the extended
-/// attributes of unchanged files again. If `visit` modifies an entry, it must return the new
-/// metadata.
+/// Walks the volume, and builds its scan and index. The extended attributes of unchanged files are
+/// taken from the index `earlier` instead of being read again. If `visit` modifies an entry, it
+/// must return the new metadata.
 pub(crate) fn read(
     top: &Path,
     control: &Control,

@@ -1,7 +1,11 @@
-//! Serves a view as a read-only FUSE file system, which is mounted only in restic's mount
-//! namespace.
+//! Serves a *view*, the frozen image of a volume that a backup uploads, as a read-only FUSE file
+//! system, which is mounted only in restic's mount namespace.
 //!
-//! Its threads exit when that namespace and the mount's descriptor are gone.
+//! The server's threads exit when that namespace and the mount's descriptor are gone.
+//!
+//! A view has the metadata of every file, but copies of only the changed files, in its *spool*. The
+//! other files are read from the volume. If such a read finds that the file has changed, the view
+//! is *stale*, and the job kills restic.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -30,7 +34,7 @@ use crate::context::POLL;
 /// A view never changes, so the kernel may cache its metadata for as long as a job can take.
 const TTL: Duration = Duration::from_secs(86_400);
 /// How long a read of a stale view waits for its reader to be killed.
-const STALE_READ: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 60 });
+const STALE_READ_DELAY: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 60 });
 
 /// A FUSE mount that is not served yet.
 pub(crate) struct Connection {
@@ -95,8 +99,9 @@ impl Server {
     }
 }
 
-/// Converts between FUSE's and the volume's inode numbers. restic compares them with the parent
-/// snapshot, so they are kept, except that FUSE's root must be 1.
+/// Converts between FUSE's and the volume's inode numbers. restic compares inode numbers with those
+/// in the parent snapshot, so they must stay the same. Only the root's number is swapped with 1,
+/// which FUSE requires for its root.
 fn swap_root(view: &View, number: u64) -> u64 {
     match number {
         1 => view.index.root,
@@ -137,11 +142,11 @@ fn attributes(view: &View, record: &Record) -> FileAttr {
 }
 
 fn system_time((seconds, nanoseconds): Time) -> SystemTime {
-    let whole = Duration::from_secs(seconds.unsigned_abs());
+    let whole_seconds = Duration::from_secs(seconds.unsigned_abs());
     let time = if seconds < 0 {
-        UNIX_EPOCH.checked_sub(whole)
+        UNIX_EPOCH.checked_sub(whole_seconds)
     } else {
-        UNIX_EPOCH.checked_add(whole)
+        UNIX_EPOCH.checked_add(whole_seconds)
     };
     time.and_then(|time| time.checked_add(Duration::from_nanos(nanoseconds.into())))
         .unwrap_or(UNIX_EPOCH)
@@ -159,7 +164,8 @@ fn reply_sized(value: Result<Vec<u8>, Errno>, size: u32, reply: ReplyXattr) {
 
 impl fuser::Filesystem for Server {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // One large read must not become several that each wait for `STALE_READ`.
+        // With asynchronous direct I/O, the kernel would split a large read into several requests,
+        // and on a stale view each of them would wait for `STALE_READ_DELAY`.
         config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
         // A listing then carries the files' metadata, which saves a request for each.
         let added = config.add_capabilities(InitFlags::FUSE_DO_READDIRPLUS);
@@ -234,7 +240,7 @@ impl fuser::Filesystem for Server {
                 // Delay the error, since restic would save a snapshot without the file. The job
                 // kills restic meanwhile, and then drops the stale view.
                 let failed = Instant::now();
-                while self.view.strong_count() > 0 && failed.elapsed() < STALE_READ {
+                while self.view.strong_count() > 0 && failed.elapsed() < STALE_READ_DELAY {
                     std::thread::sleep(POLL);
                 }
                 reply.error(errno);
@@ -242,8 +248,8 @@ impl fuser::Filesystem for Server {
         }
     }
 
-    // The kernel sends each of the next four requests only once after ENOSYS. fuser's default
-    // implementations would log a warning.
+    // The next four requests are not supported, and after one ENOSYS the kernel stops sending them.
+    // They are implemented only because fuser's default implementations would log a warning.
     fn interrupt(&self, _: &Request, _: RequestId) -> Result<(), Errno> {
         Err(Errno::ENOSYS)
     }

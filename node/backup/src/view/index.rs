@@ -1,4 +1,5 @@
-//! The metadata of all files of a volume, in memory.
+//! The *index*: the metadata of all files of a volume, in memory. A backup records it while the
+//! pods are paused, and later serves it to restic through a FUSE mount.
 
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
@@ -15,13 +16,13 @@ use rustix::io::Errno;
 
 use crate::error::Obstacle;
 
-/// Limits the daemon's memory, since a tenant decides how many files a volume has. It suffices for
-/// about 500,000 files.
+/// The largest size of an index, in bytes. It protects the daemon's memory, since a tenant decides
+/// how many files a volume has. It suffices for about 500,000 files.
 pub(crate) const MAX_BYTES: usize = 64 << 20;
 /// Some file systems store whole seconds, so a file that changed this close to an earlier walk may
 /// have changed again with the same ctime.
 const GRANULARITY_SECONDS: i64 = 2;
-/// This attribute is omitted, because the kernel would return the label of the view's own mount.
+/// This attribute is omitted, because the kernel would return the label of the FUSE mount.
 const SELINUX_LABEL: &str = "security.selinux";
 
 /// Unix seconds and nanoseconds.
@@ -43,6 +44,7 @@ pub(super) struct Record {
     pub owner: (u32, u32),
     /// The major and the minor number of a device.
     pub device: (u32, u32),
+    /// The position of the entry's name in `Index::names`.
     name: Range<u32>,
 }
 
@@ -104,6 +106,7 @@ impl Index {
         names.join(&b'/')
     }
 
+    /// Returns the parent's inode number and the name of the record at `position`.
     pub(super) fn key(&self, position: u32) -> (u64, &[u8]) {
         let record = &self.records[position as usize];
         (record.parent, self.name(record))
@@ -116,7 +119,8 @@ impl Index {
     }
 }
 
-/// Builds an index from the entries of a walk, and gives up at the first obstacle.
+/// Builds an index from the entries of a walk, and gives up if the volume has too many files or a
+/// subvolume. The [`Details`] of unchanged files are taken from the `earlier` index.
 pub(super) struct Indexer<'a> {
     index: Result<Index, Obstacle>,
     earlier: Option<&'a Index>,

@@ -1,8 +1,8 @@
-//! The *spool* holds the copies of a volume's changed files. It is a single unnamed file, which the
-//! kernel frees even if the daemon is killed.
+//! The *spool* holds the copies of a volume's changed files, which a backup makes while the pods
+//! are paused. It is a single unnamed file, which the kernel frees even if the daemon is killed.
 //!
 //! On XFS and btrfs, the kernel creates reflinks instead of copies. The limits on time and space
-//! are measured, so they work either way.
+//! apply to the measured time and free space, not to the bytes copied, so they work with either.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -102,7 +102,7 @@ impl Spool {
 
     /// Returns a time `t` such that every earlier change to a file has a ctime of at most `t`, and
     /// every later one a greater ctime. It waits for the file system's clock to advance.
-    pub(super) fn divide_time(&self) -> Result<Time, Obstacle> {
+    pub(super) fn ctime_barrier(&self) -> Result<Time, Obstacle> {
         let now = || {
             self.file.set_modified(caravel_host::clock::kernel())?;
             let metadata = self.file.metadata()?;

@@ -1,5 +1,6 @@
-//! Records a view while the pods are paused, in one walk that indexes every file and copies the
-//! changed ones.
+//! Records a *view*, a frozen image of a volume for a backup, while the pods are paused. One walk
+//! puts the metadata of every file into an [`Index`], and copies the changed files into a temporary
+//! file, the [`Spool`].
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -21,8 +22,8 @@ const SAMPLE: Duration = Duration::from_secs(1);
 pub(crate) struct Selection<'a> {
     /// Files that were changed at or after this time, in Unix seconds.
     pub since: i64,
-    /// Whether the parent snapshot may have read those files in the middle of a write, so that
-    /// restic must read them again.
+    /// Whether the backup's parent snapshot may have read those files in the middle of a write, so
+    /// that restic must read them again.
     pub may_be_torn: bool,
     /// Files that pods have mapped for writing, by inode number.
     pub mapped: &'a BTreeSet<u64>,
@@ -39,17 +40,17 @@ pub(crate) fn stage(
     budget: Duration,
 ) -> Result<(Scan, Index), JobError> {
     let started = Instant::now();
-    let expected = earlier.changes_since(selection.since).1;
+    let expected_bytes = earlier.changes_since(selection.since).1;
     let (mut copied, mut copying) = (0, Duration::ZERO);
-    let instant = spool.divide_time()?;
+    let barrier = spool.ctime_barrier()?;
     let state = read(top, control, Some(earlier), |entry| {
         let (inode, changed) = (entry.stat.stx_ino, time(entry.stat.stx_ctime));
         if spool.find(inode).is_some() {
             return Ok(None);
         }
-        // A later ctime alone proves nothing: after a clock was set back, unchanged files have one
-        // too.
-        if changed > instant && earlier.record(inode).map(|record| record.changed) != Some(changed)
+        // A ctime after the barrier means that something wrote during the pause, unless the file
+        // already had that ctime in the earlier index. That happens after a clock was set back.
+        if changed > barrier && earlier.record(inode).map(|record| record.changed) != Some(changed)
         {
             return Err(JobError::Changed);
         }
@@ -64,7 +65,7 @@ pub(crate) fn stage(
             copied += bytes;
             copying += std::mem::replace(&mut step, Instant::now()).elapsed();
             control.check()?;
-            if started.elapsed() > budget || will_exceed(budget, copying, copied, expected) {
+            if started.elapsed() > budget || will_exceed(budget, copying, copied, expected_bytes) {
                 return Err(Obstacle::Time.into());
             }
             Ok(())
@@ -73,11 +74,12 @@ pub(crate) fn stage(
     })?;
     // Wait for the clock to advance, so that the pods' next writes get a later ctime than the files
     // touched here.
-    spool.divide_time()?;
+    spool.ctime_barrier()?;
     Ok((state.scan, state.index?))
 }
 
-/// Copies a file into the spool, and returns the metadata that matches the copy.
+/// Copies a file into the spool, and returns the metadata that matches the copy. With
+/// `must_be_read`, the file's ctime is updated first, so that restic reads the file again.
 fn copy(
     entry: &Entry<'_>,
     must_be_read: bool,
@@ -99,7 +101,12 @@ fn copy(
 }
 
 /// Whether the copies will take longer than `budget` at their rate so far. `elapsed` does not include the walk between them.
-pub(super) fn will_exceed(budget: Duration, elapsed: Duration, copied: u64, expected: u64) -> bool {
-    let projected = elapsed.as_secs_f64() * expected as f64 / copied.max(1) as f64;
+pub(super) fn will_exceed(
+    budget: Duration,
+    elapsed: Duration,
+    copied: u64,
+    expected_bytes: u64,
+) -> bool {
+    let projected = elapsed.as_secs_f64() * expected_bytes as f64 / copied.max(1) as f64;
     elapsed >= SAMPLE.max(budget / 10) && projected > budget.as_secs_f64()
 }

@@ -1,4 +1,6 @@
-//! Compares a mounted view with the directory that it was taken from.
+//! Compares a mounted *view*, the frozen image of a volume that a backup uploads, with the
+//! directory that it was taken from. A view has copies of only some files. It becomes *stale* when
+//! one of the other files is read after it has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -88,7 +90,14 @@ fn describe(top: &Path) -> BTreeMap<PathBuf, (String, Option<Vec<u8>>)> {
     found
 }
 
-fn take(top: &Path, since: i64, reserve: u64, budget: Duration) -> Result<(Scan, View), JobError> {
+/// Takes a view that copies the files changed at or after `since`, in Unix seconds. Copying must
+/// leave `reserve` bytes free on the disk, and finish within `budget`.
+fn take_view(
+    top: &Path,
+    since: i64,
+    reserve: u64,
+    budget: Duration,
+) -> Result<(Scan, View), JobError> {
     let control = Control::default();
     let earlier = read(top, &control, None, |_| Ok(None))?.index?;
     let mut spool = Spool::new(top.parent().unwrap(), |_| reserve)?;
@@ -109,7 +118,7 @@ fn volume() -> (tempfile::TempDir, PathBuf) {
 }
 
 #[test]
-fn a_view_shows_its_instant_or_is_stale_whatever_changes_later() {
+fn after_any_changes_a_view_shows_the_original_files_or_is_stale() {
     if let Err(obstacle) = Connection::open() {
         return caravel_support::skip::report(&obstacle.to_string());
     }
@@ -121,7 +130,7 @@ fn a_view_shows_its_instant_or_is_stale_whatever_changes_later() {
         rustix::fs::mknodat(rustix::fs::CWD, top.join("device"), kind, Mode::RUSR, device).unwrap();
         before.into_iter().for_each(|action| change(&top, action));
         let since = if copies_all { 0 } else { i64::MAX };
-        let (scan, view) = take(&top, since, 0, BUDGET).unwrap();
+        let (scan, view) = take_view(&top, since, 0, BUDGET).unwrap();
         let mut expected = describe(&top);
         prop_assert_eq!(scan.fingerprint, crate::scan::scan(&top, &Control::default()).unwrap().fingerprint);
 
@@ -130,10 +139,10 @@ fn a_view_shows_its_instant_or_is_stale_whatever_changes_later() {
         let view = Arc::new(view);
         let mount = Connection::open().unwrap().serve(&view).unwrap();
         let shown = describe(Path::new(&format!("/proc/self/fd/{}", mount.as_raw_fd())));
-        let unread = Vec::from_iter(shown.iter().filter(|(_, file)| file.1.is_none()).map(|(path, _)| path));
-        prop_assert_eq!(view.check().is_ok(), unread.is_empty());
-        prop_assert!(unread.is_empty() || !(copies_all || is_idle));
-        for path in unread {
+        let unreadable = Vec::from_iter(shown.iter().filter(|(_, file)| file.1.is_none()).map(|(path, _)| path));
+        prop_assert_eq!(view.check().is_ok(), unreadable.is_empty());
+        prop_assert!(unreadable.is_empty() || !(copies_all || is_idle));
+        for path in unreadable {
             expected.get_mut(path).unwrap().1 = None;
         }
         prop_assert!(shown == expected, "{:?}", shown.iter().zip(&expected).find(|(one, other)| one != other).map(|(one, other)| (one.0, &one.1.0, other.0, &other.1.0)));
@@ -141,10 +150,10 @@ fn a_view_shows_its_instant_or_is_stale_whatever_changes_later() {
 }
 
 #[test]
-fn copying_stops_at_its_budgets() {
+fn copying_stops_at_the_limits_on_space_and_time() {
     let (_disk, top) = volume();
     fs::write(top.join("file"), "contents").unwrap();
-    let obstacle = |reserve, budget| match take(&top, 0, reserve, budget) {
+    let obstacle = |reserve, budget| match take_view(&top, 0, reserve, budget) {
         Err(JobError::NoView(obstacle)) => format!("{obstacle:?}"),
         result => result.map(|_| String::new()).unwrap(),
     };
@@ -154,7 +163,8 @@ fn copying_stops_at_its_budgets() {
 }
 
 #[test]
-fn a_slow_copy_is_given_up_early() {
+fn a_slow_copy_is_aborted_early() {
+    // The seconds elapsed, the bytes copied out of 100, and whether the copy is aborted.
     for (elapsed, copied, expected) in [
         (1, 1, false),
         (3, 20, false),
