@@ -1,5 +1,5 @@
-//! Updates the cached EndpointSlices from the state of the node's pods, in place of the
-//! EndpointSlice controller. Pure.
+//! Updates the EndpointSlices in a node's offline cache from the state of the node's pods. While no
+//! API server is reachable, this takes the place of the EndpointSlice controller. It does no I/O.
 //!
 //! A pod is identified by its UID, never by its address, which another pod may have by now.
 
@@ -60,6 +60,8 @@ impl Endpoints {
         }
     }
 
+    /// Returns the cached slices by `NAMESPACE/NAME`, with the current addresses and readiness of
+    /// `pods`.
     pub fn correct(&self, pods: &LocalPods) -> Section {
         let mut section = Section::new();
         for slice in &self.slices {
@@ -113,8 +115,8 @@ mod tests {
     fn an_endpoint_follows_its_pod_and_not_its_address() {
         let mirror = json!({"metadata": {"uid": "mirror", "annotations": {"kubernetes.io/config.mirror": "static"}}});
         let eager = json!({"metadata": {"namespace": "a", "name": "eager"}, "spec": {"publishNotReadyAddresses": true}});
-        // Columns: the Service, the UID in its endpoint at 10.42.0.2, the running pod, and the
-        // endpoint's expected address and readiness.
+        // Columns: the Service's name, the pod UID in its cached endpoint at 10.42.0.2, the node's
+        // pod (UID, address, phase, readiness), and the endpoint's expected address and readiness.
         #[rustfmt::skip]
         let cases = [
             ("web", Some("u"), ("u", "10.42.0.2", "Running", "True"), Some(("10.42.0.2", true))),

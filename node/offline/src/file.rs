@@ -1,5 +1,6 @@
-//! The cache on disk: one file, encrypted with XChaCha20-Poly1305 and replaced atomically. Its
-//! format is in `docs/adr/055-*`. All functions block.
+//! Stores a node's offline cache, the copy of the API objects that its pods need while no API
+//! server is reachable. The cache is one file, which is encrypted with XChaCha20-Poly1305 and
+//! replaced atomically. Its format is in `docs/adr/055-*`. All functions block.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -21,7 +22,7 @@ pub const KEY_FILE: &str = "/etc/caravel/offline-cache.key";
 /// The file's first line, which is also the cipher's associated data.
 const HEADER: &[u8] = b"caravel-offline-cache 1\n";
 const MAX_BYTES: usize = 128 << 20;
-/// The bytes available for the sections. The rest is reserved for the [`Owner`].
+/// The bytes available for the cached objects. The rest is reserved for the [`Owner`].
 pub(crate) const CAPACITY: usize = MAX_BYTES - 1024;
 
 /// The node and the cluster that a cache belongs to.
@@ -109,8 +110,9 @@ impl CacheFile {
         self.path.exists() && self.key.exists()
     }
 
-    /// Deletes the cache and its key, which makes the freed blocks unreadable. If there is no
-    /// cache, the key is kept, because it may belong to another data directory.
+    /// Deletes the cache and its key. Without the key, the cache cannot be recovered from the freed
+    /// disk blocks. If there is no cache, the key is kept, because the cache of another data
+    /// directory on this machine may use it.
     pub fn delete(&self) -> io::Result<()> {
         if self.path.exists()
             || files::is_unfinished(&self.path)
@@ -179,7 +181,7 @@ mod tests {
         }
     }
 
-    fn saved(directory: &Path) -> (CacheFile, Owner, Snapshot) {
+    fn saved_cache(directory: &Path) -> (CacheFile, Owner, Snapshot) {
         let file = CacheFile {
             path: directory.join(FILE),
             key: directory.join("etc/key"),
@@ -194,7 +196,7 @@ mod tests {
     #[test]
     fn only_its_owner_loads_the_cache_and_only_with_the_key() {
         let directory = tempfile::tempdir().unwrap();
-        let (file, own, snapshot) = saved(directory.path());
+        let (file, own, snapshot) = saved_cache(directory.path());
         assert_eq!(file.load(Some(&own)).unwrap(), Some(snapshot));
         assert!(!String::from_utf8_lossy(&fs::read(&file.path).unwrap()).contains("hunter2"));
         for path in [&file.path, &file.key] {
@@ -211,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_released_cache_is_read() {
+    fn a_cache_written_by_an_earlier_release_is_read() {
         let fixture =
             Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/upgrade/offline-cache");
         let file = CacheFile {
@@ -231,7 +233,7 @@ mod tests {
     #[test]
     fn every_flipped_or_missing_byte_is_detected() {
         let directory = tempfile::tempdir().unwrap();
-        let (file, own, _) = saved(directory.path());
+        let (file, own, _) = saved_cache(directory.path());
         let good = fs::read(&file.path).unwrap();
         for at in 0..good.len() {
             let mut flipped = good.clone();
@@ -246,7 +248,7 @@ mod tests {
     #[test]
     fn a_failed_write_leaves_no_outdated_cache() {
         let directory = tempfile::tempdir().unwrap();
-        let (file, own, snapshot) = saved(directory.path());
+        let (file, own, snapshot) = saved_cache(directory.path());
         fs::remove_file(&file.key).unwrap();
         fs::create_dir(&file.key).unwrap();
         assert!(file.save(&own, &snapshot).is_err());

@@ -1,5 +1,10 @@
-//! Reads one source from the API server as an endless stream of changes. A failure is retried, and
-//! never mistaken for a missing object.
+//! Reads the objects of a node's offline cache from the API server, as endless streams of changes.
+//! A failure is retried, and never mistaken for a missing object.
+//!
+//! There is one stream for each *source*: a list, a single object, a token or a feed. The objects
+//! of one source form its *section* of the cache. A *feed* is a streaming endpoint of Caravel's API
+//! server that sends one JSON update per line. There is one for NetworkPolicies, and one for
+//! Ingress certificates.
 
 use std::future::ready;
 use std::time::Duration;
@@ -36,8 +41,8 @@ const DEADLINE: Duration = Duration::from_secs(65);
 /// The polling period for kinds that a node may not watch. It is long because the fields that the
 /// node needs are immutable.
 const REREAD: Duration = Duration::from_secs(3600);
-/// Tokens are renewed rarely, because each renewal rewrites the file, and even a fresh token would
-/// not outlast a long outage.
+/// Tokens are renewed rarely, because each renewal rewrites the cache file, and even a fresh token
+/// would not outlast a long outage.
 const TOKEN_RENEWAL: Duration = Duration::from_secs(12 * 3600);
 const PAGE_SIZE: u32 = 100;
 
@@ -45,6 +50,7 @@ pub(crate) type Changes = BoxStream<'static, Change>;
 
 pub(crate) struct Clients {
     pub node: String,
+    /// A client with the node's own credential.
     pub own: Client,
     /// A client with the Ingress proxy's credential, the only one that may read Ingress
     /// certificates.
@@ -92,6 +98,8 @@ impl Clients {
                 };
                 poll(Api::namespaced(own, &pod.namespace), name, is_bound)
             }
+            // A volume is "held" while a restore or a move replaces its directory, so its path may
+            // still change.
             Source::Volume(_, name) => poll::<PersistentVolume>(Api::all(own), name, |volume| {
                 !caravel_backup::operation::is_held(volume)
             }),
@@ -227,17 +235,18 @@ fn token(client: Client, pod: &PodRef, account: &str, audience: &str, seconds: i
     })
 }
 
-/// The effect of one line of the NetworkPolicy feed or the certificate feed. Lines are stored
-/// verbatim.
+/// The effect of one line of a feed on its section. The string is the key under which the line is
+/// stored verbatim.
 enum Line {
     Set(String),
     Remove(String),
+    /// The lines so far describe the complete, current state.
     Synced,
     Ignored,
 }
 
-/// Classifies a line of the NetworkPolicy feed. Pods are ignored, because the node knows its own,
-/// and the addresses of the others will be outdated.
+/// Classifies a line of the NetworkPolicy feed. Lines about pods are ignored: the node knows its
+/// own pods, and the addresses of other nodes' pods will be outdated by the time the cache is used.
 fn policy_line(line: &str) -> serde_json::Result<Line> {
     let (key, exists) = match serde_json::from_str(line)? {
         PolicyUpdate::Policy(key, policy) => (key, policy.is_some()),
@@ -276,8 +285,8 @@ fn feed(client: Client, path: String, parse: Parse) -> Changes {
     attempts.flatten().boxed()
 }
 
-/// Opens the feed once. The stream yields the whole section each time that it is complete and has
-/// changed.
+/// Opens the feed once. The stream yields the whole section at the first `Synced` line, and at each
+/// later one if the section has changed.
 async fn open_feed(
     client: Client,
     path: String,

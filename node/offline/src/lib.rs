@@ -4,8 +4,9 @@
 //! agent, the DNS server and the Ingress proxy are clients of a [`LocalServer`]. Nothing here is
 //! ever written back to the cluster.
 //!
-//! A *source* is something to cache: a list, a single object, a token or a feed. Its objects form
-//! one *section* of the [`Snapshot`], keyed by the source's API path.
+//! A *source* is something to cache: a list, a single object, a token, or a streaming endpoint such
+//! as the one for NetworkPolicies. Its objects form one *section* of the [`Snapshot`], keyed by the
+//! source's API path.
 //!
 //! ```text
 //! /api/v1/pods                          {"shop/db-0": ..., "shop/web": ...}

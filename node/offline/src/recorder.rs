@@ -1,5 +1,9 @@
-//! Keeps the cache file current while an API server is reachable. It writes only after a change,
-//! and at a limited rate.
+//! Keeps a node's offline cache file current while an API server is reachable. It writes only after
+//! a change, and at a limited rate.
+//!
+//! A *source* is something to cache, such as the list of Services or one Secret. The [`Snapshot`]
+//! in memory has one *section* of objects for each source. The *essential* sources are those
+//! without which no pod can start.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,10 +29,10 @@ const TICK: Duration = Duration::from_millis(500);
 /// The delay before a write, so that a new pod's references and endpoints are included in it.
 const SETTLE: Duration = Duration::from_secs(2);
 const WRITE_EVERY: Duration = Duration::from_secs(10);
-/// The shorter write interval after a pod was removed or a NetworkPolicy changed, because until
-/// then the file allows what the cluster no longer does.
+/// The shorter write interval after a pod was removed or a NetworkPolicy changed. Until the write,
+/// a node that started from the file would run the removed pod, or enforce the old policy.
 const URGENT_EVERY: Duration = Duration::from_secs(2);
-/// The most warnings about namespaces that were left out.
+/// The maximum number of warnings about namespaces that do not fit into the file.
 const MAX_WARNINGS: usize = 20;
 
 #[derive(Clone)]
@@ -39,8 +43,8 @@ pub struct Recorder {
     pub cluster: Arc<dyn Fn() -> Option<Cluster> + Send + Sync>,
     pub client: Config,
     pub ingress_client: Config,
-    /// The snapshot that the file holds or is about to. `None` until an API server has sent all
-    /// essential sources.
+    /// The snapshot that was last written to the file, or is about to be written. `None` until an
+    /// API server has sent all essential sources.
     pub synced: watch::Sender<Option<Snapshot>>,
 }
 
@@ -130,9 +134,13 @@ struct Recording {
     snapshot: Snapshot,
     /// The essential sources that no server has sent yet.
     unread: BTreeSet<Source>,
+    /// Whether the snapshot has changed, so that its pods may refer to other sources than before.
     has_new_references: bool,
     schedule: Schedule,
+    /// The warnings about sections that were dropped for their size, by API path. A warning is
+    /// reported for as long as it is held here.
     over_budget: std::collections::BTreeMap<String, Warning>,
+    /// The warnings about namespaces that do not fit into the file.
     left_out: Vec<Warning>,
 }
 
@@ -205,7 +213,7 @@ impl Recording {
     }
 }
 
-/// Decides when to write. Pure.
+/// Decides when to write the file. It does no I/O.
 #[derive(Default)]
 struct Schedule {
     changed_at: Option<Instant>,
@@ -224,10 +232,10 @@ impl Schedule {
         let Some(changed_at) = self.changed_at else {
             return false;
         };
-        let has_rested = |period| self.written_at.is_none_or(|at| now >= at + period);
+        let has_elapsed_since_write = |period| self.written_at.is_none_or(|at| now >= at + period);
         let is_due = is_exiting
-            || self.is_urgent && has_rested(URGENT_EVERY)
-            || now >= changed_at + SETTLE && has_rested(WRITE_EVERY);
+            || self.is_urgent && has_elapsed_since_write(URGENT_EVERY)
+            || now >= changed_at + SETTLE && has_elapsed_since_write(WRITE_EVERY);
         if is_due {
             *self = Self {
                 written_at: Some(now),

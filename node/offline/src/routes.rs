@@ -1,4 +1,8 @@
-//! Decides the local server's response to a request. Pure.
+//! Decides how a node's local, read-only API server responds to a request. That server serves the
+//! offline cache while no real API server is reachable. This module does no I/O.
+//!
+//! The cache consists of *sections*. Each holds the objects of one API path, which is that of a
+//! list or of a single object.
 //!
 //! An object that the cache does not know gives an error, never a 404. Otherwise a pod would start
 //! without an optional Secret that does exist.
@@ -11,7 +15,7 @@ use k8s_openapi::api::authentication::v1::TokenRequest;
 use crate::snapshot::{Json, RESOURCE_VERSION, Section, Snapshot};
 use crate::source::{Source, requested_token};
 
-const LONGEST_WATCH: u64 = 600;
+const MAX_WATCH_SECONDS: u64 = 600;
 
 /// A client of the local server. Each may read no more than it could from the real API server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +27,7 @@ pub enum Consumer {
 
 impl Consumer {
     fn may_read(self, section: &str) -> bool {
-        let own = match self {
+        let specific = match self {
             Self::Agent => return section != Source::IngressCertificates.path(),
             Self::Dns => vec![Source::Nodes, Source::dns_settings()],
             Self::Ingress => vec![
@@ -32,7 +36,7 @@ impl Consumer {
                 Source::IngressCertificates,
             ],
         };
-        let mut all = own
+        let mut all = specific
             .iter()
             .chain(&[Source::Services, Source::EndpointSlices]);
         all.any(|source| source.path() == section)
@@ -47,7 +51,8 @@ pub(crate) enum Reply {
         of_slices: bool,
         duration: Duration,
     },
-    /// A feed: its lines, and the marker that completes them and is then repeated as the heartbeat.
+    /// A streaming response with one JSON update per line, as for NetworkPolicies. The fields are
+    /// the updates, and the `Synced` line that follows them and is then repeated as a heartbeat.
     Feed(Vec<Json>, String),
     Failure(StatusCode, &'static str),
 }
@@ -98,10 +103,10 @@ pub(crate) fn route(
     };
     let of_slices = name == Source::EndpointSlices.path();
     let section = if of_slices { slices } else { section };
-    let is_selected = |own: &String| key.as_ref().is_none_or(|key| key == own);
+    let is_selected = |cached: &String| key.as_ref().is_none_or(|key| key == cached);
     let mut objects = section
         .iter()
-        .filter(|(own, _)| is_selected(own))
+        .filter(|(cached, _)| is_selected(cached))
         .map(|(_, json)| json);
     if name == Source::Policies.path() {
         let synced = caravel_pod::policy_feed::Update::Synced(u64::MAX);
@@ -114,7 +119,8 @@ pub(crate) fn route(
         object.map_or(NOT_FOUND, |json| Reply::Json(json.text().to_owned()))
     } else if parameter("watch").is_some() {
         let seconds = parameter("timeoutSeconds").and_then(|text| text.parse().ok());
-        let duration = Duration::from_secs(seconds.unwrap_or(LONGEST_WATCH).min(LONGEST_WATCH));
+        let duration =
+            Duration::from_secs(seconds.unwrap_or(MAX_WATCH_SECONDS).min(MAX_WATCH_SECONDS));
         Reply::Watch {
             of_slices,
             duration,
@@ -169,6 +175,8 @@ mod tests {
         let snapshot: Snapshot = snapshot.unwrap();
         let slices: Section = from_value(json!({"a/corrected": 7})).unwrap();
         let body = br#"{"spec": {"audiences": [], "expirationSeconds": 600, "boundObjectRef": {"uid": "u"}}}"#;
+        // Columns: the client, its request, and the expected JSON or status code. Each cached
+        // object is just a number.
         #[rustfmt::skip]
         let cases = [
             (Agent, "GET /api/v1/nodes?limit=500", "[2,1]"),

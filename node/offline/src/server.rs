@@ -1,4 +1,5 @@
-//! Serves a snapshot as a read-only API server on a loopback port.
+//! Serves a snapshot of a node's offline cache as a read-only API server on a loopback port. Its
+//! clients, the *consumers*, are the node's agent, DNS server and Ingress proxy.
 //!
 //! The server generates its own certificate and a token for each client at every start, so that
 //! neither a wrong clock nor the expiry of the node's certificates matters.
@@ -57,6 +58,8 @@ pub struct LocalServer {
 
 struct State {
     snapshot: Snapshot,
+    /// The cached EndpointSlices, updated with the current addresses and readiness of the node's
+    /// pods.
     slices: watch::Sender<Arc<Section>>,
     /// Whether `slices` has been computed. Requests for it wait until then, so that a restarted
     /// daemon does not drop the endpoints of running pods.
@@ -104,11 +107,15 @@ impl LocalServer {
     /// Returns the client configuration of a consumer. The client must be multiplexed, because the
     /// server speaks only HTTP/2.
     pub fn client(&self, consumer: Consumer) -> Config {
-        let own = self.state.tokens.iter().find(|(own, _)| *own == consumer);
+        let entry = self
+            .state
+            .tokens
+            .iter()
+            .find(|(owner, _)| *owner == consumer);
         Config {
             servers: vec![self.url.clone()],
             ca: self.certificate.clone(),
-            credential: own.map_or(Credential::Anonymous, |(_, token)| {
+            credential: entry.map_or(Credential::Anonymous, |(_, token)| {
                 Credential::Token(token.clone())
             }),
             namespace: None,

@@ -1,8 +1,8 @@
-//! Divides the cache file's capacity among namespaces. If the objects do not fit, the largest
-//! namespaces are left out. Pure.
+//! Divides the capacity of a node's offline cache file among namespaces. If the objects do not fit,
+//! the largest namespaces are left out. It does no I/O.
 //!
 //! A namespace is left out completely. With only a part of it, a pod could start without its
-//! NetworkPolicy, or an Ingress path be served without its access rules.
+//! NetworkPolicy, or an Ingress path could be served without its access rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,12 +42,15 @@ pub(crate) fn fit(snapshot: &Snapshot, capacity: usize) -> (Snapshot, BTreeSet<&
     (kept, left_out)
 }
 
-/// Returns the namespace that an object is charged to. Returns `None` for what all pods need:
-/// cluster-scoped objects, `kube-system`, and the Service `default/kubernetes`.
+/// Returns the namespace that an object is charged to. `path` is the API path that it was read
+/// from, and `key` is `NAME`, `NAMESPACE/NAME`, or empty for the path itself.
+///
+/// Returns `None` for what all pods need: cluster-scoped objects, `kube-system`, and the Service
+/// `default/kubernetes`.
 fn owner<'a>(path: &'a str, key: &'a str) -> Option<&'a str> {
     let owner = namespace(path).or_else(|| Some(key.split_once('/')?.0))?;
-    let is_api = (path, key) == ("/api/v1/services", "default/kubernetes");
-    (owner != "kube-system" && !is_api).then_some(owner)
+    let is_api_service = (path, key) == ("/api/v1/services", "default/kubernetes");
+    (owner != "kube-system" && !is_api_service).then_some(owner)
 }
 
 /// Returns a key's size in the file, including JSON escapes. A token's path contains its audience,
@@ -81,7 +84,7 @@ mod tests {
         snapshot.0.entry(path).or_default().insert(key.into(), json);
     }
 
-    fn with(namespaces: &[&str]) -> Snapshot {
+    fn snapshot_with(namespaces: &[&str]) -> Snapshot {
         let mut snapshot = Snapshot::default();
         add(&mut snapshot, Source::Nodes.path(), "node", 10);
         add(
@@ -114,11 +117,11 @@ mod tests {
         let escaped = format!("/api/v1/namespaces/default/token?{}", "\u{1}".repeat(900));
         let large = sources("default").map(|source| (source.path(), 5000));
         for (path, bytes) in large.into_iter().chain([(escaped, 0)]) {
-            let mut snapshot = with(&["a", "default", "z"]);
+            let mut snapshot = snapshot_with(&["a", "default", "z"]);
             add(&mut snapshot, path, "default/large", bytes);
             assert_eq!(
                 fit(&snapshot, CAPACITY),
-                (with(&["a", "z"]), ["default"].into())
+                (snapshot_with(&["a", "z"]), ["default"].into())
             );
             assert_eq!(fit(&snapshot, 2 * CAPACITY).0, snapshot);
         }
@@ -126,7 +129,7 @@ mod tests {
 
     #[test]
     fn what_is_kept_fits() {
-        let snapshot = with(&["a", "b", "c", "d", "e"]);
+        let snapshot = snapshot_with(&["a", "b", "c", "d", "e"]);
         for capacity in (6500..CAPACITY).step_by(7) {
             let written = serde_json::to_vec(&fit(&snapshot, capacity).0).unwrap();
             assert!(written.len() <= capacity, "{capacity}");

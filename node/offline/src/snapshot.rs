@@ -1,4 +1,5 @@
-//! The cache's content: JSON objects, grouped by the API path that they were read from. Pure.
+//! The content of a node's offline cache: JSON objects, grouped into *sections* by the API path
+//! that they were read from. It does no I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,11 +55,12 @@ pub(crate) enum Effect {
     Changed,
     /// At least one object was removed.
     Shrunk,
-    /// The section no longer fits, and was removed so that no outdated version remains.
+    /// The section exceeds a size limit, and was removed so that no outdated version remains.
     OverBudget,
 }
 
-/// The cached sections by API path. A path without a section is unknown, not absent.
+/// The cached sections by API path. If a path has no section, it is unknown whether its objects
+/// exist.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Snapshot(pub(crate) BTreeMap<String, Section>);
 
@@ -100,7 +102,7 @@ impl Snapshot {
     }
 
     fn is_over_budget(&self, path: &str) -> bool {
-        let Some(own) = namespace(path) else {
+        let Some(changed_namespace) = namespace(path) else {
             return false;
         };
         let (mut of_namespace, mut total) = (0, 0);
@@ -110,7 +112,7 @@ impl Snapshot {
             };
             let bytes: usize = section.values().map(|json| json.text().len()).sum();
             total += bytes;
-            if namespace == own {
+            if namespace == changed_namespace {
                 of_namespace += bytes;
             }
         }

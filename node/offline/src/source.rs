@@ -1,4 +1,8 @@
-//! Decides what the cache holds: a few lists, and whatever the node's pods refer to. Pure.
+//! Decides what a node's offline cache holds: a few lists, and whatever the node's pods refer to.
+//! It does no I/O.
+//!
+//! A [`Source`] is something to cache: a list, a single object or a token. Its objects form one
+//! *section* of the cached [`Snapshot`].
 
 use std::collections::BTreeSet;
 
@@ -31,10 +35,12 @@ pub(crate) enum Source {
     /// A ConfigMap, by namespace and name.
     ConfigMap(String, String),
     Secret(String, String),
-    /// A claim is not watched, so it is read again for each pod: another claim may have taken its
-    /// name.
+    /// A PersistentVolumeClaim, by the pod that uses it and its name. Claims are not watched, and
+    /// one may have been deleted and created again. Including the pod makes this a new source for
+    /// each new pod, so that the claim is read again.
     Claim(PodRef, String),
-    /// A volume is also read again for each pod, because a restore or a move changes its path.
+    /// A PersistentVolume, by the pod that uses it and its name. It is also read again for each new
+    /// pod, because a restore or a move changes its path.
     Volume(PodRef, String),
     RuntimeClass(String),
     Token {
@@ -53,7 +59,8 @@ pub(crate) struct PodRef {
     pub uid: String,
 }
 
-/// No pod can start without these, so the file is not written until each has been read.
+/// The sources without which no pod can start. The cache file is not written until each has been
+/// read.
 pub(crate) const ESSENTIAL: [Source; 5] = [
     Source::Pods,
     Source::Services,
@@ -66,28 +73,28 @@ impl Source {
     /// Returns the API path, which is the key of the source's section.
     pub fn path(&self) -> String {
         match self {
-            Self::Pods => list::<Pod>(),
-            Self::Services => list::<Service>(),
-            Self::EndpointSlices => list::<EndpointSlice>(),
-            Self::Nodes => list::<Node>(),
+            Self::Pods => list_path::<Pod>(),
+            Self::Services => list_path::<Service>(),
+            Self::EndpointSlices => list_path::<EndpointSlice>(),
+            Self::Nodes => list_path::<Node>(),
             Self::Policies => caravel_pod::policy_feed::PATH.into(),
-            Self::ServiceCidrs => list::<ServiceCIDR>(),
-            Self::Ingresses => list::<Ingress>(),
-            Self::IngressClasses => list::<IngressClass>(),
+            Self::ServiceCidrs => list_path::<ServiceCIDR>(),
+            Self::Ingresses => list_path::<Ingress>(),
+            Self::IngressClasses => list_path::<IngressClass>(),
             Self::IngressCertificates => caravel_ingress_rules::feed::PATH.into(),
-            Self::TrustBundles => list::<ClusterTrustBundle>(),
-            Self::ConfigMap(namespace, name) => object::<ConfigMap>(namespace, name),
-            Self::Secret(namespace, name) => object::<Secret>(namespace, name),
-            Self::Claim(pod, name) => object::<PersistentVolumeClaim>(&pod.namespace, name),
-            Self::Volume(_, name) => format!("{}/{name}", list::<PersistentVolume>()),
-            Self::RuntimeClass(name) => format!("{}/{name}", list::<RuntimeClass>()),
+            Self::TrustBundles => list_path::<ClusterTrustBundle>(),
+            Self::ConfigMap(namespace, name) => object_path::<ConfigMap>(namespace, name),
+            Self::Secret(namespace, name) => object_path::<Secret>(namespace, name),
+            Self::Claim(pod, name) => object_path::<PersistentVolumeClaim>(&pod.namespace, name),
+            Self::Volume(_, name) => format!("{}/{name}", list_path::<PersistentVolume>()),
+            Self::RuntimeClass(name) => format!("{}/{name}", list_path::<RuntimeClass>()),
             Self::Token {
                 pod,
                 account,
                 audience,
                 seconds,
             } => {
-                let path = object::<ServiceAccount>(&pod.namespace, account) + "/token";
+                let path = object_path::<ServiceAccount>(&pod.namespace, account) + "/token";
                 token_path(&path, &pod.uid, audience, *seconds)
             }
         }
@@ -99,13 +106,13 @@ impl Source {
     }
 }
 
-fn list<K: Resource>() -> String {
+fn list_path<K: Resource>() -> String {
     let prefix = if K::GROUP.is_empty() { "api" } else { "apis" };
     format!("/{prefix}/{}/{}", K::API_VERSION, K::URL_PATH_SEGMENT)
 }
 
 /// Returns the path of a namespaced object in the core group.
-fn object<K: Resource>(namespace: &str, name: &str) -> String {
+fn object_path<K: Resource>(namespace: &str, name: &str) -> String {
     core_path(K::URL_PATH_SEGMENT, namespace, name)
 }
 

@@ -1,4 +1,7 @@
-//! Reduces objects to what a node needs without a server, so that heartbeats and other nodes' pods cause no writes. Pure.
+//! Reduces objects to what a node's offline cache needs, so that heartbeats and other nodes' pods
+//! do not cause the cache file to be rewritten. It does no I/O.
+//!
+//! Most functions are a [`Trim`], named after the kind that they reduce.
 
 use caravel_pod::status::is_terminal;
 use k8s_openapi::Metadata;
@@ -16,11 +19,13 @@ const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// Reduces an object, given this node's name. Returning `None` leaves the object out of the cache.
 pub(crate) type Trim<K> = fn(K, &str) -> Option<K>;
 
+/// Removes the metadata that changes with every write.
 pub(crate) fn version(metadata: &mut ObjectMeta) {
     metadata.resource_version = Some(RESOURCE_VERSION.into());
     metadata.managed_fields = None;
 }
 
+/// Removes kubectl's last-applied annotation.
 pub(crate) fn last_applied<K: Metadata<Ty = ObjectMeta>>(mut object: K, _: &str) -> Option<K> {
     if let Some(annotations) = &mut object.metadata_mut().annotations {
         annotations.remove(LAST_APPLIED);
@@ -32,14 +37,14 @@ pub(crate) fn static_uid(mirror: &Pod) -> Option<&String> {
     mirror.metadata.annotations.as_ref()?.get(MIRROR)
 }
 
-/// Leaves out terminated and deleted pods. A mirror pod is kept, because it records that its static
-/// pod has finished.
+/// Leaves out terminated and deleted pods. A mirror pod is always kept, because its status may be
+/// the only record that its static pod has finished.
 pub(crate) fn pod(pod: Pod, _: &str) -> Option<Pod> {
     let is_over = is_terminal(&pod) || pod.metadata.deletion_timestamp.is_some();
     (!is_over || static_uid(&pod).is_some()).then_some(pod)
 }
 
-pub(crate) fn node(mut node: Node, own: &str) -> Option<Node> {
+pub(crate) fn node(mut node: Node, this_node: &str) -> Option<Node> {
     if let Some(annotations) = &mut node.metadata.annotations {
         annotations.retain(|key, _| key.starts_with("network.caravel.io/"));
     }
@@ -47,7 +52,7 @@ pub(crate) fn node(mut node: Node, own: &str) -> Option<Node> {
         (spec.taints, spec.unschedulable) = (None, None);
     }
     let status = node.status.take().unwrap_or_default();
-    node.status = Some(if node.metadata.name.as_deref() == Some(own) {
+    node.status = Some(if node.metadata.name.as_deref() == Some(this_node) {
         NodeStatus {
             conditions: None,
             images: None,
@@ -69,11 +74,11 @@ pub(crate) fn target_pod(endpoint: &Endpoint) -> Option<&ObjectReference> {
 
 /// Leaves out the endpoints of other nodes' pods. By the time the cache is used, their addresses
 /// may belong to other pods.
-pub(crate) fn slice(mut slice: EndpointSlice, own: &str) -> Option<EndpointSlice> {
+pub(crate) fn slice(mut slice: EndpointSlice, this_node: &str) -> Option<EndpointSlice> {
     (slice.metadata.annotations, slice.metadata.generation) = (None, None);
     let endpoints = slice.endpoints.as_mut()?;
     endpoints.retain(|endpoint| {
-        target_pod(endpoint).is_none() || endpoint.node_name.as_deref() == Some(own)
+        target_pod(endpoint).is_none() || endpoint.node_name.as_deref() == Some(this_node)
     });
     for endpoint in endpoints
         .iter_mut()
@@ -85,18 +90,18 @@ pub(crate) fn slice(mut slice: EndpointSlice, own: &str) -> Option<EndpointSlice
     (!endpoints.is_empty()).then_some(slice)
 }
 
-/// Removes the annotation that says Gateways are in use. They are not cached, so the proxy must not
-/// wait for them.
-pub(crate) fn ingress_class(mut class: IngressClass, own: &str) -> Option<IngressClass> {
+/// Removes the annotation that tells the Ingress proxy that Gateways are in use. Gateways are not
+/// cached, so the proxy must not wait for them.
+pub(crate) fn ingress_class(mut class: IngressClass, this_node: &str) -> Option<IngressClass> {
     if let Some(annotations) = &mut class.metadata.annotations {
         annotations.remove(caravel_ingress_rules::gateways::IN_USE);
     }
-    last_applied(class, own)
+    last_applied(class, this_node)
 }
 
-pub(crate) fn ingress(mut ingress: Ingress, own: &str) -> Option<Ingress> {
+pub(crate) fn ingress(mut ingress: Ingress, this_node: &str) -> Option<Ingress> {
     ingress.status = None;
-    last_applied(ingress, own).filter(caravel_ingress_rules::is_ours)
+    last_applied(ingress, this_node).filter(caravel_ingress_rules::is_ours)
 }
 
 #[cfg(test)]
@@ -123,7 +128,7 @@ mod tests {
 
     #[test]
     fn heartbeats_and_remote_pods_change_nothing() {
-        let of_node = |time: &str| {
+        let trimmed_node = |time: &str| {
             let conditions =
                 json!([{"type": "Ready", "status": "True", "lastHeartbeatTime": time}]);
             let annotations = json!({caravel_api::storage::FREE_SPACE: time});
@@ -131,17 +136,17 @@ mod tests {
             let json = json!({"metadata": metadata, "status": {"conditions": conditions}});
             node(from_value(json).unwrap(), "own")
         };
-        assert!(of_node("2026-01-01T00:00:00Z") == of_node("2026-01-01T00:05:00Z"));
+        assert!(trimmed_node("2026-01-01T00:00:00Z") == trimmed_node("2026-01-01T00:05:00Z"));
 
         let endpoint = |node: &str, ready: bool| json!({"addresses": ["10.42.0.2"], "nodeName": node, "targetRef": {"kind": "Pod"}, "conditions": {"ready": ready}});
-        let of_slice = |endpoints: &[Value]| {
+        let trimmed_slice = |endpoints: &[Value]| {
             let json = json!({"addressType": "IPv4", "endpoints": endpoints});
             slice(from_value(json).unwrap(), "own")
         };
-        let local = of_slice(&[endpoint("own", true)]);
+        let local = trimmed_slice(&[endpoint("own", true)]);
         assert!(local.is_some());
-        assert!(local == of_slice(&[endpoint("other", true), endpoint("own", false)]));
-        assert!(of_slice(&[endpoint("other", true)]).is_none());
-        assert!(of_slice(&[json!({"addresses": ["192.0.2.1"]})]).is_some());
+        assert!(local == trimmed_slice(&[endpoint("other", true), endpoint("own", false)]));
+        assert!(trimmed_slice(&[endpoint("other", true)]).is_none());
+        assert!(trimmed_slice(&[json!({"addresses": ["192.0.2.1"]})]).is_some());
     }
 }
