@@ -1,5 +1,6 @@
-//! The archive of *kept logs*: the logs of deleted pods and earlier container runs, which are moved here from `/var/log/pods`. Logs that
-//! are still there are *live*.
+//! The archive of *kept logs*: the logs of deleted pods and earlier container runs, which are moved
+//! here from `/var/log/pods`. Logs that are still there, and pods that are still on the node, are
+//! *live*. A pod's *record* holds its name, namespace, owner and labels for searches.
 //!
 //! ```text
 //! kept-logs/UID/pod.json                        the pod's record
@@ -63,7 +64,8 @@ impl Archive {
         }
     }
 
-    /// Records a pod that is on this node, or its new labels. Returns true if its record still lacks the UID of its namespace.
+    /// Creates or updates the record of a pod that is on this node. Returns true if the record
+    /// still lacks the UID of its namespace, which the caller must then look up.
     pub fn track(&self, record: PodRecord) -> bool {
         self.index.lock().track(record)
     }

@@ -1,4 +1,5 @@
-//! The names of live and kept log files, and the functions that move or shorten one.
+//! The names of container log files, and the functions that move or shorten one. A *live* file is
+//! below `/var/log/pods`, and a *kept* file has been moved to the node's log archive.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, Seek as _, SeekFrom};
@@ -82,18 +83,18 @@ pub(crate) fn live(directory: &Path) -> Vec<LiveFile> {
     files
 }
 
-/// Moves at most the last `max_bytes` of `from` to `to`, starting at a line boundary, and returns the new size. `kept` becomes the
+/// Moves at most the last `max_bytes` of `from` to `to`, starting at a line boundary, and returns the new size. `kept_at` becomes the
 /// modification time. If the file had to be copied, the caller must delete `from`.
 pub(crate) fn move_tail(
     from: &Path,
     to: &Path,
     max_bytes: u64,
-    kept: Timestamp,
+    kept_at: Timestamp,
 ) -> io::Result<u64> {
     let source = File::open(from)?;
     let size = source.metadata()?.len();
     if size <= max_bytes && caravel_host::files::rename(from, to).is_ok() {
-        source.set_modified(kept.into())?;
+        source.set_modified(kept_at.into())?;
         return Ok(size);
     }
     let mut source = BufReader::new(source);
@@ -103,7 +104,7 @@ pub(crate) fn move_tail(
     }
     replace(to, |file| {
         let size = io::copy(&mut source, file)?;
-        file.set_modified(kept.into())?;
+        file.set_modified(kept_at.into())?;
         Ok(size)
     })
 }

@@ -1,4 +1,9 @@
-//! Keeps the archive of logs within its limits, and in step with the cluster's namespaces (ADR 68).
+//! Runs a node's archive of *kept logs*, the logs of deleted pods and earlier container runs (ADR
+//! 68). It enforces the size and age limits, and deletes the logs of deleted namespaces.
+//!
+//! The archive has a *record* for each pod. A record is *unbound* until the UID of the pod's
+//! namespace has been read from the API and stored in it. That UID keeps a new namespace of the
+//! same name from seeing the old one's logs.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,8 +20,10 @@ use tokio::time::Instant;
 
 use crate::{Archive, PodRecord, Retention};
 
+/// How often the size and age limits are enforced.
 const SWEEP: Duration = Duration::from_secs(60);
-/// How often all namespaces are read again. Searches do not depend on that, because they name the namespace's UID.
+/// How often all namespaces are read again, to find deleted ones. The delay exposes no logs,
+/// because a search selects records by the namespace's UID.
 const RECHECK: Duration = Duration::from_secs(600);
 /// The delay before namespaces are read, so that pods that start together share one request.
 const BATCH: Duration = Duration::from_secs(1);
@@ -39,7 +46,8 @@ impl KeptLogs {
 
     /// Records a new or changed pod. Blocks.
     pub fn track(&self, pod: &Pod) {
-        // For a pod that was deleted while the daemon was down, only the name is known, which must not overwrite its record on disk.
+        // A pod that was deleted while the daemon was down is passed without containers, because
+        // only its identity is known. It must not overwrite the full record on disk.
         let is_known = (pod.spec.as_ref()).is_some_and(|spec| !spec.containers.is_empty());
         if is_known && self.archive.track(record(pod)) {
             self.unbound.notify_one();
@@ -60,7 +68,7 @@ impl KeptLogs {
             if now >= sweep_at {
                 sweep_at = now + SWEEP;
                 let logs = self.clone();
-                let _round = caravel_supervisor::busy();
+                let _stall_guard = caravel_supervisor::busy();
                 caravel_host::spawn_blocking(move || {
                     logs.archive.sweep(caravel_api::time::local())
                 })
@@ -91,12 +99,14 @@ impl KeptLogs {
         let current = current.and_then(|namespace| wire::Namespace::of(&namespace.metadata));
         let undecided = caravel_host::blocking(|| self.archive.reconcile(&pods, current.as_ref()));
         for record in undecided {
-            // A pod that existed both before and after the namespace was read belongs to that namespace.
+            // The pod was recorded before the namespace was read. If it still exists now, the
+            // namespace cannot have been replaced in between, so the pod belongs to it.
             let pods = api.namespaced::<Pod>(name);
             let pod = api.request(pods.get_opt(&record.name)).await;
             let exists = match pod {
                 Ok(pod) => pod.is_some_and(|pod| pod.metadata.uid() == record.uid),
-                // A node may only read the pods that are bound to it.
+                // A node may only read the pods that are assigned to it, so a deleted pod can also
+                // give a 403.
                 Err(error) if code(&error) == Some(403) => false,
                 Err(error) => return Err(error),
             };

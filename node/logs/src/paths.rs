@@ -3,14 +3,16 @@
 //! A file name has at most 255 bytes. Where the kubelet's name is too long to work, the pod's name in it is shortened.
 
 const MAX_FILE_NAME: usize = 255;
-/// The kubelet truncates a link's name, which ends with the container's ID. With fewer digits than this, two runs could get the same link.
+/// The fewest digits of the container's ID that a link's name must keep. The kubelet truncates a
+/// long name at its end, where the ID is, and with fewer digits two runs could get the same link.
 const MIN_ID: usize = 8;
 const SUFFIX: &str = ".log";
 
-/// The name of a pod's directory in `/var/log/pods`. A shortened pod name that is parsed from it maps to the same directory.
+/// The name of a pod's directory in `/var/log/pods`. If the pod's name had to be shortened, passing
+/// the shortened name gives the same directory.
 #[must_use]
 pub fn log_directory(namespace: &str, pod: &str, uid: &str) -> String {
-    let pod = fitting(pod, namespace.len() + uid.len() + 2);
+    let pod = truncate_pod_name(pod, namespace.len() + uid.len() + 2);
     format!("{namespace}_{pod}_{uid}")
 }
 
@@ -22,12 +24,12 @@ pub fn log_link(namespace: &str, pod: &str, container: &str, id: &str) -> String
     if free >= MIN_ID {
         return format!("{pod}{middle}{id:.free$}{SUFFIX}");
     }
-    let pod = fitting(pod, middle.len() + id.len() + SUFFIX.len());
+    let pod = truncate_pod_name(pod, middle.len() + id.len() + SUFFIX.len());
     format!("{pod}{middle}{id}{SUFFIX}")
 }
 
 /// Truncates a pod's name to fit in a file name with `taken` other bytes. The result is still a valid name.
-fn fitting(pod: &str, taken: usize) -> &str {
+fn truncate_pod_name(pod: &str, taken: usize) -> &str {
     let free = MAX_FILE_NAME.saturating_sub(taken);
     if pod.len() <= free {
         return pod;
@@ -43,14 +45,16 @@ mod tests {
     fn every_name_fits_and_the_kubelets_names_are_kept() {
         let uid = "0f0e0d0c-1111-4222-8333-444444444444";
         let ids = ["1", "2"].map(|digit| digit.repeat(64));
-        for (label, length) in (1..=253).flat_map(|length| [(1, length), (63, length)]) {
-            let namespace = "n".repeat(label);
-            let container = "c".repeat(label);
+        for (label_length, length) in (1..=253).flat_map(|length| [(1, length), (63, length)]) {
+            let namespace = "n".repeat(label_length);
+            let container = "c".repeat(label_length);
             let pod = "p.".repeat(127)[..length - 1].to_owned() + "p";
 
             let directory = log_directory(&namespace, &pod, uid);
-            let kubelets = format!("{namespace}_{pod}_{uid}");
-            assert!(directory.len() <= 255 && (directory == kubelets || kubelets.len() > 255));
+            let kubelet_name = format!("{namespace}_{pod}_{uid}");
+            assert!(
+                directory.len() <= 255 && (directory == kubelet_name || kubelet_name.len() > 255)
+            );
             let shortened = directory.split('_').nth(1).unwrap();
             assert_eq!(log_directory(&namespace, shortened, uid), directory);
 
@@ -58,9 +62,9 @@ mod tests {
                 .each_ref()
                 .map(|id| log_link(&namespace, &pod, &container, id));
             assert!(links[0] != links[1] && links[0].len() <= 255);
-            let whole = format!("{pod}_{namespace}_{container}-{}", ids[0]);
-            let kubelets = format!("{whole:.251}.log");
-            assert_eq!(links[0] == kubelets, kubelets.contains("-11111111"));
+            let untruncated = format!("{pod}_{namespace}_{container}-{}", ids[0]);
+            let kubelet_name = format!("{untruncated:.251}.log");
+            assert_eq!(links[0] == kubelet_name, kubelet_name.contains("-11111111"));
         }
     }
 }

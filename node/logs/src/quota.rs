@@ -1,7 +1,8 @@
-//! Decides which kept log is deleted next. Pure.
+//! Decides which file is deleted next when a node's archive of *kept logs*, those of deleted pods
+//! and earlier container runs, is over its size limit. It does no I/O.
 //!
-//! The oldest file of the namespace that uses the most space is deleted first. So a namespace that stays within an equal share of the limit
-//! never loses logs because of the others.
+//! The oldest file of the namespace that uses the most space is deleted first. So a namespace that
+//! stays within an equal share of the limit never loses logs because of the others.
 
 use std::collections::BTreeMap;
 
@@ -32,8 +33,10 @@ pub(crate) struct Victim {
     pub tail: Option<u64>,
 }
 
+/// The space that one namespace uses.
 #[derive(Default)]
-struct Share {
+struct Usage {
+    /// The bytes that are charged for the files, including their overhead.
     cost: u64,
     /// The namespace's files with their sizes. It is never empty.
     files: BTreeMap<KeptFile, u64>,
@@ -41,14 +44,14 @@ struct Share {
 
 pub(crate) struct Quota {
     min_cost: u64,
-    shares: BTreeMap<String, Share>,
+    namespaces: BTreeMap<String, Usage>,
 }
 
 impl Quota {
     pub fn new(max_bytes: u64) -> Self {
         Self {
             min_cost: max_bytes.div_ceil(MAX_FILES),
-            shares: BTreeMap::new(),
+            namespaces: BTreeMap::new(),
         }
     }
 
@@ -57,25 +60,25 @@ impl Quota {
     }
 
     pub fn used(&self) -> u64 {
-        self.shares.values().map(|share| share.cost).sum()
+        self.namespaces.values().map(|usage| usage.cost).sum()
     }
 
     pub fn insert(&mut self, namespace: &str, file: KeptFile, size: u64) {
         self.remove(namespace, &file);
         let cost = self.cost(size);
-        let share = self.shares.entry(namespace.to_owned()).or_default();
-        share.cost += cost;
-        share.files.insert(file, size);
+        let usage = self.namespaces.entry(namespace.to_owned()).or_default();
+        usage.cost += cost;
+        usage.files.insert(file, size);
     }
 
     pub fn remove(&mut self, namespace: &str, file: &KeptFile) {
-        let size = (self.shares.get(namespace)).and_then(|share| share.files.get(file));
+        let size = (self.namespaces.get(namespace)).and_then(|usage| usage.files.get(file));
         let cost = size.map_or(0, |size| self.cost(*size));
-        if let Some(share) = self.shares.get_mut(namespace) {
-            share.cost -= cost;
-            share.files.remove(file);
-            if share.files.is_empty() {
-                self.shares.remove(namespace);
+        if let Some(usage) = self.namespaces.get_mut(namespace) {
+            usage.cost -= cost;
+            usage.files.remove(file);
+            if usage.files.is_empty() {
+                self.namespaces.remove(namespace);
             }
         }
     }
@@ -85,13 +88,13 @@ impl Quota {
         if self.used() <= max_bytes {
             return None;
         }
-        let (namespace, share) = self.shares.iter().max_by_key(|(_, share)| share.cost)?;
-        let (file, size) = share.files.first_key_value()?;
-        let is_divisible = share.files.len() == 1 && *size >= 2 * SMALLEST_TAIL;
+        let (namespace, usage) = self.namespaces.iter().max_by_key(|(_, usage)| usage.cost)?;
+        let (file, size) = usage.files.first_key_value()?;
+        let can_be_halved = usage.files.len() == 1 && *size >= 2 * SMALLEST_TAIL;
         Some(Victim {
             namespace: namespace.clone(),
             file: file.clone(),
-            tail: (is_divisible && max_bytes > 0).then_some(size / 2),
+            tail: (can_be_halved && max_bytes > 0).then_some(size / 2),
         })
     }
 }
@@ -133,7 +136,7 @@ mod tests {
                 add(&mut quota, MAX, namespace, number, size);
                 assert!(quota.used() <= MAX, "seed {seed}");
             }
-            assert_eq!(quota.shares["quiet"].files.len(), 10, "seed {seed}");
+            assert_eq!(quota.namespaces["quiet"].files.len(), 10, "seed {seed}");
         }
     }
 
@@ -144,7 +147,7 @@ mod tests {
         for number in 0..MAX_FILES.cast_signed() + 50 {
             add(&mut quota, MAX, "churn", number, 1);
         }
-        let files = &quota.shares["churn"].files;
+        let files = &quota.namespaces["churn"].files;
         assert!((MAX_FILES - 1..=MAX_FILES).contains(&(files.len() as u64)));
         assert!(files.first_key_value().unwrap().0.kept.as_second() >= 50);
     }

@@ -1,4 +1,5 @@
-//! `pod.json`: what a search needs to know about a pod after its deletion. This is a stored format (ADR 68).
+//! `pod.json`, a pod's *record* in a node's log archive: what a search needs to know about the pod
+//! after its deletion. This is a stored format (ADR 68).
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// The labels of a record are limited, because a node holds up to 10,000 records in memory.
 const MAX_LABELS: usize = 32;
 const MAX_LABEL_BYTES: usize = 2048;
-/// The quotes and separators of one label.
+/// The bytes of the quotes and separators of one label in JSON.
 const LABEL_OVERHEAD: usize = 6;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,14 +44,16 @@ impl PodRecord {
             .collect()
     }
 
-    /// Whether the pod is known to belong to this namespace, and not to an earlier one of the same name. This compares UIDs or resource
-    /// versions, never clocks.
+    /// Whether the pod is known to belong to this namespace, and not to an earlier one of the same
+    /// name. This compares UIDs or resource versions, never clocks. `is_live` says whether the pod
+    /// is still on the node.
     pub(crate) fn is_of(&self, namespace: &Namespace, is_live: bool) -> bool {
         self.namespace == namespace.name
             && match (self.revision, &self.namespace_uid) {
                 // A static pod keeps running while its namespace is deleted and created again.
                 (None, _) if is_live => true,
                 (_, Some(uid)) => *uid == namespace.uid,
+                // The pod existed when the namespace already had its current resource version.
                 (Some(revision), None) => revision >= namespace.revision,
                 (None, None) => false,
             }
@@ -68,15 +71,18 @@ mod tests {
     use crate::testing::namespace;
 
     #[test]
-    fn a_pod_is_of_one_namespace_only() {
+    fn a_pod_belongs_to_one_namespace_only() {
+        // The current namespace has the UID "new" and the resource version 100.
         let current = namespace("shop", "new", 100);
+        // Columns: the case, the record's namespace UID and resource version, whether the pod is
+        // still on the node, and whether it belongs to the current namespace.
         for (case, uid, revision, is_live, expected) in [
-            ("recorded", Some("new"), Some(5), false, true),
-            ("of the old one", Some("old"), Some(5), false, false),
-            ("on a node that was off", Some("old"), Some(5), true, false),
-            ("before a restore", Some("old"), Some(500), false, false),
-            ("just started", None, Some(101), true, true),
-            ("not established", None, Some(99), true, false),
+            ("same UID", Some("new"), Some(5), false, true),
+            ("old UID", Some("old"), Some(5), false, false),
+            ("old UID, node was off", Some("old"), Some(5), true, false),
+            ("old UID, pre-restore", Some("old"), Some(500), false, false),
+            ("newer than namespace", None, Some(101), true, true),
+            ("older than namespace", None, Some(99), true, false),
             ("static, running", Some("old"), None, true, true),
             ("static, removed", Some("old"), None, false, false),
             ("static, never saw a server", None, None, false, false),

@@ -1,4 +1,6 @@
-//! One search over a namespace's logs on this node, in steps that the caller schedules.
+//! One search over a namespace's logs on this node, in steps that the caller schedules. It covers
+//! *live* files, which are below `/var/log/pods`, and *kept* files, which were moved to the
+//! archive.
 //!
 //! All files are read backwards together, always continuing with the one whose unread part is newest. A search that stops early therefore
 //! has all matches from some time onwards, and reports that time.
@@ -31,10 +33,12 @@ pub struct Search {
     matcher: Matcher,
     until: Timestamp,
     max_scanned_bytes: u64,
+    /// The pods that the query selects.
     sources: Vec<Source>,
     /// The unfinished files, each with the index of its source. The key is the latest possible time of the file's unread lines, and a
     /// number that makes it unique.
     cursors: BTreeMap<(Timestamp, usize), (Cursor, usize)>,
+    /// The newest matches so far, up to the requested number of lines.
     newest: Newest,
     scanned_bytes: u64,
 }
@@ -52,7 +56,8 @@ impl Search {
         sources.retain(|source| selects(query, &selector, source));
         let mut cursors = BTreeMap::new();
         for (index, source) in sources.iter().enumerate() {
-            // A static pod can be older than its namespace.
+            // A static pod, which has no revision, can be older than its namespace. Its earlier
+            // lines belong to a deleted namespace of the same name, and are left out.
             let since = match source.record.revision {
                 Some(_) => query.since,
                 None => query.since.max(request.namespace.created),
@@ -76,7 +81,7 @@ impl Search {
     }
 
     /// The latest possible time of an unread line, if such a line could still be a result.
-    fn pending(&self) -> Option<Timestamp> {
+    fn unread_until(&self) -> Option<Timestamp> {
         let ((bound, _), _) = self.cursors.last_key_value()?;
         self.newest.wants(*bound).then_some(*bound)
     }
@@ -87,15 +92,16 @@ impl Search {
 
     /// Searches until `should_pause`, which is called after each line, returns true. Returns false when the search is finished.
     pub fn advance(&mut self, should_pause: &mut dyn FnMut() -> bool) -> bool {
-        while self.pending().is_some()
+        while self.unread_until().is_some()
             && !self.is_over_budget()
             && let Some(((_, number), (mut cursor, index))) = self.cursors.pop_last()
         {
             let source = &self.sources[index];
             let name = cursor.name.clone();
             self.scanned_bytes += cursor.read_block(&mut |line, since| {
-                // Skip lines after `until` before matching, so that a costly pattern spends no time on lines that an earlier search has
-                // covered.
+                // Skip lines after `until` before matching them. A client continues a truncated
+                // search with an earlier `until`, and a costly pattern must not spend the time
+                // limit on the same lines again.
                 let is_too_new = name.written > self.until
                     && line
                         .timestamp
@@ -107,7 +113,7 @@ impl Search {
                     && (since..=self.until).contains(&time)
                     && self.newest.wants(time)
                 {
-                    self.newest.push(result(source, &name, time, line));
+                    self.newest.push(to_line(source, &name, time, line));
                 }
                 !should_pause()
             });
@@ -118,7 +124,7 @@ impl Search {
                 break;
             }
         }
-        self.pending().is_some() && !self.is_over_budget()
+        self.unread_until().is_some() && !self.is_over_budget()
     }
 
     /// Returns the matches so far, oldest first. An unfinished search that is within its byte budget is reported as out of time.
@@ -129,7 +135,7 @@ impl Search {
         } else {
             Limit::Time
         };
-        let unread = self.pending().map(|until| Truncated { limit, until });
+        let unread = self.unread_until().map(|until| Truncated { limit, until });
         let (lines, dropped) = self.newest.finish();
         let summary = Summary {
             truncated: Truncated::later(dropped, unread),
@@ -148,8 +154,8 @@ fn selects(query: &Query, selector: &Selector, Source { record, .. }: &Source) -
         && selector.matches(&record.labels)
 }
 
-/// Creates a cursor for each of a pod's files. One that is being moved is listed once, because the kept file replaces the live one of the
-/// same name.
+/// Creates a cursor for each of a pod's files. A file that is being moved to the archive may be in
+/// both directories. It gets only one cursor, for the kept copy.
 fn open(source: &Source, container: Option<&str>) -> impl Iterator<Item = Cursor> {
     let mut cursors = BTreeMap::new();
     for file in files::live(&source.live_directory) {
@@ -169,7 +175,7 @@ fn open(source: &Source, container: Option<&str>) -> impl Iterator<Item = Cursor
     cursors.filter(move |cursor| container.is_none_or(|name| name == cursor.name.container))
 }
 
-fn result(
+fn to_line(
     source: &Source,
     name: &LogName,
     time: Timestamp,

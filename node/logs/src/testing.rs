@@ -1,4 +1,5 @@
-//! A test fixture with a node's live and kept log directories.
+//! A test fixture with a node's log directories: `pods` stands for `/var/log/pods`, and `kept` is
+//! the archive for the logs of deleted pods and earlier container runs.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -41,6 +42,7 @@ pub(crate) fn request(namespace: &Namespace, parameters: &str) -> Request {
 }
 
 pub(crate) struct Node {
+    /// The directory that contains `pods` and `kept`.
     pub top: tempfile::TempDir,
     pub archive: Archive,
 }
@@ -109,6 +111,7 @@ impl Node {
     }
 }
 
+/// Runs a search to its end, and returns the text of the matching lines.
 pub(crate) fn complete(mut search: Search) -> (Vec<String>, Summary) {
     while search.advance(&mut || false) {}
     let (lines, summary) = search.finish();

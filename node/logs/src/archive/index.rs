@@ -1,4 +1,9 @@
-//! The in-memory index of the archive. Each change is applied to the disk and to the index together.
+//! The in-memory index of a node's log archive. Each change is applied to the disk and to the index
+//! together.
+//!
+//! The archive holds *kept* files, which were moved there from a pod's *live* directory below
+//! `/var/log/pods`. Each pod has a directory in the archive, with those files and a *record* of the
+//! pod's name, namespace, owner and labels.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
@@ -16,10 +21,11 @@ use crate::record::PodRecord;
 const RECORD: &str = "pod.json";
 
 pub(super) struct Pod {
-    /// Shared with the searches that are running.
+    /// The pod's record, which is shared with the searches that are running.
     pub record: Arc<PodRecord>,
-    /// The pod is still on this node, so more of its logs may be kept later.
+    /// Whether the pod is still on this node, so that more of its logs may be kept later.
     pub is_live: bool,
+    /// Whether the record on disk is up to date.
     is_saved: bool,
     /// The pod's kept files, each with the time at which it was kept.
     files: BTreeMap<LogName, Timestamp>,
@@ -95,18 +101,21 @@ impl Index {
         self.pod_logs.join(record.log_directory())
     }
 
+    /// Creates or updates the record of a pod that is on this node. Returns true if the UID of its
+    /// namespace is still unknown.
     pub fn track(&mut self, mut record: PodRecord) -> bool {
         let uid = record.uid.clone();
         let pod = (self.pods.entry(uid.clone())).or_insert_with(|| Pod::new(record.clone(), false));
         record.namespace_uid.clone_from(&pod.record.namespace_uid);
-        // A newer revision alone does not justify rewriting the record.
+        // Copy the revision before the comparison, so that a new revision alone does not cause the
+        // record to be rewritten.
         Arc::make_mut(&mut pod.record).revision = record.revision;
         pod.is_saved &= *pod.record == record;
         pod.record = Arc::new(record);
         pod.is_live = true;
-        let is_unbound = pod.record.namespace_uid.is_none();
+        let lacks_namespace_uid = pod.record.namespace_uid.is_none();
         self.save(&uid);
-        is_unbound
+        lacks_namespace_uid
     }
 
     /// Saves the pod's record, and returns its live and its kept directory.
@@ -116,6 +125,7 @@ impl Index {
         Some((from, self.directory(uid)))
     }
 
+    /// Records the UID of the pod's namespace.
     pub fn bind(&mut self, uid: &str, namespace_uid: &str) {
         if let Some(pod) = self.pods.get_mut(uid) {
             Arc::make_mut(&mut pod.record).namespace_uid = Some(namespace_uid.to_owned());

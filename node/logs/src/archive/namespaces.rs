@@ -1,7 +1,10 @@
-//! Binds records to the UID of their namespace, and deletes the logs of deleted namespaces.
+//! Ties the archived logs of each pod to the UID of its namespace, and deletes the logs of deleted
+//! namespaces.
 //!
-//! A namespace can be deleted and created again under the same name, and the new one must not see the old one's logs. A pod does not name
-//! its namespace's UID, so a record is *unbound* until the node has read the namespace.
+//! A namespace can be deleted and created again under the same name, and the new one must not see
+//! the old one's logs. The archive has a *record* for each pod, and to *bind* a record is to store
+//! the namespace's UID in it. A pod does not name that UID, so its record is *unbound* until the
+//! node has read the namespace.
 
 use std::collections::BTreeSet;
 
@@ -21,8 +24,8 @@ impl Archive {
             .collect()
     }
 
-    /// The UIDs of a namespace's pods. Call this before reading the namespace, because its state proves nothing about pods that are added
-    /// later.
+    /// The UIDs of a namespace's pods. Call this before reading the namespace from the API: a pod
+    /// that is added after that read may belong to a newer namespace of the same name.
     pub fn pods_of(&self, namespace: &str) -> BTreeSet<String> {
         let index = self.index.lock();
         let records = index.pods.values().map(|pod| &pod.record);
@@ -32,7 +35,9 @@ impl Archive {
             .collect()
     }
 
-    /// Binds or deletes the logs of `pods` according to their namespace as the API has it, which is `None` if it does not exist.
+    /// Binds the records of those `pods` that belong to `current`, and deletes the archived logs of
+    /// those that belong to a deleted namespace. `current` is the namespace as the API has it, or
+    /// `None` if it does not exist.
     ///
     /// Returns the records that remain undecided, because the namespace changed after their pod was last seen. The caller checks whether
     /// each such pod still exists, and passes the result to [`Archive::bind`].
@@ -43,37 +48,40 @@ impl Archive {
     ) -> Vec<PodRecord> {
         let mut index = self.index.lock();
         let mut undecided = Vec::new();
-        let mut foreign = BTreeSet::new();
-        let mut joining = Vec::new();
+        let mut of_deleted_namespace = BTreeSet::new();
+        let mut to_bind = Vec::new();
         for pod in pods.iter().filter_map(|uid| index.pods.get(uid)) {
             let record = &pod.record;
             let bound = record.namespace_uid.as_deref();
             let Some(namespace) = current else {
-                foreign.insert(record.uid.clone());
+                of_deleted_namespace.insert(record.uid.clone());
                 continue;
             };
             if bound == Some(&namespace.uid) {
                 continue;
             }
             if bound.is_some() {
-                foreign.insert(record.uid.clone());
+                of_deleted_namespace.insert(record.uid.clone());
             }
+            // A running static pod belongs to the new namespace, even if it was bound to the old
+            // one.
             if record.is_of(namespace, pod.is_live) {
-                joining.push((record.uid.clone(), &namespace.uid));
+                to_bind.push((record.uid.clone(), &namespace.uid));
             } else if bound.is_none() {
                 undecided.push(PodRecord::clone(record));
             }
         }
-        if !foreign.is_empty() {
-            index.delete_where(&|pod, _| foreign.contains(&pod.record.uid));
+        if !of_deleted_namespace.is_empty() {
+            index.delete_where(&|pod, _| of_deleted_namespace.contains(&pod.record.uid));
         }
-        for (uid, namespace_uid) in joining {
+        for (uid, namespace_uid) in to_bind {
             index.bind(&uid, namespace_uid);
         }
         undecided
     }
 
-    /// Binds a record that [`Archive::reconcile`] left undecided. Without a namespace UID, no search will find the pod.
+    /// Binds a record that [`Archive::reconcile`] left undecided. `None` means that the pod no
+    /// longer exists. The record is then bound to an empty UID, so that no search finds it.
     pub fn bind(&self, pod_uid: &str, namespace_uid: Option<&str>) {
         let namespace_uid = namespace_uid.unwrap_or_default();
         self.index.lock().bind(pod_uid, namespace_uid);

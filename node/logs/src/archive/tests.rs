@@ -1,4 +1,8 @@
-//! Tests of which logs are kept, for how long, and for which namespace.
+//! Tests of which logs a node keeps in its archive, for how long, and for which namespace.
+//!
+//! Times are in seconds. `namespace` takes a name, a UID and a resource version, and `Node::start`
+//! creates pods at the resource version 10. `Node::open` simulates a restart of the daemon. A pod's
+//! record is *bound* once `reconcile` has stored its namespace's UID in it.
 
 use std::fs;
 use std::path::Path;
@@ -59,7 +63,7 @@ fn without_retention_only_running_pods_are_found() {
 }
 
 #[test]
-fn a_flood_keeps_its_last_lines_and_disk_pressure_releases_everything() {
+fn an_oversized_log_keeps_its_last_lines_and_disk_pressure_can_empty_the_archive() {
     let node = Node::new(MIB / 4);
     let quiet = node.start("quiet", "quiet");
     node.write(&quiet, "main/0.log", &[(1, "needed")]);

@@ -11,7 +11,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use crate::files::{self, LogName};
 
-/// The block size, which is several times the longest line that a shim writes.
+/// The block size in bytes, which is several times the longest line that a container's shim writes.
 const BLOCK: u64 = 64 << 10;
 /// The tolerance on a file's modification time, which comes from a coarser clock than the timestamps of its lines.
 const SLACK: SignedDuration = SignedDuration::from_secs(1);
@@ -19,7 +19,7 @@ const SLACK: SignedDuration = SignedDuration::from_secs(1);
 pub(super) struct Cursor {
     pub name: LogName,
     path: PathBuf,
-    /// The file's path if it is moved to the archive during the search.
+    /// The path that the file gets if it is moved to the node's log archive during the search.
     kept_path: PathBuf,
     inode: u64,
     size: u64,
@@ -28,7 +28,7 @@ pub(super) struct Cursor {
     since: Timestamp,
     /// No unread line in the time range is newer than this.
     bound: Timestamp,
-    /// The file may end with lines that are newer than `bound`, which the first read skips.
+    /// Whether the file may end with lines that are newer than `bound`, which the first read skips.
     must_seek: bool,
 }
 
@@ -74,8 +74,11 @@ impl Cursor {
             .or_else(rotated)
     }
 
-    /// Reads one block, and calls `visit` with each line, newest first, and the start of the time range. It stops early if `visit` returns
-    /// false. Returns the number of bytes consumed. A file that was deleted in the meantime counts as finished.
+    /// Reads one block, and calls `visit` for each line, newest first. The second argument of
+    /// `visit` is the start of the time range. Reading stops early if `visit` returns false.
+    ///
+    /// Returns the number of bytes consumed. A file that was deleted in the meantime counts as
+    /// finished.
     pub fn read_block(&mut self, visit: &mut dyn FnMut(&Line<'_>, Timestamp) -> bool) -> u64 {
         let block = self.open().and_then(|file| {
             if std::mem::take(&mut self.must_seek) {

@@ -1,4 +1,5 @@
-//! Compares searches with a plain filter of the same lines, and tests their limits.
+//! Compares searches of a node's logs with a plain filter of the same lines, and tests their
+//! limits. Times are in seconds, and `namespace` takes a name, a UID and a resource version.
 
 use std::fs;
 
@@ -76,9 +77,9 @@ fn a_search_that_is_cut_short_says_where_to_continue() {
         let (found, summary) = complete(Search::new(&node.archive, &request, 150_000).unwrap());
         assert!(summary.scanned_bytes < 150_000 + (64 << 10));
         let truncated = summary.truncated;
-        assert!(truncated.is_none_or(|it| it.limit == Limit::ScannedBytes && it.until < time));
+        assert!(truncated.is_none_or(|cut| cut.limit == Limit::ScannedBytes && cut.until < time));
         seen.extend(found);
-        until = truncated.map(|it| it.until);
+        until = truncated.map(|cut| cut.until);
         rounds += 1;
     }
     assert!(rounds > 1);
@@ -86,7 +87,7 @@ fn a_search_that_is_cut_short_says_where_to_continue() {
 }
 
 #[test]
-fn files_may_move_or_hold_anything_during_a_search() {
+fn a_search_tolerates_rotated_archived_and_corrupt_files() {
     let shop = namespace("shop", "1", 1);
     let node = Node::new(GIB);
     let [rotated, deleted, damaged] = ["rotated", "deleted", "damaged"].map(|name| {
