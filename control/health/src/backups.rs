@@ -1,8 +1,8 @@
-//! Finds faults in a volume's backups and in a StorageClass's backup settings. The diagnosis, the failure prediction
-//! and the metrics all use these checks.
+//! Finds faults in a volume's backups and in a StorageClass's backup settings. The report of
+//! `caravel doctor`, the prediction of a machine's failure and the metrics all use these checks.
 
 use crate::report::Severity;
-use crate::scan::{GRACE, Scan};
+use crate::scan::{GRACE_SECONDS, Scan};
 use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY, annotation};
 use caravel_api::{Meta, time};
 use caravel_backup::operation::{OPERATION, Operation, Phase, Request};
@@ -14,9 +14,10 @@ use k8s_openapi::api::storage::v1::StorageClass;
 
 const PREFIX: &str = "caravel.io/backup-";
 /// A running backup or verification is stuck if it reports no progress for this many seconds.
-const STUCK: i64 = 300;
+const STUCK_SECONDS: i64 = 300;
 
-/// The kind of a fault. A volume can have several, and the diagnosis shows the first in this order.
+/// The kind of a fault. A volume can have several, and `caravel doctor` shows the first in this
+/// order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
     BackupFailed,
@@ -55,14 +56,14 @@ pub struct Destination {
 }
 
 enum Password {
-    /// The viewer may not list Secrets.
+    /// The user who requested the report may not list Secrets.
     Unknown,
     Missing,
     Digest(String),
 }
 
 impl Destination {
-    /// `secret` is the one that the policy names, if it exists.
+    /// `secret` is the Secret that the policy names for the repository's password, if it exists.
     pub fn new(policy: Policy, secret: Option<&Secret>) -> Self {
         let password = secret
             .and_then(password_digest)
@@ -71,7 +72,7 @@ impl Destination {
     }
 
     pub(crate) fn read(scan: &Scan<'_>, policy: Policy) -> Self {
-        if scan.kind("secrets").is_none() {
+        if scan.listable_kind("secrets").is_none() {
             return Self {
                 policy,
                 password: Password::Unknown,
@@ -91,8 +92,11 @@ impl Destination {
     ) -> Vec<Fault> {
         let status = Status::of(volume);
         let operation = Operation::of(volume, OPERATION);
-        let moved = status.other_repository(&self.policy.repository);
-        let damage = status.damage.as_ref().filter(|_| moved.is_none());
+        let previous_repository = status.other_repository(&self.policy.repository);
+        let damage = status
+            .damage
+            .as_ref()
+            .filter(|_| previous_repository.is_none());
         let is_scheduled = annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH)
             && !claim.is_some_and(is_ephemeral);
         let causes = [
@@ -109,7 +113,7 @@ impl Destination {
             ),
             (
                 Reason::BackupRepositoryChanged,
-                moved.map(|other| {
+                previous_repository.map(|other| {
                     format!(
                         "is in {other}, but its class now points to {}.",
                         self.policy.repository
@@ -154,7 +158,7 @@ impl Destination {
             .map(|time| time.0))?;
         let age = now.as_second() - since.as_second();
         let interval = self.policy.interval.as_secs().cast_signed();
-        if self.policy.interval.is_zero() || age <= GRACE || age / 2 <= interval {
+        if self.policy.interval.is_zero() || age <= GRACE_SECONDS || age / 2 <= interval {
             return None;
         }
         let state = if last.is_some() {
@@ -186,8 +190,9 @@ impl Destination {
     }
 }
 
-/// Describes the last backup's failure, if it failed. The operation is read before the status, because only the
-/// operation records a cancellation, or a failure under a leader of 0.5.0.
+/// Describes the last backup's failure, if it failed. The volume's latest operation takes
+/// precedence over its backup status, because the status misses two cases: a cancelled backup, and
+/// a failure while the leader ran release 0.5.0.
 fn failed(status: &Status, operation: Option<&Operation>) -> Option<String> {
     let failed = operation.filter(|operation| {
         operation.request == Request::Backup && operation.phase == Phase::Failed
@@ -203,11 +208,11 @@ fn stuck(operation: &Operation, now: Timestamp) -> Option<String> {
         Request::Verify { .. } => "has a verification that has",
         _ => return None,
     };
-    let silence = now.as_second() - operation.updated?.as_second();
-    (operation.is_active() && silence > STUCK).then(|| {
+    let idle_seconds = now.as_second() - operation.updated?.as_second();
+    (operation.is_active() && idle_seconds > STUCK_SECONDS).then(|| {
         format!(
             "{subject} reported no progress for {}: {}",
-            time::human(silence),
+            time::human(idle_seconds),
             operation.message
         )
     })

@@ -1,7 +1,7 @@
 //! Finds RoleBindings and ClusterRoleBindings that grant nothing, because their role does not exist.
 
 use crate::report::Finding;
-use crate::scan::{BRIEF, Scan};
+use crate::scan::{SETTLE_SECONDS, Scan};
 use serde::Deserialize;
 
 const BINDINGS: [&str; 2] = [
@@ -33,9 +33,9 @@ pub(crate) fn check(scan: &Scan<'_>) {
             "Role" => (ROLES, entry.meta.namespace.as_str()),
             _ => (CLUSTER_ROLES, ""),
         };
-        let is_missing =
-            scan.kind(resource).is_some() && scan.get(resource, namespace, &name).is_none();
-        if !is_missing || scan.age(entry.meta.created) <= BRIEF {
+        let is_missing = scan.listable_kind(resource).is_some()
+            && scan.get(resource, namespace, &name).is_none();
+        if !is_missing || scan.age(entry.meta.created) <= SETTLE_SECONDS {
             continue;
         }
         let mut cause = format!("It grants nothing, because {kind} {name} does not exist.");

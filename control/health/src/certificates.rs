@@ -1,5 +1,5 @@
-//! Finds expiring certificates in TLS Secrets, and frontends (Ingresses and Gateways) whose certificate cannot be
-//! issued.
+//! Finds expiring certificates in TLS Secrets, and frontends (Ingresses and Gateways) whose
+//! certificate cannot be issued.
 
 use crate::events;
 use crate::report::Finding;
@@ -11,12 +11,13 @@ use jiff::Timestamp;
 
 /// A certificate is reported once it is both within 30 days of its expiry and in the last fifth of its lifetime. Any
 /// automatic renewal is overdue by then.
-const SOON: i64 = 30 * 86_400;
-const LAST_PART: i64 = 5;
+const MAX_NOTICE_SECONDS: i64 = 30 * 86_400;
+const LIFETIME_DIVISOR: i64 = 5;
 
 pub(crate) fn check(scan: &Scan<'_>) {
+    // The certificates are skipped if the requesting user may not list Secrets.
     let certificates = scan
-        .kind("secrets")
+        .listable_kind("secrets")
         .into_iter()
         .flat_map(|_| scan.request.certificates);
     for finding in certificates.filter_map(|certificate| of_secret(scan, certificate)) {
@@ -39,7 +40,7 @@ fn of_secret(
     }: &Certificate,
 ) -> Option<Finding> {
     let left = not_after - scan.request.now.as_second();
-    if left >= ((not_after - not_before) / LAST_PART).clamp(0, SOON) {
+    if left >= ((not_after - not_before) / LIFETIME_DIVISOR).clamp(0, MAX_NOTICE_SECONDS) {
         return None;
     }
     let about = scan.reference(scan.get("secrets", &secret.namespace, &secret.name)?);

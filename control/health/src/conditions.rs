@@ -1,17 +1,17 @@
-//! Checks that apply to any kind, including custom resources: unhealthy conditions, and deletions that do not finish.
-//! The conditions of Nodes have a check of their own here.
+//! Health checks that apply to any kind, including custom resources: unhealthy conditions, and
+//! deletions that do not finish. The conditions of Nodes have a check of their own here.
 
 use crate::object::{AnyObject, AnyStatus, Condition, Conditions, Object};
 use crate::report::Finding;
 use crate::report::Severity::{self, Problem, Warning};
-use crate::scan::{BRIEF, GRACE, STARTING, Scan};
+use crate::scan::{GRACE_SECONDS, SETTLE_SECONDS, STARTUP_SECONDS, Scan};
 use caravel_api::time;
 use caravel_store::Entry;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 /// An object is reported if it still exists this many seconds after its deletion timestamp.
-pub(crate) const TERMINATING: i64 = 300;
+pub(crate) const TERMINATION_SECONDS: i64 = 300;
 
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
@@ -24,20 +24,20 @@ const BUILT_IN: [&str; 3] = [
 
 /// A condition's type, its unhealthy statuses, the seconds for which they are tolerated, and the finding's severity.
 const UNHEALTHY: &[(&str, &[&str], i64, Severity)] = &[
-    ("AbleToScale", &["False"], BRIEF, Problem),
+    ("AbleToScale", &["False"], SETTLE_SECONDS, Problem),
     // New pods have no metrics at first.
-    ("ScalingActive", &["False"], STARTING, Problem),
-    ("NamesAccepted", &["False"], BRIEF, Problem),
-    ("Established", &["False"], GRACE, Problem),
-    ("Accepted", &["False", "Unknown"], GRACE, Warning),
-    ("ResolvedRefs", &["False"], GRACE, Warning),
-    ("Conflicted", &["True"], GRACE, Warning),
-    ("Programmed", &["False"], STARTING, Warning),
-    ("Ready", &["False", "Unknown"], STARTING, Warning),
-    ("Available", &["False"], STARTING, Warning),
-    ("Degraded", &["True"], STARTING, Warning),
-    ("Stalled", &["True"], BRIEF, Warning),
-    ("Failed", &["True"], BRIEF, Warning),
+    ("ScalingActive", &["False"], STARTUP_SECONDS, Problem),
+    ("NamesAccepted", &["False"], SETTLE_SECONDS, Problem),
+    ("Established", &["False"], GRACE_SECONDS, Problem),
+    ("Accepted", &["False", "Unknown"], GRACE_SECONDS, Warning),
+    ("ResolvedRefs", &["False"], GRACE_SECONDS, Warning),
+    ("Conflicted", &["True"], GRACE_SECONDS, Warning),
+    ("Programmed", &["False"], STARTUP_SECONDS, Warning),
+    ("Ready", &["False", "Unknown"], STARTUP_SECONDS, Warning),
+    ("Available", &["False"], STARTUP_SECONDS, Warning),
+    ("Degraded", &["True"], STARTUP_SECONDS, Warning),
+    ("Stalled", &["True"], SETTLE_SECONDS, Warning),
+    ("Failed", &["True"], SETTLE_SECONDS, Warning),
 ];
 
 #[derive(Default, Deserialize)]
@@ -46,7 +46,7 @@ struct Status {
     conditions: Conditions,
     /// The status of each listener, if the object is a Gateway.
     listeners: Vec<AnyStatus>,
-    /// The status at each Gateway, if the object is a policy.
+    /// The status for each Gateway, if the object is a Gateway API policy.
     ancestors: Vec<AnyStatus>,
 }
 
@@ -116,7 +116,7 @@ pub(crate) fn check_all_kinds(scan: &Scan<'_>) {
         for entry in scan.entries(kind) {
             let finding = if entry.meta.is_terminating() {
                 overdue_deletion(scan, entry)
-            } else if has_conditions && !scan.is_leaving(entry) {
+            } else if has_conditions && !scan.is_being_deleted(entry) {
                 unhealthy_condition(scan, entry)
             } else {
                 None
@@ -134,7 +134,7 @@ fn age(scan: &Scan<'_>, entry: &Entry, condition: &Condition) -> i64 {
 
 fn overdue_deletion<'a>(scan: &Scan<'a>, entry: &'a Entry) -> Option<Finding> {
     let overdue = scan.age(entry.meta.deletion);
-    if overdue <= TERMINATING || !scan.spend(entry, entry.json.len()) {
+    if overdue <= TERMINATION_SECONDS || !scan.charge_budget(entry, entry.json.len()) {
         return None;
     }
     let cause = if entry.meta.finalizers.is_empty() {
@@ -160,11 +160,11 @@ fn overdue_deletion<'a>(scan: &Scan<'a>, entry: &'a Entry) -> Option<Finding> {
 fn unhealthy_condition<'a>(scan: &Scan<'a>, entry: &'a Entry) -> Option<Finding> {
     let status = scan.parse::<Object<IgnoredAny, Status>>(entry)?.status;
     let parts = status.listeners.iter().chain(&status.ancestors);
-    let of_parts = parts.flat_map(|part| part.conditions.iter());
+    let nested_conditions = parts.flat_map(|part| part.conditions.iter());
     status
         .conditions
         .iter()
-        .chain(of_parts)
+        .chain(nested_conditions)
         .find_map(|condition| {
             let &(name, statuses, allowed, severity) = UNHEALTHY
                 .iter()

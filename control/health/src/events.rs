@@ -1,24 +1,28 @@
-//! Looks up Events through a datastore index: those about one object, and the warnings that keep repeating.
+//! Looks up Events through a datastore index: those about one object, and the warnings that keep
+//! repeating. An Event is indexed under the UID of its object, and also under [`REPEATED`] if it is
+//! a repeating warning.
 
-use crate::scan::{GRACE, Index, Scan};
+use crate::scan::{GRACE_SECONDS, Index, Scan};
 use caravel_store::Entry;
 use jiff::Timestamp;
 use serde::Deserialize;
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-const INDEX: Index = ("health", terms);
+const INDEX: Index = ("health", index_keys);
 const REPEATED: &str = "repeated";
 /// A warning repeats if it was seen this often, over at least this many seconds.
 const MIN_COUNT: i64 = 3;
 const MIN_SPAN: i64 = 30;
-/// After a burst, a recorder's spam filter passes one event in five minutes.
-pub(crate) const BURST: i64 = 20;
+/// After about this many events, an event recorder's spam filter passes only one in five minutes.
+pub(crate) const SPAM_FILTER_BURST: i64 = 20;
+/// The seconds between two events that pass the spam filter, with a margin.
 const FILTERED_INTERVAL: i64 = 330;
-/// The slowest controllers repeat a warning every 30 minutes.
+/// The longest expected gap between repetitions, in seconds. The slowest controllers repeat a
+/// warning every 30 minutes.
 pub(crate) const MAX_INTERVAL: i64 = 35 * 60;
-/// Seconds by which an event and the write that it belongs to can differ.
-pub(crate) const DELAY: i64 = 2;
+/// The seconds by which the time of an event may differ from that of the update that it reports.
+pub(crate) const SKEW_SECONDS: i64 = 2;
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -66,6 +70,7 @@ impl Event {
         self.count.max(self.series.count)
     }
 
+    /// The seconds between the first and the last occurrence.
     pub fn span(&self) -> i64 {
         let times = self
             .first_timestamp
@@ -77,36 +82,36 @@ impl Event {
     /// The seconds without a repetition after which the warning counts as resolved: twice its mean interval, within
     /// limits.
     pub fn timeout(&self) -> i64 {
-        let shortest = if self.count() >= BURST {
+        let shortest = if self.count() >= SPAM_FILTER_BURST {
             FILTERED_INTERVAL
         } else {
-            GRACE
+            GRACE_SECONDS
         };
         (2 * self.span() / (self.count() - 1).max(1)).clamp(shortest, MAX_INTERVAL)
     }
 }
 
-fn terms(entry: &Arc<Entry>) -> Vec<String> {
+fn index_keys(entry: &Arc<Entry>) -> Vec<String> {
     let event: Event = serde_json::from_slice(&entry.json).unwrap_or_default();
     let object = &event.involved_object;
     let needs_normal_events = matches!(
         object.kind.as_str(),
         "PersistentVolumeClaim" | "Ingress" | "Gateway"
     );
-    let mut terms = Vec::new();
+    let mut index_keys = Vec::new();
     if (event.is_warning() || needs_normal_events) && object.uid.len() <= 64 {
-        terms.push(format!("uid={}", object.uid));
+        index_keys.push(format!("uid={}", object.uid));
     }
     if event.is_warning() && event.count() >= MIN_COUNT && event.span() >= MIN_SPAN {
-        terms.push(REPEATED.to_owned());
+        index_keys.push(REPEATED.to_owned());
     }
-    terms
+    index_keys
 }
 
 /// The warnings about a namespaced object, newest first. Claims, Ingresses and Gateways also have their normal events.
 pub(crate) fn of(scan: &Scan<'_>, object: &Entry) -> Vec<Event> {
-    let term = format!("uid={}", object.meta.uid.as_str());
-    let entries = scan.search("events", Some(&object.meta.namespace), INDEX, &term);
+    let index_key = format!("uid={}", object.meta.uid.as_str());
+    let entries = scan.search("events", Some(&object.meta.namespace), INDEX, &index_key);
     let mut events: Vec<Event> = entries
         .into_iter()
         .rev()

@@ -1,7 +1,9 @@
-//! Predicts the impact of each machine's failure on the quorum, on workloads and on volumes. For a machine that is
-//! already down, it reports what is stranded there.
+//! Predicts the impact of each machine's failure on the quorum, on workloads and on volumes. For a
+//! machine that is already down, it reports the workloads and volumes that cannot recover without
+//! it.
 //!
-//! Predictions are kept apart from findings, because a healthy cluster may well have a single copy of something.
+//! Predictions are kept apart from the problems that `caravel doctor` reports, because a healthy
+//! cluster may well have a single copy of something.
 
 mod data;
 mod machine;
@@ -19,7 +21,7 @@ pub use report::{Impact, MachineReport, Outcome, Report};
 use std::collections::BTreeSet;
 
 const MAX_IMPACTS: usize = 5000;
-const MAX_OF_A_MACHINE: usize = 500;
+const MAX_IMPACTS_PER_MACHINE: usize = 500;
 
 pub struct Question<'a> {
     /// The machine whose failure is assumed. `None` predicts the failure of each machine in turn.
@@ -30,14 +32,15 @@ pub struct Question<'a> {
     pub deadline: Deadline,
 }
 
-/// The viewer must be allowed to list all nodes and pods. Blocks, at most until `request.is_overdue` returns true.
+/// Predicts the failures. The requesting user must be allowed to list all nodes and pods. Blocks,
+/// at most until `request.is_overdue` returns true.
 pub fn predict(snapshot: &Snapshot, request: &Request<'_>, question: &Question<'_>) -> Report {
     let catalog = snapshot.catalog();
     let scan = Scan::new(snapshot, &catalog, request);
     let mut machines = machine::all(&scan, question.voters);
     let volumes = data::Volumes::read(&scan, &mut machines);
     machines.retain(|machine| question.machine.is_none_or(|name| name == machine.name));
-    // Failed machines come first, in case the budget runs out.
+    // Failed machines come first, in case the scan reaches its limit of work or time.
     machines.sort_by_key(|machine| !machine.is_down);
     let mut simulation = Simulation::new(snapshot, question.scheduler, question.deadline);
     let mut reports = Vec::new();
@@ -54,7 +57,8 @@ pub fn predict(snapshot: &Snapshot, request: &Request<'_>, question: &Question<'
         if scan.is_exhausted() {
             break;
         }
-        let report = MachineReport::new(machine, impacts, impacts_left.min(MAX_OF_A_MACHINE));
+        let report =
+            MachineReport::new(machine, impacts, impacts_left.min(MAX_IMPACTS_PER_MACHINE));
         impacts_left -= report.impacts.len();
         reports.push(report);
     }

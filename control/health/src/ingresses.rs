@@ -1,12 +1,13 @@
-//! Finds the parts of built-in Ingresses that Caravel declines to serve. The Ingress controller's own functions decide
-//! that from the objects, so a finding lasts exactly as long as its cause.
+//! Finds the parts of Ingresses that Caravel's built-in proxy does not serve. The check calls the
+//! Ingress controller's own functions on the current objects, instead of reading Events, so a
+//! finding lasts exactly as long as its cause.
 //!
-//! A conflict depends on objects that the viewer may not see. Its message names none of them, and is that of the
-//! Ingress's Event.
+//! A host conflict depends on objects that the requesting user may not be allowed to see. Its
+//! message is the same as that of the Ingress's Event, which names none of them.
 
 use crate::object::{AnyObject, Object};
 use crate::report::{Finding, Fix};
-use crate::scan::{BRIEF, STARTING, Scan, VISIT};
+use crate::scan::{SETTLE_SECONDS, STARTUP_SECONDS, Scan, VISIT_COST};
 use caravel_api::ObjectName;
 use caravel_controllers::network::ingress_problems::{self as problems, Problem};
 use caravel_ingress_rules::settings::Settings;
@@ -19,7 +20,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const INGRESSES: &str = "ingresses.networking.k8s.io";
-/// The reasons with which requests fail or reach another backend. With any other, the rest of the Ingress works.
+/// The reasons that mean that requests fail or reach another backend. With any other reason, the
+/// rest of the Ingress works. `IngressClosed` means that the proxy rejects the Ingress's requests,
+/// because it cannot serve them as configured.
 const REFUSALS: [&str; 3] = ["IngressClosed", "HostConflict", "BudgetExceeded"];
 /// Prefixes of the annotations that request a certificate, whose Secret appears only after a while.
 const ISSUERS: [&str; 3] = [
@@ -27,8 +30,9 @@ const ISSUERS: [&str; 3] = [
     "cert-manager.io/",
     "kubernetes.io/tls-acme",
 ];
-/// The cost of checking a certificate against its key.
-const CERTIFICATE: usize = 16 << 10;
+/// The work that is charged to the scan's budget for checking a certificate against its key,
+/// expressed in bytes of parsed JSON.
+const CERTIFICATE_COST: usize = 16 << 10;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -40,14 +44,15 @@ struct ServiceSpec {
 pub(crate) fn check_refused(scan: &Scan<'_>) {
     let mut external = BTreeMap::new();
     for (entry, rules) in built_in(scan) {
-        let mut own = problems::of_rules(&scan.cluster, &rules).into_iter();
-        let problem = own
+        let mut rule_problems = problems::of_rules(&scan.cluster, &rules).into_iter();
+        let problem = rule_problems
             .find(|(reason, _)| REFUSALS.contains(reason))
             .or_else(|| {
-                scan.kind("services")
+                // All Ingresses fail while a Service occupies one of the proxy's ports.
+                scan.listable_kind("services")
                     .and_then(|_| problems::of_ports(&scan.cluster))
             })
-            .or_else(|| of_users(scan, &rules))
+            .or_else(|| of_basic_auth(scan, &rules))
             .or_else(|| of_external_names(scan, &rules, &mut external));
         if let Some((reason, cause)) = problem
             && has_lasted(scan, entry, reason)
@@ -57,7 +62,8 @@ pub(crate) fn check_refused(scan: &Scan<'_>) {
     }
 }
 
-/// Reports the Ingresses that are served, but not as they ask, and the class's invalid settings.
+/// Reports the Ingresses that are served with some of their settings ignored, and invalid
+/// annotations on the built-in IngressClass.
 pub(crate) fn check_degraded(scan: &Scan<'_>) {
     if !scan.request.built_ins.ingress {
         return;
@@ -80,6 +86,7 @@ pub(crate) fn check_degraded(scan: &Scan<'_>) {
     }
     if let Some(entry) = scan.get("ingressclasses.networking.k8s.io", "", CLASS)
         && let Some(class) = scan.decode::<IngressClass>(entry)
+        // The second element lists the errors in the class's annotations.
         && let Some(cause) = Settings::of(&class).1.into_iter().next()
     {
         let about = scan.reference(entry);
@@ -90,37 +97,45 @@ pub(crate) fn check_degraded(scan: &Scan<'_>) {
     }
 }
 
+/// The Ingresses of the built-in class, each with its compiled rules.
 fn built_in<'a>(scan: &Scan<'a>) -> Vec<(&'a Arc<Entry>, Arc<Rules>)> {
     if !scan.request.built_ins.ingress {
         return Vec::new();
     }
     let compiled = |entry: &'a Arc<Entry>| {
         let rules = problems::rules(&scan.cluster, &entry.key.object())?;
-        scan.spend(entry, entry.json.len())
+        scan.charge_budget(entry, entry.json.len())
             .then_some((entry, rules))
     };
     scan.list(INGRESSES).filter_map(compiled).collect()
 }
 
+/// Whether the Ingress has been unchanged for so long that the problem is not transient.
 fn has_lasted<'a>(scan: &Scan<'a>, entry: &'a Entry, reason: &str) -> bool {
     scan.parse::<AnyObject>(entry).is_some_and(|ingress| {
         let mut keys = ingress.metadata.annotations.keys();
         let is_being_issued = reason == "InvalidCertificate"
             && keys.any(|key| ISSUERS.iter().any(|prefix| key.starts_with(prefix)));
-        let allowed = if is_being_issued { STARTING } else { BRIEF };
+        let allowed = if is_being_issued {
+            STARTUP_SECONDS
+        } else {
+            SETTLE_SECONDS
+        };
         scan.age(ingress.metadata.changed()) > allowed
     })
 }
 
-fn of_users(scan: &Scan<'_>, rules: &Rules) -> Option<Problem> {
+/// The problem, if any, of the Secret that lists the users for basic authentication.
+fn of_basic_auth(scan: &Scan<'_>, rules: &Rules) -> Option<Problem> {
     if scan.is_exhausted() {
         return None;
     }
-    scan.kind("secrets")?;
+    scan.listable_kind("secrets")?;
     problems::of_users(&scan.cluster, rules).ok()?
 }
 
-/// `external` remembers which Services are of type ExternalName.
+/// The problem, if any, of a backend that is an ExternalName Service. `external` caches which
+/// Services have that type.
 fn of_external_names(
     scan: &Scan<'_>,
     rules: &Rules,
@@ -140,13 +155,13 @@ fn of_external_names(
 }
 
 fn of_certificates<'a>(scan: &Scan<'a>, entry: &'a Entry, rules: &Rules) -> Option<Problem> {
-    scan.kind("secrets")?;
+    scan.listable_kind("secrets")?;
     rules.secrets.iter().find_map(|name| {
         let secret = scan.get("secrets", &name.namespace, &name.name);
         // A Secret whose certificate has expired has a finding of its own.
         let is_reported = secret.is_some_and(|secret| scan.is_reported(&scan.reference(secret)));
-        let cost = secret.map_or(VISIT, |secret| CERTIFICATE + secret.json.len());
-        if is_reported || !scan.spend(entry, cost) {
+        let cost = secret.map_or(VISIT_COST, |secret| CERTIFICATE_COST + secret.json.len());
+        if is_reported || !scan.charge_budget(entry, cost) {
             return None;
         }
         problems::of_certificate(&scan.cluster, name, scan.request.now).ok()?

@@ -1,9 +1,10 @@
-//! Finds Jobs that have failed, keep retrying or get no pods. A CronJob is broken until a later Job succeeds.
+//! Finds Jobs that have failed, keep retrying or get no pods. A CronJob with a failed Job is
+//! reported until a later Job succeeds.
 
 use crate::object::{Conditions, Object};
 use crate::pods::Pods;
 use crate::report::{Finding, Reference, Severity, count, truncated};
-use crate::scan::{GRACE, MAX_CAUSE, Scan};
+use crate::scan::{GRACE_SECONDS, MAX_CAUSE_BYTES, Scan};
 use crate::workloads::stuck;
 use jiff::Timestamp;
 use serde::Deserialize;
@@ -60,6 +61,8 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
     );
     let mut entries = Vec::from_iter(scan.list("jobs.batch"));
     entries.sort_by_key(|entry| entry.meta.created);
+    // For each CronJob or standalone Job: the number of consecutive failed Jobs, and the finding
+    // about the latest one.
     let mut failures = BTreeMap::<Reference, (usize, Finding)>::new();
     let mut retrying = Vec::new();
     for entry in entries {
@@ -81,7 +84,7 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
             let succeeded = cron_job.and_then(|cron_job| cron_job.status.last_successful_time);
             if succeeded <= failed.last_transition_time.or(entry.meta.created) {
                 let earlier = failures.get(&owner).map_or(0, |(number, _)| *number);
-                let cause = truncated(failed.message.trim_end_matches('.'), MAX_CAUSE) + ".";
+                let cause = truncated(failed.message.trim_end_matches('.'), MAX_CAUSE_BYTES) + ".";
                 failures.insert(
                     owner,
                     (earlier + 1, Finding::problem(&job, &failed.reason, cause)),
@@ -89,15 +92,22 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
             }
         } else if !spec.suspend && spec.parallelism != Some(0) {
             let allowed = if status.failed > 0 {
-                GRACE + MAX_BACKOFF
+                GRACE_SECONDS + MAX_BACKOFF
             } else {
-                GRACE
+                GRACE_SECONDS
             };
-            let unchanged = scan.age(metadata.changed());
-            let otherwise = ("NoPods", "It has not finished, and has no active pod.");
+            let unchanged_seconds = scan.age(metadata.changed());
+            let default_reason = ("NoPods", "It has not finished, and has no active pod.");
             if status.active == 0
-                && !pods.explained.contains(&job)
-                && let Some(finding) = stuck(scan, entry, &job, unchanged, allowed, otherwise)
+                && !pods.in_transition.contains(&job)
+                && let Some(finding) = stuck(
+                    scan,
+                    entry,
+                    &job,
+                    unchanged_seconds,
+                    allowed,
+                    default_reason,
+                )
             {
                 scan.add(finding);
             } else if let Some(finding) = pods.failure_loop(scan, &job, status.active == 0) {
@@ -132,9 +142,11 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
     }
 }
 
+/// Whether the CronJob's last run did not succeed, and its failed Job may have been deleted.
 fn has_failed_without_trace(CronJob { spec, status, .. }: &CronJob) -> bool {
     let deletes_failed_jobs = match spec.job_template.spec.ttl_seconds_after_finished {
-        // A Job may be gone before its success is recorded.
+        // With a TTL of zero, a Job may be deleted before the CronJob records its success, so a
+        // missing success proves nothing.
         Some(0) => return false,
         Some(_) => true,
         None => spec.failed_jobs_history_limit == Some(0),

@@ -1,7 +1,9 @@
-//! Finds the inputs of k3s's bundled components that nothing reads here.
+//! Finds objects, labels and annotations that configure a component bundled with k3s, such as
+//! Traefik or CoreDNS, and have no effect in Caravel. Each of these is called an *input*.
 //!
-//! An input is not reported if the built-in component that replaces its reader is disabled, or if that reader runs as
-//! an add-on. Only a viewer who may list the workloads of all namespaces can tell the latter.
+//! An input is not reported if Caravel's replacement for the component is disabled, or if the
+//! original component runs as an add-on. The latter can only be checked if the requesting user may
+//! list the workloads of all namespaces.
 
 use crate::object::{AnyObject, Labels, Object};
 use crate::report::Finding;
@@ -19,7 +21,9 @@ const HELM_KINDS: [&str; 2] = [
     "helmchartconfigs.helm.cattle.io",
 ];
 const TRAEFIK_GROUPS: [&str; 2] = ["traefik.io", "traefik.containo.us"];
-/// A Middleware is left out, because it acts only through one of these or through an Ingress, which it closes.
+/// The Traefik resources that are reported. Middlewares are not: one takes effect only through one
+/// of these resources or through an Ingress. Caravel rejects the requests of such an Ingress, and
+/// reports that separately.
 const TRAEFIK_KINDS: [&str; 5] = [
     "ingressroutes",
     "ingressroutetcps",
@@ -198,19 +202,19 @@ fn annotated<'a>(scan: &Scan<'a>, resource: &str, prefix: &str, remedy: &str) ->
     inputs.collect()
 }
 
-/// Drops the inputs if a workload may run one of the images.
+/// Returns no inputs if a workload runs one of the images, or if the user cannot see all workloads.
 fn unless_installed<'a>(
     scan: &Scan<'a>,
     images: &[&str],
     inputs: Vec<Input<'a>>,
 ) -> Vec<Input<'a>> {
-    let is_unread = !inputs.is_empty()
+    let has_no_effect = !inputs.is_empty()
         && scan.request.namespace.is_none()
         && WORKLOADS
             .iter()
-            .all(|resource| scan.kind(resource).is_some())
+            .all(|resource| scan.listable_kind(resource).is_some())
         && images.iter().all(|image| running(scan, image).is_empty());
-    if is_unread { inputs } else { Vec::new() }
+    if has_no_effect { inputs } else { Vec::new() }
 }
 
 /// The workloads with an image whose repository ends with `suffix`, each with that container's `PROVISIONER_NAME`.

@@ -45,6 +45,6 @@ pub fn diagnose(snapshot: &caravel_store::Snapshot, request: &Request<'_>) -> Re
     k3s::check(&scan);
     bindings::check(&scan);
     conditions::check_all_kinds(&scan);
-    warnings::check(&scan, &pods.explained);
+    warnings::check(&scan, &pods.in_transition);
     scan.finish()
 }

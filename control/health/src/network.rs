@@ -1,4 +1,5 @@
-//! Finds Services and routes that cannot serve requests, and policies that block DNS.
+//! Health checks for networking. They find Services and routes that cannot serve requests, and
+//! NetworkPolicies that block DNS.
 
 mod egress;
 mod routes;
@@ -8,6 +9,7 @@ use crate::pods::Pods;
 use crate::scan::Scan;
 use crate::workloads::IdleTemplates;
 
+/// `idle` has the pod labels of the workloads that have no ready pod.
 pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>, idle: &IdleTemplates) {
     routes::check(scan, pods);
     services::check(scan, idle);

@@ -1,4 +1,6 @@
-//! The fields that all kinds share. Checks parse only what they read, which keeps a scan out of the store's cache of typed objects.
+//! Minimal types for the fields that all kinds share. The health checks parse only the fields that
+//! they read into these, so that checking every object does not fill the datastore's cache of fully
+//! decoded objects.
 
 use jiff::Timestamp;
 use serde::Deserialize;
@@ -20,11 +22,11 @@ pub(crate) struct Object<Spec, Status> {
 pub(crate) struct Metadata {
     pub annotations: Labels,
     pub creation_timestamp: Option<Timestamp>,
-    managed_fields: Vec<Write>,
+    managed_fields: Vec<ManagedFieldsEntry>,
 }
 
 #[derive(Deserialize)]
-struct Write {
+struct ManagedFieldsEntry {
     time: Option<Timestamp>,
 }
 

@@ -1,18 +1,19 @@
-//! Groups the pods that are not healthy by their workload. A datastore index selects them, so healthy pods are not
-//! read.
+//! Groups the pods that are not healthy by their workload, so that a health report has one
+//! *finding* for each workload. A datastore index selects these pods, so healthy pods are not read.
 
 mod cause;
 mod state;
 
 use crate::events::Event;
 use crate::report::{Finding, Reference, Severity, count, truncated};
-use crate::scan::{GRACE, Index, MAX_REASON, Scan};
+use crate::scan::{GRACE_SECONDS, Index, MAX_REASON_BYTES, Scan};
 use caravel_pod::messages::READINESS_PROBE;
 use caravel_store::Entry;
-use state::{Pod, RESTARTS, STABLE, State};
+use state::{CRASH_LOOP_RESTARTS, Pod, STABLE_RUN_SECONDS, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+/// Indexes every pod that may be unhealthy under one key, the empty string.
 const INDEX: Index = ("health", |entry| {
     let is_settled =
         serde_json::from_slice::<Pod>(&entry.json).is_ok_and(|pod| state::is_settled(&pod));
@@ -22,21 +23,23 @@ const INDEX: Index = ("health", |entry| {
 /// The pods of one workload, or one pod without a workload.
 #[derive(Default)]
 struct Group<'a> {
+    /// The unhealthy pod with the highest severity, with that severity and its reason.
     worst: Option<(Severity, String, &'a Arc<Entry>)>,
+    /// The number of unhealthy pods.
     affected: usize,
     is_starting: bool,
     is_stopping: bool,
     newest_failed: Option<&'a Arc<Entry>>,
     /// The number of pods that failed soon after their creation.
     short_lived: usize,
-    /// Whether one of them failed so recently that its replacement may fail too.
+    /// Whether one of those pods failed so recently that its replacement may still fail too.
     may_fail_again: bool,
 }
 
 pub(crate) struct Pods<'a> {
     groups: BTreeMap<Reference, Group<'a>>,
     /// The workloads and single pods whose warnings are expected, because pods are starting or stopping.
-    pub explained: BTreeSet<Reference>,
+    pub in_transition: BTreeSet<Reference>,
 }
 
 impl<'a> Pods<'a> {
@@ -52,11 +55,12 @@ impl<'a> Pods<'a> {
                 State::Starting => group.is_starting = true,
                 State::Stopping => group.is_stopping = true,
                 State::Replaced => {
-                    let since = scan.age(pod.status.conditions.changed().max(entry.meta.created));
-                    let lifetime = scan.age(entry.meta.created) - since;
-                    if lifetime < STABLE {
+                    let since_failure =
+                        scan.age(pod.status.conditions.changed().max(entry.meta.created));
+                    let lifetime = scan.age(entry.meta.created) - since_failure;
+                    if lifetime < STABLE_RUN_SECONDS {
                         group.short_lived += 1;
-                        group.may_fail_again |= since < 2 * lifetime + GRACE;
+                        group.may_fail_again |= since_failure < 2 * lifetime + GRACE_SECONDS;
                     }
                     if group
                         .newest_failed
@@ -72,13 +76,14 @@ impl<'a> Pods<'a> {
                         .as_ref()
                         .is_none_or(|(worst, ..)| severity < *worst)
                     {
-                        group.worst = Some((severity, truncated(reason, MAX_REASON), entry));
+                        group.worst = Some((severity, truncated(reason, MAX_REASON_BYTES), entry));
                     }
                 }
             }
         }
         for group in groups.values_mut().filter(|group| group.is_stopping) {
-            // In a rollout, a new pod may need the place of the one that is stopping.
+            // In a rollout, a new pod may be unschedulable only until the stopping pod frees its
+            // resources.
             group
                 .worst
                 .take_if(|(_, reason, _)| reason == state::UNSCHEDULED);
@@ -86,8 +91,11 @@ impl<'a> Pods<'a> {
         let changing = groups
             .iter()
             .filter(|(_, group)| group.is_starting || group.is_stopping);
-        let explained = changing.map(|(about, _)| about.clone()).collect();
-        Pods { groups, explained }
+        let in_transition = changing.map(|(about, _)| about.clone()).collect();
+        Pods {
+            groups,
+            in_transition,
+        }
     }
 
     /// The finding about a workload's worst pod.
@@ -105,8 +113,9 @@ impl<'a> Pods<'a> {
         Some(finding)
     }
 
-    /// The finding about a workload whose pods keep failing and being replaced, as by evictions.
-    /// While its controller `is_backing_off`, a period without failures does not count as recovery.
+    /// The finding about a workload whose pods keep failing and being replaced, for example because
+    /// they are evicted. If `is_backing_off`, the controller is delaying the next pod, so a period
+    /// without failures does not count as recovery.
     pub fn failure_loop(
         &self,
         scan: &Scan<'a>,
@@ -117,14 +126,16 @@ impl<'a> Pods<'a> {
             .groups
             .get(about)
             .filter(|group| group.worst.is_none())?;
-        (group.short_lived >= RESTARTS && (group.may_fail_again || is_backing_off)).then(|| {
-            let mut finding = Finding {
-                extent: count(group.short_lived, "failed pod"),
-                ..Finding::warning(about, "PodsFailing", "")
-            };
-            self.append_failure(scan, about, &mut finding);
-            finding
-        })
+        (group.short_lived >= CRASH_LOOP_RESTARTS && (group.may_fail_again || is_backing_off)).then(
+            || {
+                let mut finding = Finding {
+                    extent: count(group.short_lived, "failed pod"),
+                    ..Finding::warning(about, "PodsFailing", "")
+                };
+                self.append_failure(scan, about, &mut finding);
+                finding
+            },
+        )
     }
 
     /// Adds why the newest failed pod of a workload failed.
@@ -134,20 +145,21 @@ impl<'a> Pods<'a> {
         }
     }
 
-    /// Reports the groups that no workload's finding covers.
+    /// Reports the unhealthy pods whose workload has no finding yet, and those without a workload.
     pub fn check(&self, scan: &Scan<'a>) {
         for about in self.groups.keys().filter(|about| !scan.is_reported(about)) {
             if let Some(finding) = self.finding(scan, about) {
                 scan.add(finding);
-            } else if self.explained.contains(about) {
+            } else if self.in_transition.contains(about) {
                 scan.count_in_progress();
             }
         }
     }
 }
 
-/// Whether the pod's readiness is flapping: the event counts so few probe failures that the probe must also have
-/// passed.
+/// Whether the pod's readiness is flapping. The event counts the failed probes. If they account for
+/// less than three quarters of the time that the event spans, the probe must have passed in
+/// between.
 pub(crate) fn is_flapping<'a>(scan: &Scan<'a>, entry: &'a Entry, event: &Event) -> bool {
     event.message.starts_with(READINESS_PROBE)
         && scan.parse::<Pod>(entry).is_some_and(|pod| {

@@ -1,4 +1,5 @@
-//! The result of a diagnosis, as `?report=problems` returns it.
+//! The result of the health checks, as the API server returns it for `?report=problems`. A
+//! *finding* describes one unhealthy object.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -6,19 +7,21 @@ use std::collections::BTreeSet;
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Report {
-    /// Problems come before warnings, and cluster-scoped objects first, since they explain the rest.
+    /// The findings. Problems come before warnings. Within each severity, cluster-scoped objects
+    /// such as Nodes come first, because they often explain the other findings.
     pub findings: Vec<Finding>,
     /// The number of findings beyond the report's limits.
     pub omitted: usize,
     /// The number of findings that their objects' annotations have silenced.
     #[serde(default)]
     pub silenced: usize,
-    /// The number of objects that were checked, and of their kinds.
+    /// The number of objects that were checked.
     pub objects: usize,
+    /// The number of kinds that these objects have.
     pub kinds: usize,
     /// The number of pods and workloads that are still starting or stopping.
     pub in_progress: usize,
-    /// The resources that a check needs, and the viewer may not list.
+    /// The resources that a check needs, but that the requesting user may not list.
     pub forbidden: BTreeSet<String>,
     /// The checks that could not finish, each with its reason.
     pub incomplete: BTreeSet<String>,
@@ -39,7 +42,7 @@ pub struct Reference {
     pub namespace: String,
     pub name: String,
     pub kind: String,
-    /// As kubectl names it: `deployments.apps`.
+    /// The resource as kubectl names it, such as `deployments.apps`.
     pub resource: String,
 }
 
@@ -48,7 +51,7 @@ pub struct Finding {
     pub severity: Severity,
     pub about: Reference,
     pub reason: String,
-    /// How much is affected: `0 of 3 ready`. It may be empty.
+    /// How much is affected, such as `0 of 3 ready`. It may be empty.
     pub extent: String,
     pub cause: String,
     pub fix: Fix,
@@ -63,7 +66,7 @@ pub enum Fix {
     Logs(Reference),
     /// Show the scheduler's explanation of why the pod is pending.
     Explain(Reference),
-    /// Follow a request through the route.
+    /// Trace a request from the Ingress or route to its Services and pods.
     Follow(Reference),
 }
 
@@ -87,7 +90,7 @@ impl Finding {
     }
 }
 
-/// `1 pod`, `2 pods`.
+/// Formats a number with its noun, such as `1 pod` or `2 pods`.
 pub(crate) fn count(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }

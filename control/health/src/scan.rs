@@ -1,5 +1,7 @@
-//! A [`Scan`] is one pass of the checks over a snapshot. Checks read objects and add findings only through it, so that
-//! it can enforce the viewer's permissions, the work budget and the report's limits.
+//! A [`Scan`] is one pass of the health checks over a snapshot of the datastore. A check reports an
+//! unhealthy object as a *finding*. Checks read objects and add findings only through the scan. It
+//! can thus enforce the work budget, the report's limits, and the permissions of the *viewer*, the
+//! user who requested the report.
 //!
 //! The *budget* bounds the work of a scan, in total and for each namespace. Parsing an object is charged to its
 //! namespace. Once a namespace has used up its budget, its other objects are skipped, and the report says so:
@@ -20,27 +22,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Seconds for which a failure is ignored, because it may be a race between objects that were applied together.
-pub(crate) const BRIEF: i64 = 10;
+pub(crate) const SETTLE_SECONDS: i64 = 10;
 /// Seconds that a controller gets to act on a difference between spec and status.
-pub(crate) const GRACE: i64 = 60;
+pub(crate) const GRACE_SECONDS: i64 = 60;
 /// Seconds that pulling an image, or provisioning something, can take.
-pub(crate) const STARTING: i64 = 120;
+pub(crate) const STARTUP_SECONDS: i64 = 120;
 
 /// The budget of a whole scan. Work is counted in bytes of parsed JSON.
 const BUDGET: usize = 256 << 20;
 const NAMESPACE_BUDGET: usize = 32 << 20;
 /// The cost of visiting an object without parsing it.
-pub(crate) const VISIT: usize = 64;
+pub(crate) const VISIT_COST: usize = 64;
 /// How many times faster it is to search JSON for a text than to parse it.
 const SEARCH_SPEEDUP: usize = 16;
 const MAX_FINDINGS: usize = 500;
-/// The most findings of one namespace in a cluster-wide report, so that one tenant's do not hide the others'.
-const MAX_OF_A_NAMESPACE: usize = 50;
+/// The maximum number of findings of one namespace in a cluster-wide report, so that one tenant
+/// cannot crowd out the others.
+const MAX_FINDINGS_PER_NAMESPACE: usize = 50;
 const MAX_INCOMPLETE: usize = 10;
-pub(crate) const MAX_REASON: usize = 64;
-pub(crate) const MAX_CAUSE: usize = 600;
+pub(crate) const MAX_REASON_BYTES: usize = 64;
+pub(crate) const MAX_CAUSE_BYTES: usize = 600;
 
-/// The annotation that lists, with commas, the reasons of the findings that are intended for its object.
+/// The annotation that suppresses findings about its object. Its value is a comma-separated list of
+/// their reasons.
 const SILENCE: &str = "caravel.io/silence";
 
 pub struct Request<'a> {
@@ -49,7 +53,8 @@ pub struct Request<'a> {
     pub now: Timestamp,
     /// Whether the viewer may list a kind: in `namespace`, if the kind is namespaced.
     pub may_list: &'a dyn Fn(&ResourceType) -> bool,
-    /// Ends the scan early once it returns true. The budget misses some work, such as a selector that matches nothing.
+    /// Ends the scan early once it returns true. This is needed besides the budget, which does not
+    /// count all work: a selector that matches nothing is free, for example.
     pub is_overdue: &'a dyn Fn() -> bool,
     pub certificates: &'a [Certificate],
     /// The Services for which every proxied request of the last minute got a 5xx response.
@@ -82,12 +87,15 @@ pub struct Certificate {
     pub not_after: i64,
 }
 
-/// The name of one of the store's incremental indexes, and the terms of an object in it.
+/// One of the datastore's secondary indexes: its name, and the function that returns the terms
+/// under which an object is indexed.
 pub(crate) type Index = (&'static str, fn(&Arc<Entry>) -> Vec<String>);
 
 pub(crate) struct Scan<'a> {
     pub request: &'a Request<'a>,
-    /// The snapshot, for the controllers' functions. Their caller checks the viewer's permissions and charges the work.
+    /// The snapshot in the form that the controllers' functions take. Reads through it bypass the
+    /// scan, so a check that uses it must itself check the viewer's permissions and charge the
+    /// budget.
     pub cluster: Cluster,
     snapshot: &'a Snapshot,
     catalog: &'a Catalog,
@@ -136,8 +144,9 @@ impl<'a> Scan<'a> {
             .then_some(*kind)
     }
 
-    /// `None` if the kind is not installed, or if the viewer may not list it. The latter is noted in the report.
-    pub fn kind(&self, resource: &str) -> Option<&'a ResourceType> {
+    /// Looks up a resource. Returns `None` if it is not installed, or if the viewer may not list
+    /// it. The latter is noted in the report.
+    pub fn listable_kind(&self, resource: &str) -> Option<&'a ResourceType> {
         let kind = self.if_allowed(resource);
         if kind.is_none() && self.kinds.contains_key(resource) {
             self.report
@@ -164,10 +173,10 @@ impl<'a> Scan<'a> {
     /// The objects of a resource, except those that are being deleted.
     pub fn list(&self, resource: &str) -> impl Iterator<Item = &'a Arc<Entry>> {
         let entries = self
-            .kind(resource)
+            .listable_kind(resource)
             .into_iter()
             .flat_map(|kind| self.entries(kind));
-        entries.filter(|entry| !self.is_leaving(entry))
+        entries.filter(|entry| !self.is_being_deleted(entry))
     }
 
     pub fn objects<T: DeserializeOwned>(
@@ -178,7 +187,8 @@ impl<'a> Scan<'a> {
             .filter_map(|entry| Some((entry, self.parse(entry)?)))
     }
 
-    /// As [`Self::objects`], but parses only those whose JSON contains a rare text.
+    /// Like [`Self::objects`], but parses only the objects whose JSON contains `text`. This is much
+    /// cheaper if the text is rare.
     pub fn mentioning<T: DeserializeOwned>(
         &self,
         resource: &str,
@@ -191,7 +201,7 @@ impl<'a> Scan<'a> {
     }
 
     fn mentions(&self, entry: &'a Entry, text: &str) -> bool {
-        self.spend(entry, entry.json.len() / SEARCH_SPEEDUP)
+        self.charge_budget(entry, entry.json.len() / SEARCH_SPEEDUP)
             && std::str::from_utf8(&entry.json).is_ok_and(|json| json.contains(text))
     }
 
@@ -208,21 +218,24 @@ impl<'a> Scan<'a> {
             .next()
     }
 
-    /// The objects in the namespace of `beside` that match `selector`. `None` if the viewer may not list them, or the
+    /// The objects in the namespace of `charged_to` that match `selector`. `None` if the viewer may not list them, or the
     /// budget is spent.
     pub fn select(
         &self,
         resource: &str,
-        beside: &'a Entry,
+        charged_to: &'a Entry,
         selector: &Selector,
     ) -> Option<Vec<&'a Arc<Entry>>> {
-        let range = self.kind(resource)?.prefix(Some(&beside.meta.namespace));
+        let range = self
+            .listable_kind(resource)?
+            .prefix(Some(&charged_to.meta.namespace));
         let selected = self.snapshot.select(&range, selector);
         selected
-            .map(|entry| self.spend(beside, VISIT).then_some(entry))
+            .map(|entry| self.charge_budget(charged_to, VISIT_COST).then_some(entry))
             .collect()
     }
 
+    /// The objects that an index lists under `term`.
     pub fn search(
         &self,
         resource: &str,
@@ -231,7 +244,7 @@ impl<'a> Scan<'a> {
         term: &str,
     ) -> Vec<&'a Arc<Entry>> {
         let in_scope = self.request.namespace.is_none() || self.request.namespace == namespace;
-        match self.kind(resource) {
+        match self.listable_kind(resource) {
             Some(kind) if in_scope => self
                 .snapshot
                 .search(&kind.prefix(namespace), name, &terms, term)
@@ -241,7 +254,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Whether the object or its namespace is being deleted.
-    pub fn is_leaving(&self, entry: &Entry) -> bool {
+    pub fn is_being_deleted(&self, entry: &Entry) -> bool {
         let namespaces = self.catalog.by_resource("", "v1", "namespaces");
         let namespace =
             namespaces.and_then(|kind| self.snapshot.entry(&kind.key("", &entry.meta.namespace)));
@@ -251,7 +264,7 @@ impl<'a> Scan<'a> {
 
     pub fn pods_on(&self, node: &str) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a> {
         let pods = self
-            .kind("pods")
+            .listable_kind("pods")
             .map(|kind| kind.prefix(self.request.namespace));
         self.snapshot
             .on_node(node)
@@ -263,7 +276,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Charges work to the object's namespace. Returns false if the work must not be done.
-    pub fn spend(&self, entry: &'a Entry, cost: usize) -> bool {
+    pub fn charge_budget(&self, entry: &'a Entry, cost: usize) -> bool {
         let namespace = entry.meta.namespace.as_str();
         let mut by_namespace = self.spent_by_namespace.borrow_mut();
         let spent = by_namespace.entry(namespace).or_default();
@@ -281,7 +294,7 @@ impl<'a> Scan<'a> {
     }
 
     pub fn parse<T: DeserializeOwned>(&self, entry: &'a Entry) -> Option<T> {
-        if !self.spend(entry, entry.json.len()) {
+        if !self.charge_budget(entry, entry.json.len()) {
             return None;
         }
         let parsed = serde_json::from_slice(&entry.json).ok();
@@ -294,7 +307,7 @@ impl<'a> Scan<'a> {
 
     /// As [`Self::parse`], for code that needs the whole typed object.
     pub fn decode<K: Kind>(&self, entry: &'a Arc<Entry>) -> Option<Arc<K>> {
-        if !self.spend(entry, entry.json.len()) {
+        if !self.charge_budget(entry, entry.json.len()) {
             return None;
         }
         entry
@@ -304,8 +317,8 @@ impl<'a> Scan<'a> {
     }
 
     /// Charges the memory of an object that stays decoded until the scan ends. False if it does not fit.
-    pub fn may_keep(&self, entry: &'a Entry) -> bool {
-        self.spend(entry, entry.decoded_size())
+    pub fn charge_memory(&self, entry: &'a Entry) -> bool {
+        self.charge_budget(entry, entry.decoded_size())
     }
 
     /// A report without findings, in which `forbidden` and `incomplete` are filled in.
@@ -361,7 +374,8 @@ impl<'a> Scan<'a> {
         workload.unwrap_or_else(|| self.reference(entry))
     }
 
-    /// Whether the object has a finding, also a silenced one, which explains its other symptoms.
+    /// Whether the object already has a finding. A silenced one counts, because it also explains
+    /// the object's other symptoms.
     pub fn is_reported(&self, about: &Reference) -> bool {
         self.reported.borrow().contains(about) || self.silenced.borrow().contains(about)
     }
@@ -387,8 +401,8 @@ impl<'a> Scan<'a> {
         if !self.reported.borrow_mut().insert(finding.about.clone()) {
             return;
         }
-        finding.reason = truncated(&finding.reason, MAX_REASON);
-        finding.cause = truncated(&finding.cause, MAX_CAUSE);
+        finding.reason = truncated(&finding.reason, MAX_REASON_BYTES);
+        finding.cause = truncated(&finding.cause, MAX_CAUSE_BYTES);
         let is_requested_namespace =
             self.request.namespace == Some(finding.about.namespace.as_str());
         let mut findings = self.findings.borrow_mut();
@@ -398,7 +412,7 @@ impl<'a> Scan<'a> {
         of_namespace.truncate(if is_requested_namespace {
             MAX_FINDINGS
         } else {
-            MAX_OF_A_NAMESPACE
+            MAX_FINDINGS_PER_NAMESPACE
         });
     }
 
@@ -408,14 +422,15 @@ impl<'a> Scan<'a> {
             report.kinds += 1;
             report.objects += self.entries(kind).count();
         }
-        // The report's limited places go round-robin to the namespaces, problems first.
+        // If there are too many findings, problems are kept before warnings, and within a severity
+        // the namespaces are served round-robin.
         let mut ranked = Vec::from_iter(
             self.findings
                 .take()
                 .into_values()
                 .flat_map(|findings| findings.into_iter().enumerate()),
         );
-        ranked.sort_by_key(|(turn, finding)| (finding.severity, *turn));
+        ranked.sort_by_key(|(rank, finding)| (finding.severity, *rank));
         report.findings = ranked
             .into_iter()
             .take(MAX_FINDINGS)

@@ -1,10 +1,11 @@
-//! Finds claims that are lost, unbound or not expanded, volumes that could not be reclaimed or backed up, and wrong StorageClasses.
+//! Finds PersistentVolumeClaims that are lost, unbound or not expanded, volumes that could not be
+//! reclaimed or backed up, and misconfigured StorageClasses.
 
 use crate::backups::{Destination, Fault, Reason, fault_of_class};
 use crate::events;
 use crate::object::{Conditions, Labels, Object};
 use crate::report::{Finding, Fix, Reference};
-use crate::scan::{BRIEF, GRACE, STARTING, Scan};
+use crate::scan::{GRACE_SECONDS, SETTLE_SECONDS, STARTUP_SECONDS, Scan};
 use caravel_api::Quantity;
 use caravel_api::storage::{LOCAL_PATH, default_class, is_default, local_path_parameters};
 use caravel_backup::Policy;
@@ -77,8 +78,9 @@ pub(crate) fn check(scan: &Scan<'_>) {
     }
 }
 
-/// Reports wrong settings, and returns the destination of each StorageClass with valid backups. The volumes of
-/// other classes are not checked, because nothing updates their backup records once backups are turned off.
+/// Reports misconfigured StorageClasses, and returns the backup repository and password of each
+/// class with valid backup settings. The volumes of other classes are not checked for backups,
+/// because nothing updates their backup records once backups are turned off.
 fn check_classes<'a>(scan: &Scan<'a>) -> BTreeMap<&'a str, Destination> {
     let mut destinations = BTreeMap::new();
     let entries = scan.list("storageclasses.storage.k8s.io");
@@ -104,7 +106,8 @@ fn check_classes<'a>(scan: &Scan<'a>) -> BTreeMap<&'a str, Destination> {
     destinations
 }
 
-/// Reports a class that gets no volumes, or that is marked as the default in vain.
+/// Reports a class whose invalid parameters prevent provisioning, or that is marked as the default
+/// although another default class takes precedence.
 fn unused(
     scan: &Scan<'_>,
     about: &Reference,
@@ -166,7 +169,7 @@ fn unexpanded(scan: &Scan<'_>, entry: &Entry, claim: &Object<Spec, Status>) -> O
     let waits_for_pod = status.conditions.if_true("FileSystemResizePending");
     if Quantity::parse(wanted).ok()?.nanos() <= Quantity::parse(actual).ok()?.nanos()
         || waits_for_pod.is_some()
-        || scan.age(metadata.changed()) <= STARTING
+        || scan.age(metadata.changed()) <= STARTUP_SECONDS
     {
         return None;
     }
@@ -179,18 +182,20 @@ fn unexpanded(scan: &Scan<'_>, entry: &Entry, claim: &Object<Spec, Status>) -> O
     })
 }
 
-fn unbound(scan: &Scan<'_>, entry: &Entry, unchanged: i64) -> Option<Finding> {
-    // Only its events tell whether a claim waits for a pod, which has its own finding if it cannot be scheduled.
-    scan.kind("events")?;
+fn unbound(scan: &Scan<'_>, entry: &Entry, unchanged_seconds: i64) -> Option<Finding> {
+    // A claim that waits for its first consumer is not reported, because that pod is reported if it
+    // cannot be scheduled. Only Events show that a claim is waiting, so the check needs the
+    // permission to list them.
+    scan.listable_kind("events")?;
     let about = scan.reference(entry);
     match events::of(scan, entry).first() {
         Some(event) if WAITS_FOR_POD.contains(&event.reason.as_str()) => None,
-        Some(event) if event.is_warning() || event.reason == "FailedBinding" => {
-            (unchanged > BRIEF).then(|| Finding::problem(&about, "Unbound", &event.message))
-        }
+        Some(event) if event.is_warning() || event.reason == "FailedBinding" => (unchanged_seconds
+            > SETTLE_SECONDS)
+            .then(|| Finding::problem(&about, "Unbound", &event.message)),
         event => {
             let cause = event.map_or("No volume is bound to it.", |event| &event.message);
-            (unchanged > GRACE).then(|| Finding::warning(&about, "Unbound", cause))
+            (unchanged_seconds > GRACE_SECONDS).then(|| Finding::warning(&about, "Unbound", cause))
         }
     }
 }

@@ -1,4 +1,10 @@
-//! Runs the cases of `cases.txt`, and tests the rights and the limits of a diagnosis.
+//! Tests the health checks (`diagnose`) and the prediction of machine failures (`predict`),
+//! including their permission checks and limits. The *viewer* is the user who requests a report.
+//!
+//! Most tests run the cases of `cases.txt` or `failure/cases.txt`. A case is a paragraph with one
+//! object on each line. `= TEXT` is the start of the next expected result, `> TEXT` is a part of an
+//! expected remedy, `in NAMESPACE` limits the report to a namespace, and `forbid RESOURCE` denies
+//! the viewer a resource. `let $NAME = TEXT` defines a macro.
 
 use crate::failure::{Question, Voter, predict};
 use crate::{BuiltIns, Certificate, Finding, Report, Request, diagnose};
@@ -16,7 +22,8 @@ fn ago(seconds: i64) -> String {
     Timestamp::from_second(NOW - seconds).unwrap().to_string()
 }
 
-/// Parses `KIND [NAMESPACE/]NAME FIELDS`.
+/// Parses `KIND [NAMESPACE/]NAME FIELDS`. The fields are YAML, in which `@9` stands for the time 9
+/// seconds ago.
 fn object(line: &str) -> (Key, Encoded) {
     let mut parts = line.split('@');
     let mut line = parts.next().unwrap().to_owned();
@@ -35,11 +42,11 @@ fn object(line: &str) -> (Key, Encoded) {
     let mut value: Value = caravel_yaml::from_str(&yaml).expect(&line);
     let built_in = KINDS
         .iter()
-        .find(|row| row.kind.as_str() == kind && row.is_storage_version());
+        .find(|resource| resource.kind.as_str() == kind && resource.is_storage_version());
     let metadata = &mut value["metadata"];
     metadata["name"] = json!(name);
     metadata["uid"] = json!(name);
-    if built_in.is_none_or(|row| row.is_namespaced()) {
+    if built_in.is_none_or(|resource| resource.is_namespaced()) {
         metadata["namespace"] = json!(namespace);
     }
     if metadata["creationTimestamp"].is_null() {
@@ -52,11 +59,13 @@ fn object(line: &str) -> (Key, Encoded) {
         ))
     };
     (
-        built_in.map_or_else(custom, |row| row.key(namespace, name)),
+        built_in.map_or_else(custom, |resource| resource.key(namespace, name)),
         Encoded::new(value.to_string()).unwrap(),
     )
 }
 
+/// Runs the health checks. `forbidden` is the resource that the viewer may not list, or `*` for
+/// all.
 fn report(
     snapshot: &Snapshot,
     namespace: Option<&str>,
@@ -112,7 +121,7 @@ fn cases(source: &str) -> Vec<(String, Snapshot)> {
 }
 
 #[test]
-fn faults_are_named_and_transients_are_not() {
+fn lasting_faults_are_reported_and_transient_ones_are_not() {
     let mut mismatches = String::new();
     for (case, snapshot) in cases(CASES) {
         let option = |name: &str| case.lines().find_map(|line| line.strip_prefix(name));
@@ -236,6 +245,8 @@ fn one_namespace_cannot_hide_the_findings_of_others() {
 fn a_certificate_is_reported_when_its_renewal_is_overdue() {
     let snapshot = Snapshot::detached([object("Secret tls")]);
     let expiring = Some("CertificateExpiring");
+    // Columns: the certificate's lifetime and the time until its expiry, both in days, and the
+    // expected reason.
     for (lifetime, left, expected) in [
         (90, 29, None),
         (90, 17, expiring),
@@ -271,6 +282,7 @@ fn the_cost_of_a_failure_is_predicted() {
             case.lines()
                 .filter_map(move |line| line.strip_prefix(prefix))
         };
+        // Each voter is `NAME=ADDRESS`, followed by `!` if it is unreachable.
         let voters = lines("voters ")
             .flat_map(str::split_whitespace)
             .map(|word| {
@@ -298,10 +310,10 @@ fn the_cost_of_a_failure_is_predicted() {
         };
         let report = predict(&snapshot, &request, &question);
         let impacts = report.machines.iter().flat_map(|machine| {
-            machine.impacts.iter().map(|it| {
+            machine.impacts.iter().map(|impact| {
                 format!(
                     "{} {:?} {}: {} > {}",
-                    machine.name, it.outcome, it.about.name, it.detail, it.remedy
+                    machine.name, impact.outcome, impact.about.name, impact.detail, impact.remedy
                 )
             })
         });

@@ -1,6 +1,6 @@
 //! Finds the Warning events that keep repeating.
 
-use crate::events::{self, BURST, DELAY, Event};
+use crate::events::{self, Event, SKEW_SECONDS, SPAM_FILTER_BURST};
 use crate::object::AnyObject;
 use crate::pods;
 use crate::report::{Finding, Reference};
@@ -9,11 +9,12 @@ use caravel_api::time;
 use caravel_store::Entry;
 use std::collections::BTreeSet;
 
-/// Reports repeating warnings about objects that have no other finding. Those about `explained` objects, whose pods are
-/// starting or stopping, are left out.
-pub(crate) fn check(scan: &Scan<'_>, explained: &BTreeSet<Reference>) {
+/// Reports repeating warnings about objects that are not reported yet. The objects in
+/// `in_transition` have pods that are starting or stopping, so their warnings are expected and left
+/// out.
+pub(crate) fn check(scan: &Scan<'_>, in_transition: &BTreeSet<Reference>) {
     for entry in events::repeated(scan) {
-        if let Some(finding) = repeating(scan, entry, explained) {
+        if let Some(finding) = repeating(scan, entry, in_transition) {
             scan.add(finding);
         }
     }
@@ -22,11 +23,11 @@ pub(crate) fn check(scan: &Scan<'_>, explained: &BTreeSet<Reference>) {
 fn repeating<'a>(
     scan: &Scan<'a>,
     entry: &'a Entry,
-    explained: &BTreeSet<Reference>,
+    in_transition: &BTreeSet<Reference>,
 ) -> Option<Finding> {
     let event: Event = scan.parse(entry)?;
-    let silence = scan.age(event.last_seen());
-    if silence.abs() > event.timeout() {
+    let since_last_seen = scan.age(event.last_seen());
+    if since_last_seen.abs() > event.timeout() {
         return None;
     }
     let involved = &event.involved_object;
@@ -39,32 +40,38 @@ fn repeating<'a>(
     // A kubelet gives its node's name as the UID.
     let is_same =
         ["", target.meta.uid.as_str(), target.meta.name.as_str()].contains(&involved.uid.as_str());
+    // A tenant could create Events about any cluster-scoped object, so those count only in the
+    // namespaces that the system uses for them.
     let is_trusted =
         [target.meta.namespace.as_str(), "default", "kube-system"].contains(&namespace);
     let reference = scan.reference(target);
     let about = scan.workload_of(target);
-    // A flapping pod always seems to be either starting or just repaired, so it is exempt from both tests below.
-    let is_flapping =
-        resource == "pods" && event.count() >= BURST && pods::is_flapping(scan, target, &event);
-    // An autoscaler's conditions say whether its warnings still hold.
-    let is_explained = explained.contains(&reference)
-        || explained.contains(&about)
+    // A pod whose readiness flaps always looks as if it were starting, or had changed since its
+    // last warning. Neither of these hides its warnings below.
+    let is_flapping = resource == "pods"
+        && event.count() >= SPAM_FILTER_BURST
+        && pods::is_flapping(scan, target, &event);
+    // An autoscaler is judged by its conditions instead, which say whether its warnings still hold.
+    let is_expected = in_transition.contains(&reference)
+        || in_transition.contains(&about)
         || resource == "horizontalpodautoscalers.autoscaling";
     if !is_same
         || !is_trusted
-        || (is_explained && !is_flapping)
-        || scan.is_leaving(target)
+        || (is_expected && !is_flapping)
+        || scan.is_being_deleted(target)
         || scan.is_reported(&reference)
         || scan.is_reported(&about)
     {
         return None;
     }
-    // A change after the last warning may have repaired the fault, unless that change is a node's heartbeat.
+    // If the object has changed since the last warning, the fault may be repaired, so it is not
+    // reported. For a Node, only a changed condition counts, because heartbeats update it
+    // constantly.
     let changed = scan.parse::<AnyObject>(target).and_then(|object| {
         let written = object.metadata.changed().filter(|_| resource != "nodes");
         written.max(object.status.conditions.changed())
     });
-    (is_flapping || scan.age(changed) > silence + DELAY).then(|| Finding {
+    (is_flapping || scan.age(changed) > since_last_seen + SKEW_SECONDS).then(|| Finding {
         about,
         extent: format!("{} times in {}", event.count(), time::human(event.span())),
         ..Finding::warning(&reference, &event.reason, &event.message)

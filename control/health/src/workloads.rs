@@ -1,10 +1,11 @@
-//! Compares each workload's replicas with its spec. A difference is reported once no pod is starting or stopping.
+//! Finds workloads whose replicas differ from their spec. A difference is reported once no pod is
+//! starting or stopping.
 
 use crate::events;
 use crate::object::{Conditions, Labels, Object};
 use crate::pods::Pods;
 use crate::report::{Finding, Fix, Reference, Severity};
-use crate::scan::{BRIEF, GRACE, Scan};
+use crate::scan::{GRACE_SECONDS, SETTLE_SECONDS, Scan};
 use caravel_store::Entry;
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -17,7 +18,7 @@ const RESOURCES: [&str; 5] = [
     "replicationcontrollers",
 ];
 
-/// By namespace, the pod labels of the workloads that have no ready pod.
+/// The labels in the pod templates of the workloads that have no ready pod, by namespace.
 pub(crate) type IdleTemplates = BTreeMap<String, Vec<Labels>>;
 
 type Workload = Object<Spec, Status>;
@@ -69,6 +70,7 @@ struct Status {
     conditions: Conditions,
 }
 
+/// Reports the unhealthy workloads, and returns the pod labels of those without a ready pod.
 pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) -> IdleTemplates {
     let mut idle = IdleTemplates::new();
     let entries = RESOURCES.iter().flat_map(|resource| scan.list(resource));
@@ -125,15 +127,15 @@ fn evaluate<'a>(
         }
         return Some(finding);
     }
-    let is_changing = pods.explained.contains(&about);
-    let refused = status.conditions.if_true("ReplicaFailure");
-    if let Some(refused) =
-        refused.filter(|condition| !is_changing && scan.age(condition.last_transition_time) > BRIEF)
-    {
+    let is_changing = pods.in_transition.contains(&about);
+    let replica_failure = status.conditions.if_true("ReplicaFailure");
+    if let Some(replica_failure) = replica_failure.filter(|condition| {
+        !is_changing && scan.age(condition.last_transition_time) > SETTLE_SECONDS
+    }) {
         return Some(Finding {
             extent,
             fix: Fix::Edit(about.clone()),
-            ..Finding::problem(&about, &refused.reason, &refused.message)
+            ..Finding::problem(&about, &replica_failure.reason, &replica_failure.message)
         });
     }
     if let Some(stalled) = stalled {
@@ -142,7 +144,7 @@ fn evaluate<'a>(
             ..Finding::problem(&about, "RolloutStuck", &stalled.message)
         });
     }
-    let rolls = !spec.paused
+    let has_rolling_updates = !spec.paused
         && spec.update_strategy.r#type != "OnDelete"
         && !about.kind.starts_with("Replica");
     let (reason, cause) = if is_changing {
@@ -156,7 +158,7 @@ fn evaluate<'a>(
             "NotReconciled",
             "Its controller has not acted on its latest change.",
         )
-    } else if rolls
+    } else if has_rolling_updates
         && status.updated_replicas
             < desired.saturating_sub(spec.update_strategy.rolling_update.partition)
     {
@@ -166,19 +168,19 @@ fn evaluate<'a>(
     } else {
         return None;
     };
-    let unchanged = scan.age(metadata.changed().max(status.conditions.changed()));
+    let unchanged_seconds = scan.age(metadata.changed().max(status.conditions.changed()));
     let finding = stuck(
         scan,
         entry,
         &about,
-        unchanged,
-        GRACE + i64::from(spec.min_ready_seconds),
+        unchanged_seconds,
+        GRACE_SECONDS + i64::from(spec.min_ready_seconds),
         (reason, cause),
     )?;
     Some(Finding { extent, ..finding })
 }
 
-/// The finding about a workload that differs from its spec and has not changed for `unchanged` seconds.
+/// The finding about a workload that differs from its spec and has not changed for `unchanged_seconds` seconds.
 ///
 /// If there was a Warning event since that change, the event gives the reason and cause. Otherwise the workload counts
 /// as in progress for `allowed` seconds, and then gets the given `reason` and `cause`.
@@ -186,19 +188,19 @@ pub(crate) fn stuck(
     scan: &Scan<'_>,
     entry: &Entry,
     about: &Reference,
-    unchanged: i64,
+    unchanged_seconds: i64,
     allowed: i64,
     (reason, cause): (&str, &str),
 ) -> Option<Finding> {
     let warnings = events::of(scan, entry);
     let warning = warnings
         .first()
-        .filter(|event| scan.age(event.last_seen()) <= unchanged + events::DELAY);
+        .filter(|event| scan.age(event.last_seen()) <= unchanged_seconds + events::SKEW_SECONDS);
     match warning {
-        Some(event) if unchanged > BRIEF => {
+        Some(event) if unchanged_seconds > SETTLE_SECONDS => {
             Some(Finding::problem(about, &event.reason, &event.message))
         }
-        None if unchanged > allowed => Some(Finding::problem(about, reason, cause)),
+        None if unchanged_seconds > allowed => Some(Finding::problem(about, reason, cause)),
         _ => {
             scan.count_in_progress();
             None

@@ -1,4 +1,5 @@
-//! Finds the volumes that only one machine stores, and whether their backups can be restored.
+//! Finds the volumes that only one machine stores, and whether their backups can be restored. This
+//! is a part of predicting the impact of that machine's failure.
 
 use super::machine::Machine;
 use super::report::{Impact, Outcome};
@@ -28,24 +29,27 @@ struct Volume {
 pub(super) struct Volumes {
     /// The volumes that only one machine stores, by machine name and claim.
     stored: BTreeMap<String, BTreeMap<ObjectName, Volume>>,
-    /// The claims that no other node can use while an old pod has them.
+    /// The claims that a replacement pod cannot use until the old pod has stopped: those that are
+    /// ReadWriteOncePod, or attached to a single node.
     exclusive: BTreeSet<ObjectName>,
 }
 
 impl Volumes {
     /// Finds the machine that stores each volume. Deleted nodes that claims still depend on are added to `machines`.
     pub fn read(scan: &Scan<'_>, machines: &mut Vec<Machine>) -> Self {
-        let mut names = BTreeMap::new();
+        let mut machine_names = BTreeMap::new();
         for machine in &*machines {
-            names.extend(
+            machine_names.extend(
                 machine
                     .addresses
                     .iter()
                     .map(|address| (address.clone(), machine.name.clone())),
             );
         }
-        // Names override addresses: a node reports its own addresses, and must not claim another's name that way.
-        names.extend(
+        // Insert the names last, so that they override addresses. A node reports its own addresses,
+        // and could otherwise pass for another machine by reporting that machine's name as an
+        // address.
+        machine_names.extend(
             machines
                 .iter()
                 .map(|machine| (machine.name.clone(), machine.name.clone())),
@@ -59,7 +63,8 @@ impl Volumes {
             )
         }));
         let mut volumes = Self::default();
-        scan.kind("persistentvolumeclaims");
+        // Called for its side effect: the report then says if the user may not list claims.
+        scan.listable_kind("persistentvolumeclaims");
         for entry in scan.list("persistentvolumes") {
             let Some(object) = scan.decode::<PersistentVolume>(entry) else {
                 continue;
@@ -93,9 +98,9 @@ impl Volumes {
             }
             let server = nfs_server(spec);
             let machine = match &server {
-                Some(server) => names.get(server).cloned(),
+                Some(server) => machine_names.get(server).cloned(),
                 None => only_node(&object).map(|node| {
-                    let known = names.entry(node.clone()).or_insert_with(|| {
+                    let known = machine_names.entry(node.clone()).or_insert_with(|| {
                         machines.push(Machine::without_node(&node, true));
                         node
                     });
@@ -168,7 +173,7 @@ impl Volume {
             volume_class(&self.object),
         );
         let class = class.and_then(|class| scan.decode::<StorageClass>(class));
-        let (policy, invalid) = match class.map_or(Ok(None), |class| Policy::of(&class)) {
+        let (policy, policy_error) = match class.map_or(Ok(None), |class| Policy::of(&class)) {
             Ok(policy) => (policy, None),
             Err(error) => (None, Some(error)),
         };
@@ -181,22 +186,24 @@ impl Volume {
         let mut faults = destination
             .iter()
             .flat_map(|destination| destination.faults(&self.object, None, scan.request.now));
-        let doubt = faults.find(|fault| {
+        let restore_risk = faults.find(|fault| {
             matches!(
                 fault.reason,
                 Reason::BackupDamaged | Reason::BackupRepositoryChanged | Reason::BackupUnverified
             )
         });
-        let reason = doubt.as_ref().map(|fault| fault.reason);
+        let reason = restore_risk.as_ref().map(|fault| fault.reason);
         // The StorageClass no longer points to the backup's repository, but an operator can point it there again.
-        let is_detached = age.is_some()
-            && invalid.is_none()
+        let is_repository_unlinked = age.is_some()
+            && policy_error.is_none()
             && (policy.is_none() || reason == Some(Reason::BackupRepositoryChanged));
         let outcome = match age {
             None => Outcome::OnlyCopy,
-            Some(_) if is_detached || reason == Some(Reason::BackupDamaged) => Outcome::OnlyCopy,
+            Some(_) if is_repository_unlinked || reason == Some(Reason::BackupDamaged) => {
+                Outcome::OnlyCopy
+            }
             Some(age) if age.unsigned_abs() / 2 > interval.unwrap_or(DAY) => Outcome::OldBackup,
-            Some(_) if invalid.is_some() || doubt.is_some() => Outcome::OldBackup,
+            Some(_) if policy_error.is_some() || restore_risk.is_some() => Outcome::OldBackup,
             Some(_) => Outcome::BackedUp,
         };
         let mut detail = match age {
@@ -206,9 +213,9 @@ impl Volume {
             }
             None => "Its data is only on this machine, and no backup of it is recorded.".to_owned(),
         };
-        if let Some(doubt) = doubt.as_ref().filter(|_| age.is_some()) {
-            detail += &format!(" It {}", doubt.cause);
-        } else if is_detached {
+        if let Some(restore_risk) = restore_risk.as_ref().filter(|_| age.is_some()) {
+            detail += &format!(" It {}", restore_risk.cause);
+        } else if is_repository_unlinked {
             detail += " Its class no longer names a repository.";
         } else if age.is_some()
             && policy
@@ -218,14 +225,14 @@ impl Volume {
             detail +=
                 " The repository is a directory, which helps only if another machine stores it.";
         }
-        if let Some(error) = &invalid {
+        if let Some(error) = &policy_error {
             detail += &format!(" All backups fail: {error}.");
         }
         let is_built_in = annotation(&self.object.metadata, PROVISIONED_BY) == Some(LOCAL_PATH);
         let claim = format!("{} -n {}", self.claim.name, self.claim.namespace);
         let remedy = match outcome {
-            _ if invalid.is_some() => "correct the annotation of its StorageClass".to_owned(),
-            _ if is_down && is_detached => "bring the machine back, or point its StorageClass to the earlier repository and restore from there".to_owned(),
+            _ if policy_error.is_some() => "correct the annotation of its StorageClass".to_owned(),
+            _ if is_down && is_repository_unlinked => "bring the machine back, or point its StorageClass to the earlier repository and restore from there".to_owned(),
             // A claim that was created again keeps the backups of its earlier volume.
             Outcome::OnlyCopy if is_down && policy.is_some() => format!(
                 "bring the machine back, or look for earlier backups: `caravel volume list {claim}`"

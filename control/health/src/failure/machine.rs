@@ -1,10 +1,12 @@
-//! The machines that can fail: nodes, and servers that are not nodes.
+//! The machines whose failure can be predicted: Nodes, and control-plane servers that are not
+//! Nodes.
 
 use crate::scan::Scan;
 use caravel_api::ObjectMetaExt as _;
 use k8s_openapi::api::core::v1::Node;
 use std::sync::Arc;
 
+/// A server that is a voting member of the Raft cluster.
 pub struct Voter {
     pub name: String,
     /// Its IP address.
@@ -40,16 +42,17 @@ impl Machine {
         let is_down =
             conditions.any(|condition| condition.type_ == "Ready" && condition.status == "Unknown");
         let mut machine = Self::without_node(node.metadata.name(), is_down);
-        // Machines behind one router share their external address.
+        // External addresses do not identify a machine, because those behind one router share
+        // theirs.
         let addresses = node
             .status
             .iter()
             .flat_map(|status| &status.addresses)
             .flatten();
-        let own = addresses.filter(|address| !address.type_.starts_with("External"));
+        let internal = addresses.filter(|address| !address.type_.starts_with("External"));
         machine
             .addresses
-            .extend(own.map(|address| address.address.clone()));
+            .extend(internal.map(|address| address.address.clone()));
         let hostname = node
             .metadata
             .labels

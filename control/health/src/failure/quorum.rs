@@ -1,19 +1,20 @@
-//! Decides whether a majority of the voters remains without a machine.
+//! Decides whether a majority of the Raft voters remains if one machine fails.
 
 use super::machine::{Machine, Voter};
 use super::report::{Impact, Outcome};
 use crate::report::{Reference, count};
 
-/// `None` for a machine without a voter.
+/// The impact of the machine's failure on the quorum, or `None` if the machine runs no voter.
 pub(super) fn impact(machine: &Machine, voters: &[Voter]) -> Option<Impact> {
-    let own = voters.iter().find(|voter| machine.runs(voter))?;
-    // The server of a failed node may still run.
+    let machine_voter = voters.iter().find(|voter| machine.runs(voter))?;
+    // A machine counts as down when its Node stops reporting, but its server may still run. So for
+    // such a machine, only the voter's actual reachability counts.
     let remains = |voter: &&Voter| voter.is_reachable && (machine.is_down || !machine.runs(voter));
     let remaining = voters.iter().filter(remains).count();
     let needed = voters.len() / 2 + 1;
     let about = Reference {
         namespace: String::new(),
-        name: own.name.clone(),
+        name: machine_voter.name.clone(),
         kind: "Server".to_owned(),
         resource: String::new(),
     };

@@ -1,8 +1,9 @@
-//! The result of a prediction, as `?report=failure` returns it.
+//! The predicted impact of each machine's failure, as the API server returns it for a list of Nodes
+//! with `?report=failure`.
 
 use super::machine::Machine;
 use crate::report::{Reference, Severity, truncated};
-use crate::scan::MAX_CAUSE;
+use crate::scan::MAX_CAUSE_BYTES;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -17,11 +18,11 @@ pub struct Report {
 #[serde(rename_all = "camelCase")]
 pub struct MachineReport {
     pub name: String,
-    /// The machine is already down, so the impacts are facts and not predictions.
+    /// Whether the machine is already down, so that the impacts are facts and not predictions.
     pub is_down: bool,
     /// The number of impacts of each outcome, in words. It includes the omitted impacts.
     pub summary: String,
-    /// The worst first.
+    /// The impacts, worst first.
     pub impacts: Vec<Impact>,
     pub omitted: usize,
 }
@@ -38,22 +39,27 @@ pub struct Impact {
     pub remedy: String,
 }
 
-/// The worst first.
+/// What the failure means for the quorum, a volume or a workload. The variants are ordered from
+/// worst to harmless.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 pub enum Outcome {
     QuorumLost,
+    /// The machine has the only copy of a volume's data.
     OnlyCopy,
     /// Pods are not replaced until a person acts, or the machine returns.
     Stranded,
     Unschedulable,
     /// The backup is old, or it is unknown whether it can be restored.
     OldBackup,
+    /// The workload's recovery cannot be predicted.
     Unknown,
+    /// A replacement pod fits only by preempting other pods.
     Preempts,
-    /// No pod is ready until the replacement is.
+    /// The workload has no ready pod until a replacement pod becomes ready.
     Interrupted,
-    /// A recent backup was checked in the repository that the class points to.
+    /// The volume has a recent, verified backup in the repository that its StorageClass points to.
     BackedUp,
+    /// The workload has ready pods on other machines.
     Survives,
     QuorumHolds,
 }
@@ -89,7 +95,7 @@ impl Impact {
             outcome,
             severity: (outcome <= Outcome::BackedUp).then_some(severity),
             about,
-            detail: truncated(detail, MAX_CAUSE),
+            detail: truncated(detail, MAX_CAUSE_BYTES),
             remedy,
         }
     }

@@ -1,4 +1,9 @@
-//! Predicts for each workload on a node whether its pods are replaced, and whether it stays available meanwhile.
+//! Predicts what a machine's failure means for each workload: whether its pods are replaced, and
+//! whether it stays available meanwhile.
+//!
+//! An [`AffectedPod`] runs on the machine, or needs a volume that is stored there. Its [`Recovery`]
+//! says what the controllers would do about it, and its [`Placement`] says where a simulated
+//! scheduler puts its replacement.
 
 mod resident;
 
@@ -10,7 +15,7 @@ use crate::scan::Scan;
 use caravel_api::time;
 use caravel_pod::status::is_ready;
 use caravel_scheduler::failover::{Displaced, Placement, Simulation};
-use resident::{Recovery, Resident};
+use resident::{AffectedPod, Recovery};
 use std::collections::BTreeMap;
 
 /// An outcome, its explanation and its remedy.
@@ -23,28 +28,30 @@ pub(super) fn impacts(
     simulation: Option<&mut Simulation<'_>>,
     has_quorum: bool,
 ) -> Vec<Impact> {
-    let residents = resident::all(scan, machine, volumes);
+    let affected_pods = resident::all(scan, machine, volumes);
     let displaced = Vec::from_iter(
-        residents
+        affected_pods
             .iter()
-            .filter(|resident| resident.needs_room())
-            .map(|resident| Displaced {
-                pod: &resident.pod,
-                lingers: matches!(resident.recovery, Recovery::Evicted(_)),
+            .filter(|affected| affected.needs_scheduling())
+            .map(|affected| Displaced {
+                pod: &affected.pod,
+                // An evicted pod stays `Terminating`, and so still counts for anti-affinity.
+                lingers: matches!(affected.recovery, Recovery::Evicted(_)),
             }),
     );
     let placements = simulation
         .zip(machine.node.as_ref())
         .map(|(simulation, node)| simulation.fail(node, &displaced));
     let mut placements = placements.into_iter().flatten();
-    let mut workloads = BTreeMap::<&Reference, Vec<(&Resident, Verdict)>>::new();
-    for resident in &residents {
-        let placement = if resident.needs_room() {
+    let mut workloads = BTreeMap::<&Reference, Vec<(&AffectedPod, Verdict)>>::new();
+    for affected in &affected_pods {
+        let placement = if affected.needs_scheduling() {
             placements.next()
         } else {
             None
         };
-        let mut verdict = verdict(resident, placement, machine);
+        let mut verdict = verdict(affected, placement, machine);
+        // Outcomes are ordered worst first, so this selects the milder ones.
         if !has_quorum && verdict.0 > Outcome::Unschedulable {
             verdict = (
                 Outcome::Stranded,
@@ -53,31 +60,31 @@ pub(super) fn impacts(
             );
         }
         workloads
-            .entry(&resident.workload)
+            .entry(&affected.workload)
             .or_default()
-            .push((resident, verdict));
+            .push((affected, verdict));
     }
     workloads.into_values().filter_map(impact).collect()
 }
 
 /// Combines the verdicts of one workload's pods. The worst one decides.
-fn impact(pods: Vec<(&Resident, Verdict)>) -> Option<Impact> {
-    let here = count(pods.len(), "pod");
+fn impact(pods: Vec<(&AffectedPod, Verdict)>) -> Option<Impact> {
+    let lost_pods = count(pods.len(), "pod");
     let ready_here = pods
         .iter()
-        .filter(|(resident, _)| is_ready(&resident.pod))
+        .filter(|(affected, _)| is_ready(&affected.pod))
         .count();
-    let (resident, (mut outcome, mut detail, mut remedy)) =
+    let (affected, (mut outcome, mut detail, mut remedy)) =
         pods.into_iter().min_by_key(|(_, verdict)| verdict.0)?;
-    if let Some(ready) = resident.ready_replicas {
+    if let Some(ready) = affected.ready_replicas {
         let elsewhere = ready.saturating_sub(ready_here);
-        detail = format!("It loses {here}, and has {elsewhere} ready elsewhere. {detail}");
+        detail = format!("It loses {lost_pods}, and has {elsewhere} ready elsewhere. {detail}");
         if outcome == Outcome::Interrupted && elsewhere > 0 {
             outcome = Outcome::Survives;
             remedy.clear();
         }
     }
-    let mut volumes = resident
+    let mut volumes = affected
         .pod
         .spec
         .iter()
@@ -88,13 +95,13 @@ fn impact(pods: Vec<(&Resident, Verdict)>) -> Option<Impact> {
     }
     Some(Impact::new(
         outcome,
-        resident.workload.clone(),
+        affected.workload.clone(),
         &detail,
         remedy,
     ))
 }
 
-fn verdict(resident: &Resident, placement: Option<Placement>, machine: &Machine) -> Verdict {
+fn verdict(affected: &AffectedPod, placement: Option<Placement>, machine: &Machine) -> Verdict {
     let stranded =
         |detail: &str, remedy: &str| (Outcome::Stranded, detail.to_owned(), remedy.to_owned());
     let unknown = |why: &str| {
@@ -104,12 +111,12 @@ fn verdict(resident: &Resident, placement: Option<Placement>, machine: &Machine)
             String::new(),
         )
     };
-    let taint = format!(
+    let taint_remedy = format!(
         "once the machine is surely off: `kubectl taint node {} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute`",
         machine.name
     );
-    let advice = |before, after| if machine.is_down { after } else { before };
-    match (&resident.recovery, placement) {
+    let advice = |if_up, if_down| if machine.is_down { if_down } else { if_up };
+    match (&affected.recovery, placement) {
         (Recovery::NoController, _) => stranded(
             "No controller replaces it.",
             advice(
@@ -117,7 +124,7 @@ fn verdict(resident: &Resident, placement: Option<Placement>, machine: &Machine)
                 "create it again from its manifest",
             ),
         ),
-        (Recovery::NamesNode, _) => stranded(
+        (Recovery::PinnedToNode, _) => stranded(
             "Its template names this node.",
             "remove nodeName from its template",
         ),
@@ -127,18 +134,18 @@ fn verdict(resident: &Resident, placement: Option<Placement>, machine: &Machine)
         ),
         (Recovery::BlocksRollout, _) => stranded(
             "It was replaced, but any Recreate rollout must wait for the old pod.",
-            &taint,
+            &taint_remedy,
         ),
         (_, Some(Placement::Unschedulable(why))) => (
             Outcome::Unschedulable,
             why,
             "add a node, or relax its requests or placement rules".to_owned(),
         ),
-        (Recovery::Tolerates, _) => {
-            let name = caravel_api::ObjectMetaExt::name(&resident.pod.metadata);
+        (Recovery::ToleratesForever, _) => {
+            let name = caravel_api::ObjectMetaExt::name(&affected.pod.metadata);
             let delete = format!(
                 "`kubectl delete pod {name} -n {}`",
-                resident.workload.namespace
+                affected.workload.namespace
             );
             let remedy = if machine.is_down {
                 &delete
@@ -147,17 +154,17 @@ fn verdict(resident: &Resident, placement: Option<Placement>, machine: &Machine)
             };
             stranded("It tolerates an unreachable node for ever.", remedy)
         }
-        (Recovery::Returns(key), _) => stranded(
+        (Recovery::RebindsToNode(key), _) => stranded(
             &format!(
                 "It tolerates the taint {key}:NoSchedule, so its replacement may be bound to this machine and stay Pending."
             ),
             "narrow that toleration to the taints that the pod needs",
         ),
-        (Recovery::NeedsProof(what), _) => stranded(
+        (Recovery::NeedsConfirmedStop(what), _) => stranded(
             &format!("The pod keeps its {what} until it is known to have stopped."),
             advice(
                 "annotate its pods with `caravel.io/fencing: lease`",
-                taint.as_str(),
+                taint_remedy.as_str(),
             ),
         ),
         (Recovery::OtherController, _) => {
@@ -188,7 +195,7 @@ fn verdict(resident: &Resident, placement: Option<Placement>, machine: &Machine)
             (
                 Outcome::Interrupted,
                 detail,
-                advice("run a replica on another node", taint.as_str()).to_owned(),
+                advice("run a replica on another node", taint_remedy.as_str()).to_owned(),
             )
         }
     }

@@ -5,7 +5,7 @@
 
 use crate::object::Object;
 use crate::report::{Finding, Fix};
-use crate::scan::{BRIEF, Scan, VISIT};
+use crate::scan::{SETTLE_SECONDS, Scan, VISIT_COST};
 use caravel_api::Selector;
 use caravel_store::Entry;
 use k8s_openapi::api::networking::v1::{
@@ -58,7 +58,7 @@ pub(super) fn check(scan: &Scan<'_>) {
         let mut rules = spec.egress.iter().flatten();
         if rules.any(|rule| may_allow_dns(rule, namespace)) {
             policies.with_dns.push(selector);
-        } else if scan.age(entry.meta.created) > BRIEF {
+        } else if scan.age(entry.meta.created) > SETTLE_SECONDS {
             policies.without_dns.push((entry, selector));
         }
     }
@@ -79,7 +79,8 @@ pub(super) fn check(scan: &Scan<'_>) {
     }
 }
 
-/// Returns the name of a pod that `selector` matches, and none of `with_dns`.
+/// Returns the name of a pod that needs DNS, and is matched by `selector` but by no selector of
+/// `with_dns`.
 fn blocked_pod<'a>(
     scan: &Scan<'a>,
     policy: &'a Entry,
@@ -88,13 +89,15 @@ fn blocked_pod<'a>(
 ) -> Option<&'a str> {
     scan.select("pods", policy, selector)?
         .into_iter()
-        .take_while(|_| scan.spend(policy, VISIT * with_dns.len()))
+        .take_while(|_| scan.charge_budget(policy, VISIT_COST * with_dns.len()))
         .filter(|pod| !with_dns.iter().any(|other| other.matches(&pod.meta.labels)))
         .find(|&pod| scan.parse(pod).is_some_and(|pod| needs_dns(&pod)))
         .map(|pod| pod.meta.name.as_str())
 }
 
-/// Policies do not apply to the host's network, and a pod with its own nameservers may have them in its namespace.
+/// Whether the pod relies on cluster DNS and is subject to policies. Policies do not apply to the
+/// host's network. A pod with `dnsPolicy: None` has its own nameservers, which a policy may well
+/// allow.
 fn needs_dns(Object { spec, status, .. }: &Object<PodSpec, PodStatus>) -> bool {
     status.phase == "Running" && !spec.host_network && spec.dns_policy != "None"
 }
@@ -106,7 +109,8 @@ fn may_allow_dns(rule: &NetworkPolicyEgressRule, namespace: &str) -> bool {
         && (peers.is_empty() || peers.iter().any(|peer| may_be_nameserver(peer, namespace)))
 }
 
-/// Resolvers start with UDP, and a port without a protocol is a TCP port.
+/// Whether the port may be UDP port 53. TCP alone is not enough, because resolvers try UDP first. A
+/// port without a protocol is a TCP port.
 fn may_be_dns_port(port: &NetworkPolicyPort) -> bool {
     port.protocol.as_deref() == Some("UDP")
         && match port.port {

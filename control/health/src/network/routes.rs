@@ -4,7 +4,7 @@ use super::services::{LoadBalancer, Port, backend_failure};
 use crate::object::{AnyStatus, Object};
 use crate::pods::Pods;
 use crate::report::{Finding, Fix, count, truncated};
-use crate::scan::{BRIEF, GRACE, MAX_CAUSE, Scan};
+use crate::scan::{GRACE_SECONDS, MAX_CAUSE_BYTES, SETTLE_SECONDS, Scan};
 use caravel_api::ObjectName;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,21 +83,23 @@ struct Status {
 }
 
 pub(super) fn check(scan: &Scan<'_>, pods: &Pods<'_>) {
+    // The failure, if any, of each backend that was already checked, since routes often share
+    // backends.
     let mut resolved = BTreeMap::new();
     for (entry, route) in RESOURCES
         .iter()
         .flat_map(|resource| scan.objects::<Route>(resource))
     {
-        let unchanged = scan.age(route.metadata.changed());
-        if unchanged <= BRIEF {
+        let unchanged_seconds = scan.age(route.metadata.changed());
+        if unchanged_seconds <= SETTLE_SECONDS {
             continue;
         }
         let about = scan.reference(entry);
         let mut backends = backends(&route.spec, &about.namespace);
-        let mut targets = REDIRECTS
+        let mut redirect_urls = REDIRECTS
             .iter()
             .filter_map(|name| route.metadata.annotations.get(*name));
-        if about.kind == "Ingress" && targets.any(|url| !url.trim().is_empty()) {
+        if about.kind == "Ingress" && redirect_urls.any(|url| !url.trim().is_empty()) {
             backends.clear();
         }
         let total = backends.len();
@@ -105,11 +107,12 @@ pub(super) fn check(scan: &Scan<'_>, pods: &Pods<'_>) {
             if let Some(known) = resolved.get(&backend) {
                 return Option::clone(known);
             }
-            if !scan.spend(entry, MAX_CAUSE) {
+            // Charge the scan's work budget for the message that may be cached.
+            if !scan.charge_budget(entry, MAX_CAUSE_BYTES) {
                 return None;
             }
             let failure = backend_failure(scan, pods, &backend.0, &backend.1)
-                .map(|(reason, cause)| (reason, truncated(&cause, MAX_CAUSE)));
+                .map(|(reason, cause)| (reason, truncated(&cause, MAX_CAUSE_BYTES)));
             resolved.insert(backend, failure.clone());
             failure
         });
@@ -119,7 +122,9 @@ pub(super) fn check(scan: &Scan<'_>, pods: &Pods<'_>) {
                 extent,
                 ..Finding::problem(&about, reason, cause)
             }
-        } else if let Some(cause) = not_served(&about.kind, &route).filter(|_| unchanged > GRACE) {
+        } else if let Some(cause) =
+            not_served(&about.kind, &route).filter(|_| unchanged_seconds > GRACE_SECONDS)
+        {
             Finding::warning(&about, "NotServed", cause)
         } else {
             continue;

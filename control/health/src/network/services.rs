@@ -4,7 +4,7 @@ use crate::events;
 use crate::object::{Conditions, Labels, Metadata, Object};
 use crate::pods::Pods;
 use crate::report::{Finding, Fix};
-use crate::scan::{BRIEF, GRACE, STARTING, Scan, VISIT};
+use crate::scan::{GRACE_SECONDS, SETTLE_SECONDS, STARTUP_SECONDS, Scan, VISIT_COST};
 use crate::workloads::IdleTemplates;
 use caravel_api::{ObjectName, Selector};
 use caravel_net::balancer;
@@ -89,14 +89,15 @@ fn without_address(scan: &Scan<'_>, entry: &Entry, service: &Service) -> Option<
         return None;
     }
     let about = scan.reference(entry);
-    let unchanged = scan.age(service.metadata.changed());
-    // Another load balancer says why only in Events.
-    let cause = refusal(service)
+    let unchanged_seconds = scan.age(service.metadata.changed());
+    // The built-in load balancer gives its reason in a condition, and others only in Events.
+    let cause = balancer_warning(service)
         .map(str::to_owned)
         .or_else(|| Some(events::of(scan, entry).into_iter().next()?.message));
     match cause {
-        Some(cause) => (unchanged > BRIEF).then(|| Finding::problem(&about, "NoAddress", cause)),
-        None => (unchanged > GRACE).then(|| {
+        Some(cause) => (unchanged_seconds > SETTLE_SECONDS)
+            .then(|| Finding::problem(&about, "NoAddress", cause)),
+        None => (unchanged_seconds > GRACE_SECONDS).then(|| {
             Finding::warning(
                 &about,
                 "NoAddress",
@@ -106,14 +107,16 @@ fn without_address(scan: &Scan<'_>, entry: &Entry, service: &Service) -> Option<
     }
 }
 
-/// What the built-in load balancer declined to do for the Service.
-fn refusal(service: &Service) -> Option<&str> {
+/// The warning in the built-in load balancer's condition, which says what it could not do for the
+/// Service.
+fn balancer_warning(service: &Service) -> Option<&str> {
     let condition = service.status.conditions.get(balancer::CONDITION)?;
     Some(condition.message.split_once(balancer::WARNING)?.1)
 }
 
 fn partly_published(scan: &Scan<'_>, entry: &Entry, service: &Service) -> Option<Finding> {
-    let cause = refusal(service).filter(|_| scan.age(service.metadata.changed()) > GRACE)?;
+    let cause = balancer_warning(service)
+        .filter(|_| scan.age(service.metadata.changed()) > GRACE_SECONDS)?;
     Some(Finding::warning(
         &scan.reference(entry),
         "PartlyPublished",
@@ -130,7 +133,7 @@ fn without_pods<'a>(
     let Service { metadata, spec, .. } = service;
     if spec.selector.is_empty()
         || spec.r#type == "ExternalName"
-        || scan.age(metadata.changed()) <= GRACE / 2
+        || scan.age(metadata.changed()) <= GRACE_SECONDS / 2
     {
         return None;
     }
@@ -145,11 +148,13 @@ fn without_pods<'a>(
     {
         return None;
     }
-    // A matching workload without ready pods is either scaled to zero, or has its own finding.
+    // `idle` has the pod labels of the workloads without a ready pod. If one matches, the selector
+    // is correct: that workload is scaled to zero, or is reported itself. The check also gives up
+    // when the scan's work budget is spent.
     let mut templates = idle.get(&entry.meta.namespace).into_iter().flatten();
-    if templates
-        .any(|labels| !scan.spend(entry, VISIT * spec.selector.len()) || selector.matches(labels))
-    {
+    if templates.any(|labels| {
+        !scan.charge_budget(entry, VISIT_COST * spec.selector.len()) || selector.matches(labels)
+    }) {
         return None;
     }
     let about = scan.reference(entry);
@@ -164,15 +169,16 @@ fn without_pods<'a>(
     })
 }
 
-/// Reports a Service none of whose named target ports exists on its pods. One that resolves is enough, because charts
-/// often name a port that only some pods have.
+/// Reports a Service whose target ports are all named, if its pods have none of these names. A
+/// Service with one working port is not reported, because Helm charts often name a port that only
+/// some pods have.
 fn without_ports<'a>(scan: &Scan<'a>, entry: &'a Entry, service: &Service) -> Option<Finding> {
     let Service { metadata, spec, .. } = service;
     let is_named = |port: &ServicePort| matches!(port.target_port, IntOrString::String(_));
     if spec.selector.is_empty()
         || spec.ports.is_empty()
         || !spec.ports.iter().all(is_named)
-        || scan.age(metadata.changed()) <= BRIEF
+        || scan.age(metadata.changed()) <= SETTLE_SECONDS
     {
         return None;
     }
@@ -207,14 +213,14 @@ fn slices_of<'a>(scan: &Scan<'a>, service: &'a Entry) -> Option<Vec<Slice>> {
     slices.into_iter().map(|slice| scan.parse(slice)).collect()
 }
 
-/// The reason and the cause, if requests to this port of a Service fail.
+/// Returns a finding's reason and message if requests to this port of a Service fail.
 pub(super) fn backend_failure(
     scan: &Scan<'_>,
     pods: &Pods<'_>,
     backend: &ObjectName,
     wanted: &Port,
 ) -> Option<(&'static str, String)> {
-    scan.kind("services")
+    scan.listable_kind("services")
         .filter(|_| scan.covers(&backend.namespace))?;
     let name = &backend.name;
     let Some(entry) = scan.get("services", &backend.namespace, name) else {
@@ -223,18 +229,13 @@ pub(super) fn backend_failure(
     let Service { spec, metadata, .. } = scan
         .parse::<Service>(entry)
         .filter(|service| service.spec.r#type != "ExternalName")?;
-    let is_named = !wanted.name.is_empty();
-    let Some(port) = spec.ports.iter().find(|port| {
-        if is_named {
-            port.name == wanted.name
-        } else {
-            port.port == wanted.number
-        }
+    let Some(port) = spec.ports.iter().find(|port| match wanted.name.as_str() {
+        "" => port.port == wanted.number,
+        name => port.name == name,
     }) else {
-        let wanted = if is_named {
-            wanted.name.clone()
-        } else {
-            wanted.number.to_string()
+        let wanted = match wanted.name.as_str() {
+            "" => wanted.number.to_string(),
+            name => name.to_owned(),
         };
         return Some((
             "PortNotFound",
@@ -242,6 +243,7 @@ pub(super) fn backend_failure(
         ));
     };
     let slices = slices_of(scan, entry)?;
+    // A Service that is scaled to zero until its next request has no ready endpoints by design.
     let is_asleep = |slice: &Slice| {
         slice
             .metadata
@@ -252,7 +254,7 @@ pub(super) fn backend_failure(
     if slices.iter().any(is_asleep) {
         return None;
     }
-    let unchanged = scan.age(
+    let unchanged_seconds = scan.age(
         slices
             .iter()
             .filter_map(|slice| slice.metadata.changed())
@@ -272,14 +274,15 @@ pub(super) fn backend_failure(
         .any(|target| target.name == port.name)
     {
         // The error rates cover the last minute, so they may predate a recent repair.
-        let is_failing = unchanged > GRACE && scan.request.failing_services.contains(backend);
+        let is_failing =
+            unchanged_seconds > GRACE_SECONDS && scan.request.failing_services.contains(backend);
         let cause = format!(
             "Every request to Service {name} in the last minute got a 5xx response: check its targetPort, its pods' logs and NetworkPolicies."
         );
         return is_failing.then_some(("BackendFailing", cause));
     }
     if !ready.is_empty() {
-        return (unchanged > BRIEF).then(|| {
+        return (unchanged_seconds > SETTLE_SECONDS).then(|| {
             (
                 "PortNotFound",
                 format!("No pod of Service {name} has the port that its targetPort names."),
@@ -287,7 +290,7 @@ pub(super) fn backend_failure(
         });
     }
     if spec.selector.is_empty() {
-        return (unchanged > STARTING).then(|| {
+        return (unchanged_seconds > STARTUP_SECONDS).then(|| {
             (
                 "NoEndpoints",
                 format!("Service {name} has no selector and no ready endpoint."),
@@ -297,7 +300,7 @@ pub(super) fn backend_failure(
     let selector = Selector::from_map(&spec.selector);
     let selected = scan.select("pods", entry, &selector)?;
     if selected.is_empty() {
-        return (unchanged > BRIEF).then(|| {
+        return (unchanged_seconds > SETTLE_SECONDS).then(|| {
             (
                 "NoEndpoints",
                 format!("Service {name} selects no pod with {selector}."),
@@ -306,7 +309,8 @@ pub(super) fn backend_failure(
     }
     let mut workloads = selected.iter().map(|pod| scan.workload_of(pod));
     let is_down = workloads.all(|workload| {
-        scan.is_reported(&workload) || (unchanged > BRIEF && !pods.explained.contains(&workload))
+        scan.is_reported(&workload)
+            || (unchanged_seconds > SETTLE_SECONDS && !pods.in_transition.contains(&workload))
     });
     is_down.then(|| {
         (

@@ -1,6 +1,7 @@
-//! Explains why a pod is unhealthy, and where to fix it.
+//! Explains why a pod is unhealthy. The explanation goes into a *finding*, an entry of the health
+//! report, together with a [`Fix`]: the next step for the user, such as reading the pod's logs.
 
-use super::state::{ContainerStatus, Pod, RESTARTS};
+use super::state::{CRASH_LOOP_RESTARTS, ContainerStatus, Pod};
 use crate::events::{self, Event};
 use crate::report::{Finding, Fix, Reference, count};
 use crate::scan::Scan;
@@ -48,10 +49,10 @@ fn of_pod(scan: &Scan<'_>, entry: &Entry, pod: &Pod, finding: &Finding) -> (Stri
         !container.has_completed() || (container.restart_count > 0 && !container.ready)
     }));
     containers.sort_by_key(|container| container.ready);
-    let explained = containers
+    let container_cause = containers
         .iter()
         .find_map(|container| of_container(container, pod, &warnings, &reference, owner));
-    explained.unwrap_or_else(|| {
+    container_cause.unwrap_or_else(|| {
         let mut init = status.init_container_statuses.iter();
         if let Some(init) = init.find(|init| init.state.running.is_some() && !init.ready)
             && status.phase == "Pending"
@@ -96,7 +97,8 @@ fn of_container(
         let cause = if !container.waits_for_image() {
             format!("Container {name} cannot start: {message}")
         } else if let Some(failure) = warning(FAILED_TO_PULL) {
-            // The back-off's own message may not say why.
+            // Prefer the Event, because the message of `ImagePullBackOff` may not say why the pull
+            // failed.
             failure.clone()
         } else if message.contains(image) {
             message.clone()
@@ -107,7 +109,7 @@ fn of_container(
     }
     let exit = container
         .last_exit()
-        .filter(|_| state.running.is_none() || container.restart_count >= RESTARTS)?;
+        .filter(|_| state.running.is_none() || container.restart_count >= CRASH_LOOP_RESTARTS)?;
     let (mut cause, fix) = if exit.reason == "OOMKilled" {
         let spec = pod.spec.all_containers().find(|spec| spec.name == *name);
         let limit = spec.and_then(|spec| spec.resources.limits.get("memory"));

@@ -1,20 +1,20 @@
 //! Decides whether one pod is healthy, is still starting or stopping, or has a fault.
 
-use crate::conditions::TERMINATING;
+use crate::conditions::TERMINATION_SECONDS;
 use crate::events;
 use crate::object::{Condition, Conditions, Labels, Object};
 use crate::report::Severity::{self, Problem, Warning};
-use crate::scan::{BRIEF, GRACE, STARTING, Scan};
+use crate::scan::{GRACE_SECONDS, SETTLE_SECONDS, STARTUP_SECONDS, Scan};
 use caravel_pod::resize;
 use caravel_store::Entry;
 use jiff::Timestamp;
 use serde::Deserialize;
 
 pub(super) const UNSCHEDULED: &str = "Pending";
-/// A running container is in a crash loop after this many restarts, if its runs are short.
-pub(super) const RESTARTS: usize = 3;
+/// The number of restarts after which a running container with short runs counts as crash-looping.
+pub(super) const CRASH_LOOP_RESTARTS: usize = 3;
 /// A kubelet resets its back-off after a run of this many seconds.
-pub(super) const STABLE: i64 = 600;
+pub(super) const STABLE_RUN_SECONDS: i64 = 600;
 
 pub(super) type Pod = Object<Spec, Status>;
 
@@ -164,21 +164,23 @@ impl ContainerStatus {
         self.state.waiting.reason.contains("Image")
     }
 
-    /// The seconds of the container's last run, if that was shorter than [`STABLE`]. An exit with an unknown reason, as
+    /// The seconds of the container's last run, if that was shorter than [`STABLE_RUN_SECONDS`]. An exit with an unknown reason, as
     /// after a node's reboot, does not count as a crash.
     fn short_run(&self) -> Option<i64> {
         let exit = self
             .last_exit()
             .filter(|exit| !exit.reason.contains("Unknown"))?;
-        // A container that could not be started has the start time 0.
+        // A container that could not be started has the Unix epoch as its start time.
         let times = exit
             .started_at
             .filter(|time| time.as_second() > 0)
             .zip(exit.finished_at);
         Some(times.map_or(0, |(start, end)| end.as_second() - start.as_second()))
-            .filter(|seconds| *seconds < STABLE)
+            .filter(|seconds| *seconds < STABLE_RUN_SECONDS)
     }
 
+    /// The reason to report if the container cannot start or is crash-looping. `may_complete` says
+    /// whether an exit with code 0 is normal for it.
     fn failure(&self, scan: &Scan<'_>, may_complete: bool) -> Option<&str> {
         if self.cannot_start() {
             return Some(&self.state.waiting.reason);
@@ -186,7 +188,8 @@ impl ContainerStatus {
         let last_run = self.short_run()?;
         let is_looping = match &self.state.running {
             Some(run) => {
-                self.restart_count >= RESTARTS && scan.age(run.started_at) < 2 * last_run + BRIEF
+                self.restart_count >= CRASH_LOOP_RESTARTS
+                    && scan.age(run.started_at) < 2 * last_run + SETTLE_SECONDS
             }
             None => self.restart_count > 0 && !(may_complete && self.last_exit()?.exit_code == 0),
         };
@@ -210,9 +213,9 @@ pub(super) enum State<'a> {
 
 /// Whether the pod is healthy whatever the current time is, so that the index can leave it out.
 pub(super) fn is_settled(Pod { status, .. }: &Pod) -> bool {
-    let may_loop = status
-        .all_containers()
-        .any(|container| container.restart_count >= RESTARTS && container.short_run().is_some());
+    let may_loop = status.all_containers().any(|container| {
+        container.restart_count >= CRASH_LOOP_RESTARTS && container.short_run().is_some()
+    });
     let is_ready = status.phase == "Running" && status.conditions.if_true("Ready").is_some();
     status.phase == "Succeeded" || (is_ready && !may_loop && status.resize().is_none())
 }
@@ -222,10 +225,10 @@ pub(super) fn of<'p>(
     entry: &Entry,
     Pod { spec, status, .. }: &'p Pod,
 ) -> State<'p> {
-    if entry.meta.is_terminating() && scan.age(entry.meta.deletion) > TERMINATING {
+    if entry.meta.is_terminating() && scan.age(entry.meta.deletion) > TERMINATION_SECONDS {
         return State::Unhealthy(Warning, "Terminating");
     }
-    if scan.is_leaving(entry) {
+    if scan.is_being_deleted(entry) {
         return State::Stopping;
     }
     if status.phase == "Failed" {
@@ -234,7 +237,7 @@ pub(super) fn of<'p>(
             None => State::Unhealthy(Problem, status.reason.as_deref().unwrap_or("Failed")),
         };
     }
-    let age = scan.age(status.conditions.changed().max(entry.meta.created));
+    let unchanged_seconds = scan.age(status.conditions.changed().max(entry.meta.created));
     if spec.node_name.is_empty() {
         // A scheduling gate holds the pod back on purpose.
         let is_gated = status
@@ -242,11 +245,11 @@ pub(super) fn of<'p>(
             .iter()
             .any(|condition| condition.reason == "SchedulingGated");
         let allowed = if status.nominated_node_name.is_empty() {
-            BRIEF
+            SETTLE_SECONDS
         } else {
-            STARTING
+            STARTUP_SECONDS
         };
-        return if is_gated || age <= allowed {
+        return if is_gated || unchanged_seconds <= allowed {
             State::Starting
         } else {
             State::Unhealthy(Problem, UNSCHEDULED)
@@ -268,7 +271,7 @@ pub(super) fn of<'p>(
         && containers().all(|container| container.ready || container.has_completed());
     if is_finishing || status.conditions.if_true("Ready").is_some() {
         return match status.resize() {
-            Some(resize) if scan.age(resize.last_transition_time) > GRACE => {
+            Some(resize) if scan.age(resize.last_transition_time) > GRACE_SECONDS => {
                 State::Unhealthy(Warning, &resize.r#type)
             }
             _ => State::Healthy,
@@ -277,15 +280,21 @@ pub(super) fn of<'p>(
     let is_running = status
         .all_containers()
         .any(|container| container.state.running.is_some());
-    // Without a warning, it may be pulling a large image.
+    // A pod without a running container may just be pulling a large image. It is reported early
+    // only if it has a Warning event from well after its last change.
     let has_warning = || {
         events::of(scan, entry)
             .first()
-            .is_some_and(|event| scan.age(event.last_seen()) < age - BRIEF)
+            .is_some_and(|event| scan.age(event.last_seen()) < unchanged_seconds - SETTLE_SECONDS)
     };
-    if is_running && age > STARTING.max(spec.startup_seconds() + BRIEF) {
+    if is_running
+        && unchanged_seconds > STARTUP_SECONDS.max(spec.startup_seconds() + SETTLE_SECONDS)
+    {
         State::Unhealthy(Warning, "NotReady")
-    } else if !is_running && (age > STARTING || (age > GRACE / 2 && has_warning())) {
+    } else if !is_running
+        && (unchanged_seconds > STARTUP_SECONDS
+            || (unchanged_seconds > GRACE_SECONDS / 2 && has_warning()))
+    {
         State::Unhealthy(Warning, "ContainerCreating")
     } else {
         State::Starting

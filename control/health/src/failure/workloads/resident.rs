@@ -1,13 +1,16 @@
 //! Decides what the controllers would do about each pod of a failed node, before scheduling is considered.
 //!
-//! A *resident* is a pod that the failure affects: it runs on the machine, or needs a volume that is stored there. Its
-//! [`Recovery`] says whether and when it is replaced. For example, with the default tolerations:
+//! An [`AffectedPod`] runs on the machine, or needs a volume that is stored there. Its [`Recovery`]
+//! says whether and when it is replaced. For example, with the default tolerations:
 //!
 //! ```text
 //! pod without a controller    NoController
 //! pod of a Deployment         Evicted(300)
-//! pod of a StatefulSet        NeedsProof("name"), or Fenced(seconds) if the node's Lease covers it
+//! pod of a StatefulSet        NeedsConfirmedStop("name"), or Fenced(seconds) if it uses fencing
 //! ```
+//!
+//! With *fencing*, a node promises in its Lease to stop certain pods within some seconds if it
+//! cannot renew that Lease. Those pods are *covered*, and can be replaced safely after that time.
 
 use crate::failure::data::Volumes;
 use crate::failure::machine::Machine;
@@ -35,7 +38,7 @@ const BY_CLAIM: Index = ("health-claims", |entry| {
         .collect()
 });
 
-pub(super) struct Resident {
+pub(super) struct AffectedPod {
     pub pod: Arc<Pod>,
     pub workload: Reference,
     /// The workload's ready replicas, on all nodes.
@@ -45,19 +48,19 @@ pub(super) struct Resident {
 
 pub(super) enum Recovery {
     NoController,
-    /// The controller is not built in, or the viewer may not list it.
+    /// The controller is not built in, or the requesting user may not list it.
     OtherController,
     /// The pod template sets `nodeName` to this machine.
-    NamesNode,
+    PinnedToNode,
     /// The pod needs this claim, whose data is stored on the machine.
     NeedsData(String),
     /// The pod tolerates an unreachable node without a time limit, so it is never evicted.
-    Tolerates,
+    ToleratesForever,
     /// The pod's replacement tolerates the taint with this key, and so may be bound to the failed node.
-    Returns(String),
+    RebindsToNode(String),
     /// The pod holds something exclusive, such as a StatefulSet name, so it is replaced only once it is known to have
     /// stopped.
-    NeedsProof(&'static str),
+    NeedsConfirmedStop(&'static str),
     /// The pod was evicted but cannot terminate, which blocks a rollout with the Recreate strategy.
     BlocksRollout,
     /// The pod is fenced after this many seconds, and then replaced.
@@ -66,22 +69,24 @@ pub(super) enum Recovery {
     Evicted(i64),
 }
 
-impl Resident {
-    pub fn needs_room(&self) -> bool {
+impl AffectedPod {
+    /// Whether the scheduler has to find a node for a replacement of this pod.
+    pub fn needs_scheduling(&self) -> bool {
         !matches!(
             self.recovery,
             Recovery::NoController
-                | Recovery::NamesNode
+                | Recovery::PinnedToNode
                 | Recovery::NeedsData(_)
                 | Recovery::BlocksRollout
         )
     }
 }
 
-/// The machine's residents. DaemonSet pods, mirror pods, and pods that have finished or were replaced are left out.
-pub(super) fn all(scan: &Scan<'_>, machine: &Machine, volumes: &Volumes) -> Vec<Resident> {
+/// The pods that the machine's failure affects. DaemonSet pods, mirror pods, and pods that have
+/// finished or were replaced are left out.
+pub(super) fn all(scan: &Scan<'_>, machine: &Machine, volumes: &Volumes) -> Vec<AffectedPod> {
     let lease = scan
-        .kind(LEASES)
+        .listable_kind(LEASES)
         .and_then(|_| scan.get(LEASES, "kube-node-lease", &machine.name));
     let coverage = lease.and_then(|lease| Coverage::of(&*scan.decode::<Lease>(lease)?));
     let pods = affected(scan, machine, volumes);
@@ -90,39 +95,41 @@ pub(super) fn all(scan: &Scan<'_>, machine: &Machine, volumes: &Volumes) -> Vec<
             .as_ref()
             .is_some_and(|coverage| coverage.pods.contains(pod.metadata.uid()))
     };
+    // An exclusive claim can be used on only one node at a time. If a pod without fencing uses it,
+    // it stays blocked, also for the fenced pods that share it.
     let uncovered = pods
         .iter()
         .filter(|(_, pod)| !is_covered(pod))
         .flat_map(|(_, pod)| claims(pod));
-    let held = BTreeSet::from_iter(uncovered.filter(|claim| volumes.is_exclusive(claim)));
+    let blocked_claims = BTreeSet::from_iter(uncovered.filter(|claim| volumes.is_exclusive(claim)));
     let mut owners = BTreeMap::new();
-    let residents = pods.into_iter().filter_map(|(entry, pod)| {
+    let affected_pods = pods.into_iter().filter_map(|(entry, pod)| {
         let controller = entry.meta.controller();
         if controller.is_some_and(|owner| matches!(owner.kind.as_str(), "DaemonSet" | "Node"))
-            || (scan.is_leaving(entry) && !machine.is_down)
+            || (scan.is_being_deleted(entry) && !machine.is_down)
         {
             return None;
         }
         let workload = scan.workload_of(entry);
         let owner: &Option<Value> = owners.entry(workload.clone()).or_insert_with(|| {
-            scan.kind(&workload.resource)
+            scan.listable_kind(&workload.resource)
                 .filter(|_| workload.kind != "Pod")?;
             let owner = scan.get(&workload.resource, &workload.namespace, &workload.name)?;
-            scan.may_keep(owner).then(|| scan.parse(owner))?
+            scan.charge_memory(owner).then(|| scan.parse(owner))?
         });
         let stored = claims(&pod).find(|claim| volumes.is_stored_on(machine, claim));
         let lease = coverage.as_ref().filter(|_| is_covered(&pod));
-        let is_held = claims(&pod).any(|claim| held.contains(&claim));
+        let has_blocked_claim = claims(&pod).any(|claim| blocked_claims.contains(&claim));
         let recovery = match (owner, stored, lease) {
             (_, Some(claim), _) => Recovery::NeedsData(claim.name),
             _ if controller.is_none() => Recovery::NoController,
             (None, ..) => Recovery::OtherController,
             (Some(owner), ..) if owner["spec"]["template"]["spec"]["nodeName"] == machine.name => {
-                Recovery::NamesNode
+                Recovery::PinnedToNode
             }
-            (.., Some(coverage)) if !is_held => may_return_to_node(&pod, &[fenced()])
+            (.., Some(coverage)) if !has_blocked_claim => may_return_to_node(&pod, &[fenced()])
                 .unwrap_or(Recovery::Fenced(coverage.seconds.into())),
-            (Some(owner), ..) => unfenced(&pod, &workload.kind, &owner["spec"], is_held)?,
+            (Some(owner), ..) => unfenced(&pod, &workload.kind, &owner["spec"], has_blocked_claim)?,
         };
         let ready = if workload.kind == "Job" {
             "ready"
@@ -132,14 +139,14 @@ pub(super) fn all(scan: &Scan<'_>, machine: &Machine, volumes: &Volumes) -> Vec<
         let ready_replicas = owner
             .as_ref()
             .map(|owner| owner["status"][ready].as_u64().unwrap_or(0) as usize);
-        Some(Resident {
+        Some(AffectedPod {
             pod,
             workload,
             ready_replicas,
             recovery,
         })
     });
-    residents.collect()
+    affected_pods.collect()
 }
 
 /// The unfinished pods on the machine, and those elsewhere or pending that need a volume that it stores.
@@ -158,7 +165,7 @@ fn affected<'a>(
     );
     let pods = entries
         .into_values()
-        .filter(|entry| scan.may_keep(entry))
+        .filter(|entry| scan.charge_memory(entry))
         .filter_map(|entry| Some((entry, scan.decode::<Pod>(entry)?)));
     pods.filter(|(_, pod)| !is_terminal(pod)).collect()
 }
@@ -174,8 +181,8 @@ fn claims(pod: &Pod) -> impl Iterator<Item = ObjectName> {
     })
 }
 
-/// The recovery of a pod that fencing does not release. `kind` and `spec` are its workload's. `None` if the pod was
-/// already evicted and blocks nothing.
+/// The recovery of a pod that is not fenced, or whose volume stays blocked despite fencing. `kind`
+/// and `spec` are its workload's. `None` if the pod was already evicted and blocks nothing.
 fn unfenced(pod: &Pod, kind: &str, spec: &Value, has_exclusive_volume: bool) -> Option<Recovery> {
     let is_evicted = pod.metadata.deletion_timestamp.is_some();
     let taint = unreachable("NoExecute");
@@ -183,14 +190,14 @@ fn unfenced(pod: &Pod, kind: &str, spec: &Value, has_exclusive_volume: bool) -> 
     let toleration = tolerations.find(|toleration| !is_evicted && tolerates(toleration, &taint));
     let Some(seconds) = toleration.map_or(Some(0), |toleration| toleration.toleration_seconds)
     else {
-        return Some(Recovery::Tolerates);
+        return Some(Recovery::ToleratesForever);
     };
     if kind == "StatefulSet" {
-        Some(Recovery::NeedsProof("name"))
+        Some(Recovery::NeedsConfirmedStop("name"))
     } else if spec["podReplacementPolicy"] == "Failed" {
-        Some(Recovery::NeedsProof("place in the Job"))
+        Some(Recovery::NeedsConfirmedStop("place in the Job"))
     } else if has_exclusive_volume {
-        Some(Recovery::NeedsProof("volume"))
+        Some(Recovery::NeedsConfirmedStop("volume"))
     } else if is_evicted {
         (spec["strategy"]["type"] == "Recreate").then_some(Recovery::BlocksRollout)
     } else {
@@ -199,7 +206,7 @@ fn unfenced(pod: &Pod, kind: &str, spec: &Value, has_exclusive_volume: bool) -> 
     }
 }
 
-/// [`Recovery::Returns`] if the pod tolerates all `taints`, which the failed node has when the replacement is
+/// [`Recovery::RebindsToNode`] if the pod tolerates all `taints`, which the failed node has when the replacement is
 /// scheduled.
 fn may_return_to_node(pod: &Pod, taints: &[Taint]) -> Option<Recovery> {
     let tolerations = pod.spec.as_ref()?.tolerations.as_ref()?;
@@ -212,5 +219,5 @@ fn may_return_to_node(pod: &Pod, taints: &[Taint]) -> Option<Recovery> {
     taints
         .iter()
         .all(is_tolerated)
-        .then_some(Recovery::Returns(key))
+        .then_some(Recovery::RebindsToNode(key))
 }
