@@ -1,4 +1,5 @@
-//! Describes what the cluster did between two snapshots, for the timeline.
+//! Describes what changed between two snapshots of the cluster's nodes and pods. Each change is one
+//! line in the timeline of a chaos test's report.
 
 use crate::snapshot::{NodeState, Phase, PodState, Snapshot};
 
@@ -14,7 +15,7 @@ pub(crate) fn changes(before: &Snapshot, now: &Snapshot) -> Vec<String> {
     }
     for (uid, pod) in &before.pods {
         if !now.pods.contains_key(uid) {
-            lines.push(about(pod, "is deleted"));
+            lines.push(pod_line(pod, "is deleted"));
         }
     }
     for (uid, pod) in &now.pods {
@@ -45,7 +46,7 @@ fn of_node(name: &str, before: &NodeState, now: &NodeState) -> Vec<String> {
 fn of_pod(before: Option<&PodState>, now: &PodState) -> Vec<String> {
     let mut lines = Vec::new();
     if before.is_some_and(|before| before.restarts < now.restarts) {
-        lines.push(about(now, "restarts a container"));
+        lines.push(pod_line(now, "restarts a container"));
     }
     if before.is_none_or(|before| before.phase != now.phase) {
         let state = match &now.phase {
@@ -60,12 +61,12 @@ fn of_pod(before: Option<&PodState>, now: &PodState) -> Vec<String> {
             Phase::Failed(reason) if reason.is_empty() => "has failed".to_owned(),
             Phase::Failed(reason) => format!("has failed: {reason}"),
         };
-        lines.push(about(now, &state));
+        lines.push(pod_line(now, &state));
     }
     lines
 }
 
-fn about(pod: &PodState, state: &str) -> String {
+fn pod_line(pod: &PodState, state: &str) -> String {
     let on = if pod.node.is_empty() { "" } else { " on " };
     format!("pod {}/{}{on}{} {state}", pod.namespace, pod.name, pod.node)
 }
@@ -77,6 +78,9 @@ mod tests {
 
     #[test]
     fn each_change_is_one_line() {
+        // Each state is a list of words. `n` is a Ready node, `n:down` a NotReady one, and `n:old`
+        // one with the taint `old`. `a@n` is a ready pod on the node `n`, and `a@n:PHASE` one in
+        // another phase.
         for (before, now, expected) in [
             ("n a@n", "n a@n", ""),
             (

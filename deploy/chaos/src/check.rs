@@ -1,4 +1,9 @@
-//! Runs the user's check again and again, from a place that the fault does not touch.
+//! Repeats the user's *check* during a chaos test: an HTTP request or a command that shows whether
+//! the application works. The check runs on this machine, or on a node that does not have the
+//! fault.
+//!
+//! The cluster is a *lab*: all its hosts are Linux namespaces on this machine. Its [`Record`] lists
+//! them, and its [`Layout`] locates their files. A [`Step`] is one fault on one host.
 
 mod command;
 mod request;
@@ -20,7 +25,8 @@ use std::time::{Duration, Instant};
 use tokio::time::MissedTickBehavior;
 use url::Url;
 
-/// Requests overlap, so that a hanging one does not hide the others. Commands run one at a time.
+/// The maximum number of requests in flight. Requests overlap, so that one that hangs does not keep
+/// the next ones from starting. Commands run one at a time.
 const MAX_OPEN_REQUESTS: usize = 256;
 
 /// A Ready node that this machine can reach.
@@ -30,13 +36,13 @@ pub(crate) struct Node {
     pub address: IpAddr,
 }
 
-/// The nodes that the checks of one episode use in turn.
+/// The nodes that the checks use round-robin during one fault.
 #[derive(Debug)]
 pub(crate) struct Nodes {
-    /// The nodes without the fault's host, unless there is no other.
-    spared: Vec<Node>,
+    /// The nodes other than the host with the fault. If that host is the only node, it is included.
+    unaffected: Vec<Node>,
     /// The nodes that a load balancer with health checks would use.
-    answering: Vec<Node>,
+    responding: Vec<Node>,
 }
 
 impl Nodes {
@@ -49,21 +55,24 @@ impl Nodes {
                 address: node.address?,
             })
         }));
-        let mut spared = all.clone();
-        if spared.len() > 1 {
-            spared.retain(|node| node.name != step.host.name);
+        let mut unaffected = all.clone();
+        if unaffected.len() > 1 {
+            unaffected.retain(|node| node.name != step.host.name);
         }
-        let answering = if step.fault.silences_host() {
-            spared.clone()
+        let responding = if step.fault.silences_host() {
+            unaffected.clone()
         } else {
             all
         };
-        Self { spared, answering }
+        Self {
+            unaffected,
+            responding,
+        }
     }
 }
 
-fn in_turn(nodes: &[Node], turn: usize) -> Option<&Node> {
-    nodes.get(turn.checked_rem(nodes.len())?)
+fn round_robin(nodes: &[Node], check_number: usize) -> Option<&Node> {
+    nodes.get(check_number.checked_rem(nodes.len())?)
 }
 
 enum Method {
@@ -109,8 +118,9 @@ impl Checker {
         }
     }
 
-    /// Passes each check's start, duration and error to `record`, in the order of their starts.
-    /// `faulty_host` returns the name of the host that has a fault at the moment, or nothing.
+    /// Runs checks forever, and passes each one's start, duration and error to `record`, in the
+    /// order of their starts. `faulty_host` returns the name of the host that has a fault at the
+    /// moment, or an empty string.
     pub async fn repeat<'a>(
         &self,
         nodes: &Nodes,
@@ -123,12 +133,12 @@ impl Checker {
         };
         let mut ticks = tokio::time::interval(self.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut open, mut turn) = (FuturesOrdered::new(), 0);
+        let (mut open, mut check_number) = (FuturesOrdered::new(), 0);
         loop {
             tokio::select! {
                 _ = ticks.tick(), if open.len() < limit => {
-                    open.push_back(self.timed(nodes, turn, faulty_host()));
-                    turn += 1;
+                    open.push_back(self.timed(nodes, check_number, faulty_host()));
+                    check_number += 1;
                 }
                 Some((start, duration, error)) = open.next() => record(start, duration, error),
             }
@@ -138,18 +148,21 @@ impl Checker {
     async fn timed(
         &self,
         nodes: &Nodes,
-        turn: usize,
+        check_number: usize,
         faulty_host: &str,
     ) -> (Instant, Duration, Option<String>) {
         let start = Instant::now();
         let check = Box::pin(async {
-            let spared = in_turn(&nodes.spared, turn);
+            let unaffected = round_robin(&nodes.unaffected, check_number);
             match &self.method {
                 Method::Command(words) => {
-                    command::run(words, &self.layout, faulty_host, spared).await
+                    command::run(words, &self.layout, faulty_host, unaffected).await
                 }
                 Method::Request(url, route) => {
-                    let (from, address) = route.ends(spared, in_turn(&nodes.answering, turn))?;
+                    let (from, address) = route.source_and_target(
+                        unaffected,
+                        round_robin(&nodes.responding, check_number),
+                    )?;
                     request::get(url, &self.layout, from, address).await
                 }
             }
@@ -168,12 +181,14 @@ mod tests {
     use crate::fault::Fault;
 
     #[test]
-    fn checks_avoid_a_silent_host_and_never_start_on_a_faulty_one() {
+    fn checks_avoid_an_unreachable_host_and_never_start_on_a_faulty_one() {
         let record = Record {
             hosts: caravel_lab::record::hosts(&[Default::default()], 0, 3),
             ..Record::default()
         };
-        for (nodes, fault, spared, answering) in [
+        // Columns: the cluster's Nodes (`:down` means NotReady), the fault on node-1, and the
+        // expected `unaffected` and `responding` nodes.
+        for (nodes, fault, unaffected, responding) in [
             (
                 "node-1 node-2 node-3",
                 Fault::PowerOff,
@@ -186,7 +201,7 @@ mod tests {
                 "node-2",
                 "node-1 node-2",
             ),
-            ("node-1 stranger", Fault::Isolate, "node-1", "node-1"),
+            ("node-1 not-in-lab", Fault::Isolate, "node-1", "node-1"),
         ] {
             let mut cluster = crate::snapshot::parse(nodes);
             for node in cluster.nodes.values_mut() {
@@ -204,8 +219,8 @@ mod tests {
                 Vec::from_iter(nodes.into_iter().map(|node| node.name)).join(" ")
             };
             assert_eq!(
-                [names(found.spared), names(found.answering)],
-                [spared, answering]
+                [names(found.unaffected), names(found.responding)],
+                [unaffected, responding]
             );
         }
     }

@@ -1,4 +1,5 @@
-//! Makes a run's requests to the lab's API. Each has a timeout, because servers fail on purpose.
+//! Makes a chaos test's requests to the API of the *lab*, the cluster on this machine that is under
+//! test. Each request has a timeout, because the test makes servers fail.
 
 use crate::snapshot::{PodState, Snapshot};
 use anyhow::Context as _;
@@ -13,7 +14,8 @@ use serde_json::json;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// A healthy server names the leader much sooner, and a silent one must not delay a snapshot.
+/// The timeout for finding the Raft leader. A healthy server responds much sooner, and one that is
+/// down must not delay the reading of the cluster's state.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) struct Cluster {
@@ -41,9 +43,9 @@ impl Cluster {
     where
         F: Future<Output = Result<T, kube::Error>>,
     {
-        let kept = self.client.lock().take();
+        let cached = self.client.lock().take();
         let response = Box::pin(async {
-            let client = match kept {
+            let client = match cached {
                 Some(client) => client,
                 None => connect::connect(&self.kubeconfig.config()).await?,
             };
@@ -67,6 +69,7 @@ impl Cluster {
             Ok((nodes.items, pods.items, warnings.items))
         });
         let leader = async {
+            // With a single server, the leader cannot change.
             self.record.servers().nth(1)?;
             status::leader(&self.layout, &self.record, LEADER_TIMEOUT).await
         };
@@ -89,7 +92,7 @@ impl Cluster {
         Ok(node.await?.spec.and_then(|spec| spec.unschedulable) == Some(true))
     }
 
-    /// A Node that has been deleted needs no change.
+    /// Cordons or uncordons a Node. It is not an error if the Node has been deleted.
     pub async fn set_cordoned(&self, name: &str, is_cordoned: bool) -> anyhow::Result<()> {
         let patch = json!({"spec": {"unschedulable": is_cordoned.then_some(true)}});
         self.request(|client| async move {
@@ -105,7 +108,8 @@ impl Cluster {
         .await
     }
 
-    /// Requests an eviction. The client repeats one that a disruption budget refuses, until the timeout.
+    /// Requests an eviction. If a disruption budget refuses it, the client retries until the
+    /// timeout.
     pub async fn evict(&self, pod: &PodState) -> anyhow::Result<()> {
         let (namespace, name) = (&pod.namespace, &pod.name);
         let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"namespace": namespace, "name": name}});
@@ -123,8 +127,8 @@ impl Cluster {
         .await
     }
 
-    /// Whether the daemon of `host` works again. After a short fault, its Node is Ready either way,
-    /// so a node must have renewed its Lease after `since`.
+    /// Whether the daemon of `host` works again. The Ready condition does not show that, because it
+    /// stays true during a short fault. So a node must have renewed its Lease after `since`.
     pub async fn is_back(&self, host: &Host, since: Timestamp) -> bool {
         if host.role == Role::Server && self.is_ready(host).await.is_none() {
             return false;

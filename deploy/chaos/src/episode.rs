@@ -1,5 +1,10 @@
-//! Runs one step: it waits for steady checks, injects the fault, holds it, repairs it, and waits
-//! for the lab to settle. The checks and the snapshots go on beside all of that.
+//! Runs one *episode* of a chaos test: one fault on one host of the *lab*, the cluster on this
+//! machine. A [`Step`] names the fault and the host.
+//!
+//! A *check* is a request or command of the user's that shows whether the application works. Checks
+//! are *steady* once they have passed for two seconds. An episode waits for steady checks, injects
+//! the fault, keeps it in place for a while, repairs it, and waits for the lab to *settle*, which
+//! is to recover. Meanwhile the checks are repeated, and the cluster's state is read every second.
 
 use crate::check::{Checker, Nodes};
 use crate::cluster::Cluster;
@@ -30,11 +35,11 @@ const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(1);
 const PROGRESS_SECONDS: f64 = 10.0;
 /// `RestartSec` of the daemons' systemd units.
 const RESTART_SECONDS: f64 = 2.0;
-/// The time that pods which are starting get before the first fault, although the checks pass.
+/// The longest that the first fault waits for starting pods once the checks pass.
 const START_SECONDS: f64 = 20.0;
 
 /// What all episodes of a run share.
-pub(crate) struct Stage<'a> {
+pub(crate) struct Runner<'a> {
     pub layout: &'a Layout,
     pub record: &'a Record,
     pub options: &'a Options,
@@ -45,13 +50,13 @@ pub(crate) struct Stage<'a> {
     pub start: Instant,
 }
 
-impl Stage<'_> {
+impl Runner<'_> {
     pub fn now(&self) -> f64 {
         self.start.elapsed().as_secs_f64()
     }
 
     /// Prints progress. A closed standard error must not prevent a repair.
-    pub fn say(&self, text: &str) {
+    pub fn print_progress(&self, text: &str) {
         let _ = writeln!(std::io::stderr(), "[{:5.1} s] {}", self.now(), plain(text));
     }
 
@@ -78,7 +83,7 @@ impl Stage<'_> {
             recording.lock().check(at, duration.as_secs_f64(), error);
         };
         let unsettled = tokio::select! {
-            result = Box::pin(self.direct(step, &recording, is_first)) => result?,
+            result = Box::pin(self.inject_and_repair(step, &recording, is_first)) => result?,
             never = Box::pin(self.checker.repeat(&nodes, faulty_host, record)) => match never {},
             never = Box::pin(self.observe(&recording)) => match never {},
         };
@@ -95,8 +100,9 @@ impl Stage<'_> {
         }
     }
 
-    /// Returns the reason if the lab did not settle. The fault is repaired whatever happens.
-    async fn direct(
+    /// Injects the fault, repairs it, and waits for the lab to settle. Returns the reason if it did
+    /// not. The fault is repaired even after an error or an interruption.
+    async fn inject_and_repair(
         &self,
         step: &Step,
         recording: &Mutex<Recording>,
@@ -109,9 +115,9 @@ impl Stage<'_> {
             Ok(report) => Prediction::new(report, name, &recording.lock().cluster),
             Err(error) => Prediction::missing(&describe(&error)),
         };
-        self.say(&format!("injecting {} on {name}", step.fault));
+        self.print_progress(&format!("injecting {} on {name}", step.fault));
         recording.lock().inject(self.now(), prediction);
-        let held = async {
+        let hold_result = async {
             let injected = self.injector.inject(step, self.cluster, self.options).await;
             injected.with_context(|| format!("inject {} on {name}", step.fault))?;
             tokio::select! {
@@ -119,45 +125,48 @@ impl Stage<'_> {
                 never = self.drain(step, recording) => match never {},
             }
         };
-        let held = Box::pin(held).await;
-        self.say(&format!("repairing {name}"));
+        let hold_result = Box::pin(hold_result).await;
+        self.print_progress(&format!("repairing {name}"));
         recording.lock().repair(self.now());
         self.injector.repair_all().await?;
-        held?;
+        hold_result?;
         self.or_interrupt(Box::pin(self.settle(step, recording)))
             .await
     }
 
-    /// Waits until the checks are steady. It gives up early if no pod is starting.
+    /// Waits until the checks are steady. It fails after a few seconds without that, unless pods
+    /// are still starting.
     async fn await_baseline(
         &self,
         recording: &Mutex<Recording>,
         is_first: bool,
     ) -> anyhow::Result<()> {
-        let patience = 5.0 + 2.0 * (self.options.interval + self.options.timeout).as_secs_f64();
+        let max_wait = 5.0 + 2.0 * (self.options.interval + self.options.timeout).as_secs_f64();
         let begun = self.now();
-        let mut last_start = begun;
+        let mut last_seen_starting = begun;
         loop {
             self.or_interrupt(sleep(TICK)).await?;
             let (now, recording) = (self.now(), recording.lock());
             let is_starting = !recording.cluster.unready().is_empty();
             if is_starting && now - begun < self.options.settle.as_secs_f64() {
-                last_start = now;
+                last_seen_starting = now;
             }
             if recording.is_steady(begun) {
                 if !(is_first && is_starting) || now - begun > START_SECONDS {
                     return Ok(());
                 }
-            } else if now - last_start > patience {
+            } else if now - last_seen_starting > max_wait {
                 let error = recording.last_error().unwrap_or("it does not complete");
                 bail!("the check fails without any fault: {error}");
             }
         }
     }
 
+    /// Keeps the fault in place for the duration that the user chose. By default, that depends on
+    /// when the cluster reacts, by marking the node NotReady or by finishing its drain.
     async fn hold(&self, step: &Step, recording: &Mutex<Recording>) -> anyhow::Result<()> {
         let begun = self.now();
-        let (mut reaction, mut reported, mut revived) = (Reaction::Awaited, 0.0, 0.0);
+        let (mut reaction, mut reported_at, mut restarted_at) = (Reaction::Awaited, 0.0, 0.0);
         loop {
             if reaction == Reaction::Awaited {
                 reaction = recording.lock().reaction(step.fault);
@@ -167,17 +176,17 @@ impl Stage<'_> {
             if elapsed >= chosen.unwrap_or(step.fault.default_duration(reaction)) {
                 return Ok(());
             }
-            if elapsed - reported >= PROGRESS_SECONDS {
-                reported = elapsed;
+            if elapsed - reported_at >= PROGRESS_SECONDS {
+                reported_at = elapsed;
                 let (failed, all) = recording.lock().progress();
-                self.say(&format!(
+                self.print_progress(&format!(
                     "after {elapsed:.0} s, {failed} of {all} checks have failed"
                 ));
             }
             self.or_interrupt(sleep(TICK)).await?;
             self.injector.sustain(step).await?;
-            if elapsed - revived >= RESTART_SECONDS && self.injector.revive(step).await {
-                revived = elapsed;
+            if elapsed - restarted_at >= RESTART_SECONDS && self.injector.revive(step).await {
+                restarted_at = elapsed;
                 let text = format!(
                     "the daemon of {} has exited, and is started again",
                     step.host.name
@@ -207,7 +216,8 @@ impl Stage<'_> {
                     recording.lock().note(self.now(), &text);
                 }
             }
-            // A StatefulSet reuses the name, so the next round needs a newer snapshot.
+            // Wait for a newer snapshot. A StatefulSet reuses a pod's name, so evicting from the
+            // old snapshot could hit the replacement pod.
             sleep(2 * SNAPSHOT_INTERVAL).await;
         }
     }
@@ -215,12 +225,13 @@ impl Stage<'_> {
     /// Waits until the host is back, the cluster is no worse than before, and the checks are steady.
     async fn settle(&self, step: &Step, recording: &Mutex<Recording>) -> Option<String> {
         let (begun, repaired) = (self.now(), caravel_host::clock::machine_now());
-        // These faults leave the daemon at work, and its next renewal may be 10 s away.
+        // The daemon keeps running during these faults, so there is no need to wait up to 10 s for
+        // its next Lease renewal.
         let mut is_back = matches!(
             step.fault,
             Fault::Drain | Fault::SlowLink | Fault::LossyLink
         );
-        let (mut calm_since, mut reported) = (begun, begun);
+        let (mut recovered_since, mut reported_at) = (begun, begun);
         loop {
             sleep(TICK).await;
             is_back = is_back || self.cluster.is_back(&step.host, repaired).await;
@@ -229,18 +240,18 @@ impl Stage<'_> {
                 (!is_back).then(|| format!("the daemon of {} is not back", step.host.name));
             let why = match absence.or_else(|| recording.unsettled(begun)) {
                 Some(why) => {
-                    calm_since = now;
+                    recovered_since = now;
                     why
                 }
-                None if recording.is_steady(calm_since) => return None,
+                None if recording.is_steady(recovered_since) => return None,
                 None => "the checks are not steady".to_owned(),
             };
             if now - begun > self.options.settle.as_secs_f64() {
                 return Some(why);
             }
-            if now - reported >= PROGRESS_SECONDS {
-                reported = now;
-                self.say(&format!("waiting, because {why}"));
+            if now - reported_at >= PROGRESS_SECONDS {
+                reported_at = now;
+                self.print_progress(&format!("waiting, because {why}"));
             }
         }
     }

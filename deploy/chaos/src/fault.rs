@@ -1,17 +1,21 @@
-//! The kinds of faults, the hosts that each applies to, and how long each is held by default.
+//! The kinds of faults that a chaos test injects, the hosts that each applies to, and how long each
+//! lasts by default. Times are in seconds.
 
 use caravel_lab::{Host, Record, Role};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The shortest time for which a fault is held by default. A lost quorum stops fenced pods after 12 s.
+/// The shortest default duration of a fault. It exceeds the 12 s without a quorum after which nodes
+/// stop the pods that use fencing, so that a test shows that effect.
 const SHORTEST: f64 = 15.0;
-/// The longest wait for the cluster's reaction. By default, a silent node is NotReady after 50 s.
+/// The longest wait for the cluster's [`Reaction`]. By default, a node without heartbeats is
+/// NotReady after 50 s.
 pub(crate) const LONGEST: f64 = 70.0;
 /// The time for which a fault outlasts the cluster's reaction, so that the checks show its effect.
 const AFTERMATH: f64 = 3.0;
-/// A node under pressure evicts one pod every 10 s.
+/// The default duration of a memory or disk shortage. A node under pressure evicts one pod every 10
+/// s, so this leaves time for several evictions.
 const PRESSURE: f64 = 35.0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
@@ -37,7 +41,8 @@ pub enum Fault {
     Disk,
 }
 
-/// The reaction of the cluster that a fault waits for: its node is NotReady, or drained.
+/// Whether the cluster has reacted to a fault, by marking the node NotReady or by finishing its
+/// drain. A fault lasts until then by default.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Reaction {
     NotExpected,
@@ -63,13 +68,13 @@ impl Fault {
         matches!(self, Self::Memory | Self::Disk)
     }
 
-    /// Whether a node stops renewing its Lease.
+    /// Whether the fault keeps a node from renewing its Lease.
     pub(crate) fn silences_daemon(self) -> bool {
         self.silences_host() || matches!(self, Self::Kill | Self::Pause)
     }
 
-    /// The seconds for which the fault is held unless the user chooses. A fault that ended before
-    /// the cluster's reaction would be kinder than a real one.
+    /// The seconds for which the fault lasts, unless the user chooses a duration. It outlasts the
+    /// cluster's reaction, because a shorter fault would hide effects that a real outage has.
     pub(crate) fn default_duration(self, reaction: Reaction) -> f64 {
         match reaction {
             Reaction::NotExpected if self.is_shortage() => PRESSURE,

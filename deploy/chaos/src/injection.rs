@@ -1,8 +1,9 @@
-//! Injects faults and repairs them.
+//! Injects the faults of a chaos test into the hosts of a *lab*, a cluster whose hosts are Linux
+//! namespaces on this machine, and repairs them.
 //!
-//! A fault is written to its host's *journal* before it is injected, and removed from there after
-//! its repair. Every repair is idempotent, so the next run or `lab heal` completes what a killed
-//! run has left.
+//! A fault is written to a file of its host, the *journal*, before it is injected. The file is
+//! removed after the repair. Every repair is idempotent, so if a test is killed, the next test or
+//! `caravel lab heal` can repair what it has left.
 
 use crate::cluster::Cluster;
 use crate::fault::Fault;
@@ -21,7 +22,8 @@ use std::path::PathBuf;
 #[serde(rename_all = "camelCase")]
 struct Journal {
     fault: Fault,
-    /// A node that was cordoned before its drain stays so.
+    /// Whether the node was already cordoned before its drain. If so, the repair leaves it
+    /// cordoned.
     was_cordoned: bool,
 }
 
@@ -61,7 +63,8 @@ impl Injector {
         caravel_host::spawn_blocking(move || work(&layout, &record, &host)).await
     }
 
-    /// The future must not be dropped before it completes, or a repair could overtake its work.
+    /// Injects a fault. The future must not be dropped before it completes: its blocking work would
+    /// go on, and could inject the fault after the repair.
     pub(crate) async fn inject(
         &self,
         step: &Step,
@@ -103,7 +106,8 @@ impl Injector {
         .await
     }
 
-    /// Keeps a shortage up to date. It is called often while the fault is held.
+    /// Keeps the host short of memory or disk space as its usage changes. It is called often while
+    /// the fault lasts.
     pub(crate) async fn sustain(&self, step: &Step) -> anyhow::Result<()> {
         let fault = step.fault;
         self.on_host(&step.host, move |layout, record, host| match fault {
@@ -114,12 +118,13 @@ impl Injector {
         .await
     }
 
-    /// Starts the daemon if a shortage has ended it, as a service manager would. Returns whether it had exited.
+    /// Restarts the daemon if it has exited for lack of memory or disk space, as a service manager
+    /// would. Returns whether it had exited.
     pub(crate) async fn revive(&self, step: &Step) -> bool {
         let has_exited =
             step.fault.is_shortage() && daemon::running(&self.layout, &step.host).is_none();
         if has_exited {
-            // The shortage may end it again at once.
+            // An error is ignored, because the shortage may make the daemon exit again at once.
             let _ = self
                 .on_host(&step.host, |layout, _, host| daemon::start(layout, host))
                 .await;
@@ -154,7 +159,8 @@ impl Injector {
         }
         self.on_host(host, move |layout, record, host| {
             match journal.fault {
-                // The run may have been killed while the host had no namespaces.
+                // Powering off deletes the host's namespaces and creates new ones. If the test was
+                // killed in between, repeating it creates them.
                 Fault::PowerOff if isolation::is_off(layout, host) => {
                     reboot::power_off(layout, record, host)?
                 }

@@ -1,9 +1,11 @@
-//! `caravel lab chaos`: fails a lab's hosts one at a time, and tells whether an application survives (ADR 109).
+//! `caravel lab chaos` injects faults into the hosts of a lab, one at a time, and reports whether
+//! an application survives (ADR 109).
 //!
-//! - A *check* is one request or one run of a command. It passes or fails.
+//! - A *lab* is a whole cluster on one machine, whose hosts are Linux namespaces.
+//! - A *check* is one request or one run of a command, which shows whether the application works.
 //! - A *step* is one fault on one host. The *schedule* lists the steps of a run.
-//! - An *episode* is a step as it happened: the checks pass, the fault is injected, held and
-//!   repaired, and the lab *settles*.
+//! - An *episode* is a step as it happened: the checks pass, the fault is injected, kept for
+//!   a while and repaired, and the lab recovers, or *settles*.
 //! - A *gap* lasts from the start of a failed check until the next check has passed.
 //!
 //! Times are in seconds. In a report, they count from the injection of the episode's fault.

@@ -1,4 +1,5 @@
-//! The user's choices for a run, and their limits.
+//! The user's options for a chaos test, and their limits. A *check* is a request or command that is
+//! repeated to show whether the application works. The *lab* is the cluster under test.
 
 use crate::fault::{Fault, LONGEST};
 use crate::verdict::Thresholds;
@@ -7,7 +8,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 use url::Url;
 
-/// Every check is kept for the report.
+/// The maximum number of checks in one test. The result of each is kept in memory for the report.
 const MAX_CHECKS: f64 = 5_000_000.0;
 
 #[derive(Clone, Debug)]
@@ -31,10 +32,10 @@ pub struct Selection {
 pub struct Options {
     pub check: Check,
     pub interval: Duration,
-    /// The time after which a check has failed.
+    /// The time after which an unfinished check counts as failed.
     pub timeout: Duration,
     pub selection: Selection,
-    /// The time for which each fault is held, if it is not the fault's default.
+    /// How long each fault lasts. `None` selects each fault's default.
     pub duration: Option<Duration>,
     /// The time that the checks and the cluster get to recover after a repair.
     pub settle: Duration,
@@ -44,7 +45,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// Fails if a value is out of range for a run of `steps`.
+    /// Fails if a value is out of range for a test that injects `steps` faults.
     pub(crate) fn validate(&self, steps: usize) -> anyhow::Result<()> {
         let (interval, settle) = (self.interval.as_secs_f64(), self.settle.as_secs_f64());
         let duration = self.duration.map_or(LONGEST, |held| held.as_secs_f64());
@@ -85,6 +86,8 @@ mod tests {
     #[test]
     fn values_out_of_range_are_named() {
         type Change = fn(&mut Options);
+        // Columns: the change to the default options, the number of faults, and the first word of
+        // the expected error.
         let cases: [(Change, usize, &str); 7] = [
             (|_| {}, 1000, ""),
             (|options| options.interval = Duration::ZERO, 1, "--interval"),

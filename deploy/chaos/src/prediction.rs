@@ -1,4 +1,5 @@
-//! Puts what `doctor --what-if` predicted for a host's death beside what happened during a fault.
+//! Compares what `caravel doctor --what-if` predicted for a host's failure with what happened while
+//! a chaos test injected a fault there.
 
 use crate::snapshot::{Phase, PodState, Snapshot};
 use caravel_health::Reference;
@@ -141,6 +142,8 @@ mod tests {
 
     #[test]
     fn a_workload_is_followed_through_the_fault() {
+        // `|` separates the states of successive seconds. `a@n` is a ready pod on the node `n`,
+        // which has the fault, and `:PHASE` gives a pod another phase.
         for (snapshots, expected) in [
             (
                 "a@n b@m | a@n b@m",

@@ -1,6 +1,10 @@
-//! Collects the checks and snapshots of one episode, and turns them into its report.
+//! Collects what happens during one *episode* of a chaos test, which is one fault on one host, and
+//! turns it into the episode's report.
 //!
-//! Times are seconds on the caller's clock, until [`Recording::finish`] counts them from the injection.
+//! It receives the results of *checks*, the requests or commands that show whether the application
+//! works, and *snapshots* of the cluster's nodes and pods. The changes between snapshots form the
+//! *timeline*. Times are seconds on the caller's clock, until [`Recording::finish`] counts them
+//! from the fault's injection.
 
 use crate::changes::{changes, new_warnings};
 use crate::fault::{Fault, Reaction};
@@ -11,18 +15,20 @@ use crate::snapshot::Snapshot;
 use crate::statistics::{Sample, Statistics, bursts, rounded};
 use crate::verdict::Thresholds;
 
-/// The time for which checks must pass to count as steady. The report keeps as much before the injection.
+/// The seconds for which checks must pass to count as steady. The report also includes the checks
+/// of this many seconds before the injection.
 const STEADY: f64 = 2.0;
 const MAX_ENTRIES: usize = 300;
 const MAX_TEXT: usize = 300;
-/// A line that repeats within this time, as a warning does, is recorded once.
+/// A warning that repeats within this many seconds is added to the timeline only once.
 const REPETITION: f64 = 10.0;
 
 #[derive(Default)]
 pub(crate) struct Recording {
     samples: Vec<Sample>,
-    /// The latest snapshot, and the one at the injection.
+    /// The latest snapshot.
     pub cluster: Snapshot,
+    /// The snapshot at the time of the injection.
     before: Snapshot,
     /// The time at which the latest snapshot was requested.
     observed: f64,
@@ -129,7 +135,8 @@ impl Recording {
         self.injected.is_some() && self.repaired.is_none()
     }
 
-    /// The cluster's reaction to `fault`, as far as the latest snapshot shows it.
+    /// Whether the latest snapshot shows the cluster's reaction to `fault`: the node is NotReady,
+    /// or its drain has finished.
     pub fn reaction(&self, fault: Fault) -> Reaction {
         let is_seen = match self.cluster.nodes.get(&self.host) {
             Some(node) if fault.silences_daemon() => !node.is_ready,
@@ -161,7 +168,8 @@ impl Recording {
             .find_map(|sample| sample.error.as_deref())
     }
 
-    /// Names one way in which the cluster has not recovered, by a snapshot from after `since`.
+    /// Returns a reason if the cluster has not recovered from the fault. Only a snapshot that was
+    /// requested after `since` can show a recovery.
     pub fn unsettled(&self, since: f64) -> Option<String> {
         if self.api_down_since.is_some() || self.observed < since {
             return Some("the API is unavailable".to_owned());
@@ -183,7 +191,8 @@ impl Recording {
         )
     }
 
-    /// `unsettled` says why the lab did not settle by `end`.
+    /// Builds the report of an episode that ended at `end`. `unsettled` is the reason if the
+    /// cluster had not recovered by then.
     pub fn finish(
         mut self,
         step: &Step,
@@ -234,6 +243,7 @@ mod tests {
 
     #[test]
     fn checks_are_steady_after_two_seconds_without_a_failure() {
+        // A pattern has one check for each second from -2 s on: `.` passes, and `x` fails.
         for (pattern, since, expected) in [
             ("", -9.0, false),
             ("..", -9.0, false),
@@ -251,6 +261,7 @@ mod tests {
 
     #[test]
     fn an_episode_counts_from_the_injection() {
+        // `parse` takes the names of nodes, with `:down` after a NotReady one.
         let mut recording = Recording::new("n", parse("n m:down"));
         recording.observe(98.0, 98.0, Some(parse("n m")));
         recording.inject(100.0, Prediction::default());

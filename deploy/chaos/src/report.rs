@@ -1,4 +1,8 @@
-//! The result of a run. Its serialized form is the JSON report, and each module below renders another.
+//! The result of a chaos test. Its serialized form is the JSON report, and the submodules render it
+//! as HTML, JUnit XML and text.
+//!
+//! A *check* is a request or command that is repeated to show whether the application works. A
+//! *gap* is a period in which no check passes.
 
 pub mod html;
 pub mod junit;
@@ -16,10 +20,11 @@ use serde::Serialize;
 
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
-    /// Whether every fault of the schedule was tried, and passed.
+    /// Whether every selected fault was injected, and the application survived each.
     pub passed: bool,
     /// The reason if the run ended without a verdict, as after an interruption.
     pub error: Option<String>,
+    /// A description of the check.
     pub check: String,
     pub seed: Option<u64>,
     pub thresholds: Thresholds,
@@ -28,18 +33,21 @@ pub struct Report {
     pub skipped: Vec<Skipped>,
 }
 
+/// The result of one fault on one host. Times are seconds since the fault's injection.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Episode {
     pub fault: Fault,
     pub host: String,
     pub passed: bool,
+    /// The reasons why the application did not pass, such as an exceeded threshold.
     pub violations: Vec<String>,
+    /// Whether the cluster recovered in time after the fault was repaired.
     pub settled: bool,
     #[serde(flatten)]
     pub statistics: Statistics,
     pub repaired_after_seconds: f64,
-    /// The time from the injection until the lab had settled.
+    /// The time from the injection until the cluster had recovered, or the wait for that timed out.
     pub seconds: f64,
     pub api_unavailable_seconds: f64,
     pub prediction: Prediction,
@@ -48,13 +56,14 @@ pub struct Episode {
     pub samples: Vec<Sample>,
 }
 
+/// One line of the timeline.
 #[derive(Debug, Serialize)]
 pub struct Entry {
     pub at: f64,
     pub text: String,
 }
 
-/// A step that did not run to its end.
+/// A fault that was not injected, or whose test did not finish.
 #[derive(Debug, Serialize)]
 pub struct Skipped {
     pub fault: Fault,

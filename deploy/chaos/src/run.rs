@@ -1,8 +1,12 @@
-//! Runs the steps of a schedule in order, until one cannot complete.
+//! Runs a chaos test: injects each selected fault in order, until one cannot be completed.
+//!
+//! The cluster under test is a *lab*, whose hosts are Linux namespaces on this machine. A *step* is
+//! one fault on one host, and an [`Episode`] is its result. A *check* is a request or command that
+//! is repeated to show whether the application works.
 
 use crate::check::Checker;
 use crate::cluster::Cluster;
-use crate::episode::Stage;
+use crate::episode::Runner;
 use crate::injection::Injector;
 use crate::options::Options;
 use crate::report::{Episode, Report, Skipped};
@@ -17,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 /// Calls `finished` after each episode. After `interrupt`, it repairs the present fault and returns.
 ///
 /// # Errors
-/// The run could not begin. A later error is in [`Report::error`].
+/// Fails if the run cannot begin. A later error is returned in [`Report::error`].
 pub async fn run(
     layout: &Layout,
     options: &Options,
@@ -37,7 +41,7 @@ pub async fn run(
     let steps = schedule(&record, &options.selection, is_running)?;
     options.validate(steps.len())?;
     let checker = Checker::new(layout, &record, &cluster, options).await?;
-    let stage = Stage {
+    let runner = Runner {
         layout,
         record: &record,
         options,
@@ -53,21 +57,22 @@ pub async fn run(
         thresholds: options.thresholds,
         ..Report::default()
     };
-    stage.say(&format!("checking {}", report.check));
+    runner.print_progress(&format!("checking {}", report.check));
     for (index, step) in steps.iter().enumerate() {
-        stage.say(&format!(
+        runner.print_progress(&format!(
             "fault {} of {}: waiting for steady checks",
             index + 1,
             steps.len()
         ));
-        match Box::pin(stage.episode(step, index == 0)).await {
+        match Box::pin(runner.episode(step, index == 0)).await {
             Ok(episode) => {
                 finished(&episode);
                 report.faults.push(episode);
             }
             Err(error) => report.error = Some(describe(&error)),
         }
-        // In a lab that has not settled, the next fault would get the blame for this one.
+        // Stop if the lab has not recovered, because the effects of this fault would be attributed
+        // to the next one.
         if report.error.is_some() || report.faults.iter().any(|episode| !episode.settled) {
             break;
         }
@@ -80,11 +85,12 @@ pub async fn run(
         })
         .collect();
     report.passed = report.skipped.is_empty() && report.faults.iter().all(|episode| episode.passed);
-    report.seconds = rounded(stage.now());
+    report.seconds = rounded(runner.now());
     Ok(report)
 }
 
-/// Repairs what a killed run has left, and waits for the daemons, as that run would have.
+/// Repairs the faults that a killed earlier run has left, and waits until the daemons of those
+/// hosts work again.
 async fn heal(
     record: &Record,
     injector: &Injector,

@@ -1,4 +1,5 @@
-//! Decides which fault hits which host, and in which order.
+//! Decides which faults a chaos test injects into which hosts, and in which order. The hosts are
+//! those of a *lab*, a cluster on this machine, and its [`Record`] lists them.
 
 use crate::fault::Fault;
 use crate::options::Selection;
@@ -14,8 +15,8 @@ pub(crate) struct Step {
     pub host: Host,
 }
 
-/// Lists each selected fault on each selected host. A seed shuffles that list, and a number of
-/// rounds shortens or repeats it.
+/// Lists each selected fault on each selected host. A seed shuffles that list. `rounds` is the
+/// total number of steps, for which the list is shortened or repeated.
 pub(crate) fn schedule(
     record: &Record,
     selection: &Selection,
@@ -112,6 +113,8 @@ mod tests {
     #[test]
     fn faults_hit_each_host_in_turn() {
         use Fault::{Disk, Drain, Isolate, Kill};
+        // Columns: the selected faults and hosts (empty means all), the number of steps, and the
+        // expected steps or the start of the error.
         for (faults, hosts, rounds, expected) in [
             (
                 &[Kill][..],
@@ -158,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_changes_only_the_order_and_repeats_it() {
+    fn a_seed_changes_only_the_order_and_is_reproducible() {
         let seeded = |seed| {
             steps(&Selection {
                 seed,
@@ -167,6 +170,7 @@ mod tests {
             .unwrap()
         };
         let all = BTreeSet::from_iter(seeded(None));
+        // Seven faults apply to all three running hosts, and a drain applies to the two nodes.
         assert_eq!(all.len(), 7 * 3 + 2);
         let orders = BTreeSet::from_iter((0..50).map(|seed| seeded(Some(seed))));
         assert_eq!(orders.len(), 50);

@@ -1,4 +1,4 @@
-//! The state of the cluster at one moment, reduced to what a report mentions.
+//! The state of the cluster at one moment, reduced to what a chaos test's report mentions.
 
 use caravel_api::ObjectMetaExt as _;
 use caravel_pod::status;
@@ -36,7 +36,8 @@ pub(crate) struct NodeState {
 pub(crate) struct PodState {
     pub namespace: String,
     pub name: String,
-    /// The kind and name of its controller, of that one's Deployment, or of the pod itself.
+    /// The kind and name of the pod's workload: its Deployment, or else its controller, or else the
+    /// pod itself.
     pub workload: (String, String),
     pub node: String,
     pub phase: Phase,
@@ -78,7 +79,8 @@ impl Snapshot {
         self.pods.values().filter(is_unready).collect()
     }
 
-    /// The pods that a drain of `node` removes. The owner of a static pod's mirror is its Node.
+    /// The pods that a drain of `node` removes. That excludes the pods of DaemonSets, and mirror
+    /// pods, whose owner is their Node.
     pub fn to_drain(&self, node: &str) -> Vec<&PodState> {
         let is_drained = |pod: &&PodState| {
             pod.node == node
@@ -102,6 +104,7 @@ impl Snapshot {
             }
         }
         let unready = self.unready();
+        // This finds a pod only if more pods are unready than before.
         let pod = unready.get(before.unready().len())?;
         Some(format!(
             "the pod {}/{} is not ready",
@@ -188,8 +191,9 @@ fn warning(event: &Event) -> (String, String) {
     )
 }
 
-/// Builds a snapshot of the Deployment `default/web` from words such as `node-1`, `node-2:down`,
-/// `node-3:TAINT` and `POD@NODE:PHASE`.
+/// Builds a snapshot from a list of words. `n` is a Ready node, `n:down` a NotReady one, and
+/// `n:TAINT` a tainted one. `a@n` is a ready pod of the Deployment `default/web` on the node `n`,
+/// and `a@n:PHASE` is one in another phase.
 #[cfg(test)]
 pub(crate) fn parse(text: &str) -> Snapshot {
     let mut snapshot = Snapshot::default();

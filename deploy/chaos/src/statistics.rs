@@ -1,10 +1,16 @@
-//! Summarizes the checks of an episode.
+//! Summarizes the *checks* during one fault of a chaos test. A check is a request or command that
+//! is repeated to show whether the application works, and a [`Sample`] is its result.
+//!
+//! A *gap* lasts from the start of a failed check until the next check has passed. Times are
+//! seconds since the fault's injection, so they are negative before it.
 
 use serde::Serialize;
 
-/// Failed checks that are closer together than this are one line of the timeline.
+/// Failed checks that are fewer than this many seconds apart form one *burst*, which is reported as
+/// one line.
 const SAME_BURST: f64 = 3.0;
-/// A check that passes is a gap too if it takes this much longer than any did before the fault.
+/// A check that passes also counts as a gap if it takes this many seconds longer than the slowest
+/// check before the fault.
 const STALL: f64 = 1.0;
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -106,7 +112,8 @@ pub(crate) fn bursts(samples: &[Sample]) -> Vec<(f64, String)> {
     bursts.map(describe).collect()
 }
 
-/// One check each second from -2 s on, which takes 0.5 s: `.` passes, and `x` fails.
+/// Builds a sample for each character: `.` passes, and `x` fails. The checks start one second apart
+/// from -2 s on, and each takes 0.5 s.
 #[cfg(test)]
 pub(crate) fn samples(pattern: &str) -> Vec<Sample> {
     let sample = |(index, mark): (usize, char)| Sample {

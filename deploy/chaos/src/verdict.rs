@@ -1,4 +1,6 @@
-//! Decides whether an application survived a fault.
+//! Decides whether an application survived one fault of a chaos test. A *check* is a request or
+//! command that is repeated to show whether the application works. A *gap* is a period in which no
+//! check passes, and the *recovery* lasts from the fault's injection to the end of the last gap.
 
 use crate::statistics::Statistics;
 use serde::Serialize;
@@ -49,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_threshold_fails_a_fault_by_itself() {
+    fn exceeding_any_one_threshold_is_a_violation() {
         let thresholds = Thresholds {
             max_gap_seconds: 5.0,
             max_failed_percent: 10.0,

@@ -1,4 +1,5 @@
-//! Checks with one run of the user's command, on this machine. No process of its group outlives the check.
+//! Runs the user's command once on this machine, to check whether the application works during a
+//! chaos test. No process of the command's process group outlives the check.
 
 use super::Node;
 use anyhow::{Context as _, bail};
@@ -22,12 +23,13 @@ impl Drop for Group {
     }
 }
 
-/// Succeeds if the command does. The caller sets the timeout.
+/// Succeeds if the command does. `unaffected` is a node without the fault, which the command can
+/// use through its environment. The caller sets the timeout.
 pub(super) async fn run(
     words: &[OsString],
     layout: &Layout,
     faulty_host: &str,
-    spared: Option<&Node>,
+    unaffected: Option<&Node>,
 ) -> anyhow::Result<()> {
     let (program, arguments) = words.split_first().context("no command is given")?;
     let mut child = Command::new(program)
@@ -35,10 +37,13 @@ pub(super) async fn run(
         .env("KUBECONFIG", layout.kubeconfig())
         .env("CARAVEL_LAB", layout.dir())
         .env("CHAOS_HOST", faulty_host)
-        .env("CHAOS_NODE", spared.map_or("", |node| node.name.as_str()))
+        .env(
+            "CHAOS_NODE",
+            unaffected.map_or("", |node| node.name.as_str()),
+        )
         .env(
             "CHAOS_NODE_IP",
-            spared
+            unaffected
                 .map(|node| node.address.to_string())
                 .unwrap_or_default(),
         )
@@ -57,7 +62,8 @@ pub(super) async fn run(
         .context("the command has no standard error")?;
     let exit = async move {
         let status = child.wait().await;
-        // A process in the background would keep the pipe open.
+        // Kill the rest of the process group, because a background process would keep the pipe
+        // open.
         drop(group);
         status
     };

@@ -11,7 +11,8 @@ use std::net::{IpAddr, SocketAddr};
 use tokio::net::TcpSocket;
 use url::{Position, Url};
 
-/// Connects to `address` from the host `from`, or from this machine. The caller sets the timeout.
+/// Connects to `address`. If `from` names a host of the test cluster, the connection starts in that
+/// host's network namespace, and otherwise in this machine's. The caller sets the timeout.
 pub(super) async fn get(
     url: &Url,
     layout: &Layout,
@@ -46,7 +47,8 @@ pub(super) async fn get(
     exchange(stream, server_name, Protocol::Http1, request, read).await
 }
 
-/// A redirect fails, because the Ingress proxy sends one even if the application is down.
+/// Reads the whole response, which must have a 2xx status. A redirect counts as a failure, because
+/// the Ingress proxy sends one even if the application is down.
 async fn read(response: Response<Incoming>) -> anyhow::Result<()> {
     let status = response.status();
     anyhow::ensure!(status.is_success(), "HTTP {status}");

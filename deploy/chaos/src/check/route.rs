@@ -1,4 +1,6 @@
-//! Decides where the requests for a URL go. No name is looked up, and no request leaves this machine.
+//! Decides where a chaos test sends the requests that check a URL. The cluster is a *lab*: all its
+//! hosts are Linux namespaces on this machine, and its [`Record`] lists them. No name is looked up
+//! in DNS, and no request leaves this machine.
 
 use super::Node;
 use anyhow::{Context as _, bail, ensure};
@@ -16,7 +18,7 @@ pub(super) enum Route {
     Address(IpAddr),
     /// This machine connects to the nodes in turn, for a node port or an Ingress.
     Nodes,
-    /// The spared nodes connect to a Service's cluster IP.
+    /// The nodes that do not have the fault connect to a Service's cluster IP.
     Service(IpAddr),
 }
 
@@ -75,18 +77,20 @@ impl Route {
         })
     }
 
-    /// Returns the host that connects, unless that is this machine, and the address that it connects to.
-    pub fn ends<'a>(
+    /// Returns the name of the node to connect from, or `None` for this machine, and the address to
+    /// connect to. `unaffected` is a node without the fault, and `responding` is one that a load
+    /// balancer with health checks would use.
+    pub fn source_and_target<'a>(
         &self,
-        spared: Option<&'a Node>,
-        answering: Option<&Node>,
+        unaffected: Option<&'a Node>,
+        responding: Option<&Node>,
     ) -> anyhow::Result<(Option<&'a str>, IpAddr)> {
-        let ends = match self {
+        let pair = match self {
             Self::Address(address) => Some((None, *address)),
-            Self::Nodes => answering.map(|node| (None, node.address)),
-            Self::Service(address) => spared.map(|node| (Some(node.name.as_str()), *address)),
+            Self::Nodes => responding.map(|node| (None, node.address)),
+            Self::Service(address) => unaffected.map(|node| (Some(node.name.as_str()), *address)),
         };
-        ends.context("no node is Ready")
+        pair.context("no node is Ready")
     }
 }
 
@@ -114,7 +118,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_url_leads_only_into_the_lab() {
+    fn a_url_is_routed_only_into_the_lab() {
         let subnet = "10.200.5.0/24".parse().unwrap();
         let record = Record {
             subnet,

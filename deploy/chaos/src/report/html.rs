@@ -1,4 +1,5 @@
-//! Renders a report as one HTML page, which has no script and loads nothing.
+//! Renders a chaos test's report as one HTML page, which has no script and loads nothing. The page
+//! has a section for each [`Episode`], the result of one fault on one host.
 
 use super::markup::escape;
 use super::{COLUMNS, Episode, Report, plot};

@@ -1,5 +1,7 @@
-//! Plots an episode as SVG: the duration of each passed check, a bar for each failed one, and a mark
-//! for each line of the timeline. Checks that share a column are drawn once, so the size is bounded.
+//! Plots one fault of a chaos test as SVG. A *check* is a request or command that is repeated to
+//! show whether the application works. The plot has the duration of each passed check, a bar for
+//! each failed one, and a mark for each logged event. Checks that fall into the same column of
+//! pixels are drawn once, so the image's size is bounded.
 
 use super::Episode;
 use super::markup::escape;
@@ -12,7 +14,8 @@ const TOP: f64 = 30.0;
 const BOTTOM: f64 = 180.0;
 /// The width of a column in pixels.
 const COLUMN: f64 = 2.0;
-/// The height of a failed check's bar, which leaves the time of the fault visible below it.
+/// The height of a failed check's bar. It does not fill the plot, so that the shading that marks
+/// the fault's duration stays visible.
 const BAR: f64 = 50.0;
 /// The time axis starts this many seconds before the injection.
 const LEAD: f64 = 2.0;

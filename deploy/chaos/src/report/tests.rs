@@ -1,10 +1,13 @@
-//! Renders one report in every format, with markup and control characters wherever users' text goes.
+//! Renders one chaos test's report in every format, with markup and control characters in every
+//! field that holds text from the user or the cluster.
 
 use super::*;
 use crate::statistics::samples;
 
 const HOSTILE: &str = "<script>\"&'\u{1b}[2J\u{ffff}]]>";
 
+/// The result of a power-off on `host`. `pattern` has one application check for each second from -2
+/// s on: `.` passes, and `x` fails.
 fn episode(host: &str, pattern: &str) -> Episode {
     let mut samples = samples(pattern);
     for error in samples
@@ -87,7 +90,7 @@ fn junit_counts_agree_with_its_cases() {
 }
 
 #[test]
-fn the_page_is_well_formed_and_keeps_text_as_text() {
+fn the_page_is_well_formed_and_escapes_markup() {
     let text = html::page(&report());
     let document =
         roxmltree::Document::parse(text.strip_prefix("<!DOCTYPE html>\n").unwrap()).unwrap();
@@ -95,7 +98,7 @@ fn the_page_is_well_formed_and_keeps_text_as_text() {
         (count(&document, "svg"), count(&document, "script")),
         (2, 0)
     );
-    // Each of the two legends has a bar too.
+    // Two bars are failed checks, and the legend of each of the two plots has one more.
     assert_eq!(text.matches("class=\"bad\"").count(), 2 + 2);
 }
 

@@ -1,4 +1,5 @@
-//! Renders a report for a terminal. Control characters of events and of the check's output are escaped.
+//! Renders a chaos test's report for a terminal. Control characters in Events and in the output of
+//! the user's command are escaped. An [`Episode`] is the result of one fault on one host.
 
 use super::{COLUMNS, Episode, Report};
 use caravel_diagnostics::plain::plain;
