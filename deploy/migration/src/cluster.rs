@@ -1,4 +1,5 @@
-//! The old cluster's objects: reading them, deciding which move, and stopping their writers.
+//! The API objects of the k3s or kubeadm cluster that is migrated to Caravel. These modules export
+//! them, decide which are carried over, and block writes during the export.
 
 pub mod api;
 pub mod changes;

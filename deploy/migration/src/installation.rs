@@ -10,7 +10,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 pub const K3S_STORAGE: &str = "/var/lib/rancher/k3s/storage";
-/// The volumes' new directory. It is the same on all machines, because the first server writes it into the PersistentVolumes.
+/// The directory to which k3s's local volumes are moved. It is the same on all machines, because
+/// one server writes it into all PersistentVolumes when it exports them.
 pub const CARAVEL_STORAGE: &str = "/var/lib/caravel/node/volumes";
 pub(crate) const UNITS: &str = "/etc/systemd/system";
 pub(crate) const KUBELET: &str = "/var/lib/kubelet";
@@ -185,7 +186,8 @@ impl Installation {
             .join(self.choose("agent/pod-manifests", "manifests"))
     }
 
-    /// The files and directories with the old cluster's state, which `finish` removes.
+    /// The files and directories with the old cluster's state, which `caravel migrate finish`
+    /// removes.
     pub fn state(&self) -> Vec<PathBuf> {
         let names: &[&str] = match self.distribution {
             Distribution::K3s => &["agent", "server", "data"],

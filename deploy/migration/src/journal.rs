@@ -1,6 +1,9 @@
-//! Records a machine's migration, so that it can be resumed, reverted or finished once the old API is gone.
+//! Records the state of a machine's migration from k3s or kubeadm to Caravel, so that it can be
+//! resumed, reverted or finished once the old API is gone. The *first server* is the one that
+//! exports the objects and creates the new cluster.
 //!
-//! The record has a join token, and for a time the new CA's key. It is therefore stored beside the keys, and only root reads it.
+//! The record has a join token, and for a time the new CA's key. It is therefore stored in
+//! `/etc/caravel` with Caravel's other keys, and only root can read it.
 
 use crate::cluster::changes::Inventory;
 use crate::installation::Installation;
@@ -26,14 +29,17 @@ pub struct Journal {
     pub old_ca: String,
     /// The URL of the first server's API.
     pub url: String,
-    /// The text of Caravel's configuration file before the migration, and the settings to add to it.
+    /// The text of Caravel's configuration file before the migration.
     pub config_before: String,
+    /// The settings to add to that file.
     pub settings: Mapping,
-    /// The old service's proxy variables.
+    /// The HTTP proxy variables of the old systemd service.
     pub environment: BTreeMap<String, String>,
-    /// It is empty on a node, which cannot read the cluster.
+    /// What was read from the old cluster. It is empty on a worker node, which may not list the
+    /// cluster's objects.
     pub cluster: Cluster,
-    /// The first server has it until the export.
+    /// The credentials with which the new cluster is created. Only the first server has them, and
+    /// only until the export.
     pub founding: Option<Founding>,
     /// The names of the volumes' directories. They are recorded before the first one is renamed.
     pub volumes: Vec<String>,
@@ -46,8 +52,9 @@ pub struct Cluster {
     /// The names of the old servers' Nodes.
     pub servers: Vec<String>,
     pub api_urls: Vec<String>,
-    /// The machine behind each URL of an API server or a kubelet.
+    /// The name of the machine behind each URL of an API server or a kubelet.
     pub listeners: BTreeMap<String, String>,
+    /// A digest of each exported object, from which a revert finds the changes that it would lose.
     pub inventory: Inventory,
 }
 
@@ -62,8 +69,9 @@ pub struct Founding {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Direction {
     Forward,
-    /// With the steps that are done.
+    /// The migration is being reverted, and these steps of the revert are done.
     Reverting(Vec<RevertStep>),
+    /// The old installation is being deleted, so a revert is no longer possible.
     Finishing,
 }
 
@@ -101,7 +109,8 @@ mod tests {
     use super::*;
     use serde_json::Value;
 
-    /// Caravel may be upgraded between a move and its revert.
+    /// An earlier release's journal must stay readable, because Caravel may be upgraded between a
+    /// migration and its revert.
     #[test]
     fn a_recorded_journal_is_read_without_loss() {
         let recorded = include_str!("../../../tests/upgrade/formats/migration.json");

@@ -1,4 +1,5 @@
-//! The old installation on this machine: its service, containers, network rules and volumes. Every action can be repeated.
+//! Acts on the k3s or kubeadm installation on this machine during a migration to Caravel: its
+//! service, containers, network rules and volumes. Every action is idempotent.
 
 pub mod containers;
 pub mod findings;

@@ -3,19 +3,22 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-/// The most subjects that are named for one message. The rest are counted.
-const NAMED: usize = 50;
+/// The maximum number of subjects that are listed for one message. The rest are counted.
+const MAX_LISTED: usize = 50;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Section {
+    /// The subject is carried over to Caravel.
     Moves,
+    /// A built-in component of Caravel replaces the subject.
     Replaced,
+    /// The migration stops the subject, or loses its data.
     Ends,
     Warning,
     Blocker,
 }
 
-/// The subjects of each message.
+/// For each message, its *subjects*: the objects, files or settings that it applies to.
 #[derive(Debug, Default)]
 pub struct Report(BTreeMap<(Section, String), Vec<String>>);
 
@@ -52,11 +55,11 @@ impl Report {
             lines.extend(
                 subjects
                     .iter()
-                    .take(NAMED)
+                    .take(MAX_LISTED)
                     .map(|subject| format!("      {subject}")),
             );
-            if subjects.len() > NAMED {
-                lines.push(format!("      and {} more", subjects.len() - NAMED));
+            if subjects.len() > MAX_LISTED {
+                lines.push(format!("      and {} more", subjects.len() - MAX_LISTED));
             }
         }
         lines

@@ -1,4 +1,5 @@
-//! Turns the old installation's settings into keys of Caravel's configuration file, which accepts those of k3s. Pure.
+//! Converts the settings of a k3s or kubeadm installation into keys of Caravel's configuration
+//! file, which accepts the keys of k3s. It does no I/O.
 
 pub(crate) mod k3s;
 pub(crate) mod kubeadm;
@@ -11,7 +12,7 @@ pub type Mapping = Map<String, Value>;
 #[derive(Debug, Default)]
 pub struct Settings {
     pub keys: Mapping,
-    /// The proxy variables of the old service.
+    /// The HTTP proxy variables of the old systemd service.
     pub environment: BTreeMap<String, String>,
     /// Each setting that is not carried over, with what to do about it.
     pub omitted: Vec<(String, &'static str)>,
@@ -67,7 +68,8 @@ fn variables(text: &str) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// The names and values of `--name=value`, `--name value` and `--name`, whose value is `true`.
+/// Parses flags of the forms `--name=value`, `--name value` and `--name` into names and values. A
+/// flag without a value gets `true`.
 fn flags(words: &[String]) -> Vec<(String, String)> {
     let mut flags = Vec::new();
     let mut words = words.iter().peekable();

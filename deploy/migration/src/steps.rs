@@ -1,4 +1,5 @@
-//! The order of a migration and of its revert, for each role (ADR 102). Pure.
+//! The order of the steps of a migration from k3s or kubeadm to Caravel, and of its revert, for
+//! each machine's role (ADR 102). The `title` functions describe each step. It does no I/O.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +18,9 @@ pub enum Step {
     AwaitServers,
     Export,
     AwaitExport,
-    /// A server that stopped earlier could cost the others the quorum that they need to learn of the export.
+    /// Each server announces that it has seen the export finish, and waits until all servers have.
+    /// If one stopped before that, the old cluster could lose its quorum, and the others could no
+    /// longer learn of the export.
     Release,
     AwaitCaravel,
     StopOld,
@@ -32,6 +35,7 @@ pub enum RevertStep {
     ReturnFiles,
     AwaitMachines,
     StartOld,
+    /// Removes the admission policy that has blocked writes to the old cluster since the export.
     Unfreeze,
 }
 
@@ -70,7 +74,7 @@ pub fn forward(role: Role) -> &'static [Step] {
     }
 }
 
-/// Whether `step` may have had an effect: all steps before it are done.
+/// Whether `step` may have had an effect, which is the case once all steps before it are done.
 pub fn has_begun(role: Role, done: &[Step], step: Step) -> bool {
     let mut earlier = forward(role).iter().take_while(|other| **other != step);
     earlier.all(|other| done.contains(other))

@@ -31,7 +31,7 @@ impl Api {
         Ok(Self { config, client })
     }
 
-    /// The same user at another server.
+    /// Returns a client with the same credentials for the API server at `url`.
     pub(crate) fn at(&self, url: &str) -> anyhow::Result<Self> {
         Ok(Self {
             config: self.config.clone(),
@@ -43,7 +43,7 @@ impl Api {
         self.send(Method::GET, path, None).await
     }
 
-    /// A PATCH is a merge patch.
+    /// Sends a request. The body of a PATCH is sent as a JSON merge patch.
     pub(crate) async fn send(
         &self,
         method: Method,

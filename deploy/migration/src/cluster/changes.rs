@@ -1,4 +1,6 @@
-//! Lists what users have changed since the migration, which a revert loses. Status, and what controllers derive, does not count. Pure.
+//! Lists the objects that users have changed since a cluster was migrated to Caravel. Reverting the
+//! migration loses these changes. An object's status, and the objects that controllers derive, do
+//! not count. It does no I/O.
 
 use super::object::{Object, digest, text};
 use super::selection::TOKEN_SECRET;
@@ -25,6 +27,8 @@ pub fn inventory(objects: &[Object]) -> Inventory {
         .collect()
 }
 
+/// Describes how `objects` differ from the inventory `before`, which was taken during the
+/// migration.
 pub fn since(before: &Inventory, objects: &[Object]) -> Vec<String> {
     let mut deleted = before.clone();
     let mut changes = Vec::new();
@@ -50,6 +54,7 @@ fn is_tracked(object: &Object) -> bool {
         && object.text("/type") != TOKEN_SECRET
 }
 
+/// Whether only the control plane has ever written the object.
 fn is_built_in(object: &Object) -> bool {
     let entries = object.items("/metadata/managedFields");
     !entries.is_empty()
@@ -65,11 +70,12 @@ fn fingerprint(object: &Object) -> String {
         metadata["uid"], metadata["labels"], metadata["generation"]
     );
     for (key, value) in metadata["annotations"].as_object().into_iter().flatten() {
-        // Caravel's controllers write these.
+        // Annotations with this prefix are skipped, because Caravel's controllers write them.
         if !key.starts_with("caravel.io/") {
             content += &format!(" {key} {value}");
         }
     }
+    // A generation already reflects changes to the spec. Without one, hash the content itself.
     if let (Value::Null, Value::Object(fields)) = (&metadata["generation"], &object.json) {
         for (name, value) in fields {
             if !matches!(name.as_str(), "apiVersion" | "metadata" | "status") {

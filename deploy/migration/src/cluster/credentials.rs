@@ -1,4 +1,6 @@
-//! Creates the new cluster's authority from the old cluster's CAs and token keys (ADR 103).
+//! Creates the [`Authority`], the CAs and signing keys, of a cluster that is migrated to Caravel.
+//! It inherits the old cluster's CAs and service account token keys, so that existing credentials
+//! stay valid (ADR 103).
 
 use super::api::Api;
 use super::export::Export;
@@ -34,7 +36,7 @@ pub async fn authority(
     Ok(Authority::succeed(&certificate?, &key?, inherited)?)
 }
 
-/// Keeps the tokens in the exported Secrets valid.
+/// Keeps the long-lived service account tokens in the exported Secrets valid.
 pub fn add_secret_tokens(authority: &mut AuthorityPem, export: &Export) {
     let Some(inherited) = &mut authority.inherited else {
         return;

@@ -1,4 +1,5 @@
-//! Lists every stored object of a cluster, each once, and finds the cluster's machines among them.
+//! Lists every stored object of a cluster that is migrated to Caravel, each in one API version. It
+//! also finds the addresses of the cluster's machines in those objects.
 
 use super::api::{Api, RequestError};
 use super::object::{Object, items, text};
@@ -30,6 +31,7 @@ struct Listing {
     api_version: String,
     plural: String,
     kind: String,
+    /// Whether Caravel serves this version, as a built-in kind or through a CRD.
     is_served: bool,
 }
 
@@ -66,7 +68,7 @@ pub async fn export(api: &Api) -> Result<Export, RequestError> {
     };
     for (resource, listing, all) in lists {
         for mut json in all {
-            // The items of a built-in kind's list have neither.
+            // The items in the list of a built-in kind have no `apiVersion` or `kind`.
             json["apiVersion"] = listing.api_version.as_str().into();
             json["kind"] = listing.kind.as_str().into();
             let resource = resource.clone();
@@ -80,7 +82,8 @@ pub async fn export(api: &Api) -> Result<Export, RequestError> {
     Ok(export)
 }
 
-/// An aggregated API server stores its objects itself, and metrics are computed.
+/// Whether the cluster's datastore holds the objects of this API version. It does not for an
+/// aggregated API server, which stores its objects itself, or for metrics, which are computed.
 fn is_stored(api_version: &str, api_services: &[Value]) -> bool {
     let (group, version) = kinds::split_api_version(api_version);
     let name = format!("{version}.{group}");
@@ -200,7 +203,8 @@ impl Export {
         urls
     }
 
-    /// The machine behind each URL of an API server or a kubelet.
+    /// Maps the URL of each API server and kubelet to the name of its Node. An API server whose
+    /// address no Node has is mapped to its own URL.
     pub fn listeners(&self) -> BTreeMap<String, String> {
         let mut listeners =
             BTreeMap::from_iter(self.api_urls().into_iter().map(|url| (url.clone(), url)));

@@ -1,4 +1,6 @@
-//! Judges the old cluster: what moves, what is replaced, what the move ends, and what blocks it. Pure.
+//! Checks a k3s or kubeadm cluster before its migration to Caravel. It reports which objects are
+//! carried over, which components Caravel replaces, which workloads or data are lost
+//! (`Section::Ends`), and what blocks the migration. It does no I/O.
 
 use super::export::{CONTROL_PLANE, CRDS, Export};
 use super::helm;
@@ -11,7 +13,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
-/// The first release with ValidatingAdmissionPolicy, which freezes the cluster.
+/// The first minor version of Kubernetes with ValidatingAdmissionPolicy, which the migration uses
+/// to block writes during the export.
 const OLDEST_MINOR: u32 = 30;
 const VOLUME_SOURCES: [&str; 4] = ["csi", "hostPath", "local", "nfs"];
 
@@ -164,6 +167,8 @@ fn replacement(component: Component) -> &'static str {
     }
 }
 
+/// Whether `path` is in the old installation's state or storage directories, which `caravel migrate
+/// finish` deletes.
 fn is_in_old_tree(path: &str, installation: &Installation) -> bool {
     let mut trees = installation
         .state()
@@ -172,6 +177,7 @@ fn is_in_old_tree(path: &str, installation: &Installation) -> bool {
     trees.any(|tree| Path::new(path).starts_with(tree))
 }
 
+/// Whether `path` is in one of k3s's local volumes, which the migration moves to another directory.
 fn is_renamed(path: &str, installation: &Installation) -> bool {
     let (parent, storage) = (Path::new(path).parent(), installation.storage.as_deref());
     parent
@@ -251,6 +257,8 @@ mod tests {
 
     #[test]
     fn an_object_is_reported_if_the_move_harms_it() {
+        // Each line is `RESOURCE [NAMESPACE/]NAME YAML`. `ADDON=NAME` stands for the annotations of
+        // an object that k3s applied from its manifest NAME.
         for (line, expected) in [
             ("pods a/bare", Some(Section::Ends)),
             ("pods a/done {status: {phase: Succeeded}}", None),

@@ -1,6 +1,10 @@
-//! Stops the old cluster's writers with an admission policy, whose annotations also carry each server's progress (ADR 102).
+//! *Freezes* the old cluster during a migration to Caravel: a ValidatingAdmissionPolicy denies
+//! writes, so that none is lost after the export (ADR 102).
 //!
-//! The policy has no effect until it is bound. Only administrators can write it, and no policy applies to it.
+//! The *first server*, on which the migration began, creates the policy and exports the objects.
+//! Every server reports its progress in the policy's annotations. That works while the cluster is
+//! frozen, because admission policies do not apply to policies. The policy has no effect until it
+//! is bound, and only administrators can write it.
 
 use super::api::{Api, RequestError};
 use super::object::digest;
@@ -25,9 +29,9 @@ fn is_denied_by_policy(error: &RequestError) -> bool {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// The server has imported its images, and waits for the export.
+    /// The server has imported its container images into Caravel, and waits for the export.
     Ready,
-    /// The server knows that the export is complete.
+    /// The server knows that the export is complete, so it no longer needs the old API.
     Released,
 }
 
@@ -58,12 +62,14 @@ impl Progress {
     }
 }
 
-/// A node's name can be longer than an annotation's.
+/// The key of the annotation with a server's phase. The name is hashed, because it can be too long
+/// for an annotation key.
 fn annotation(server: &str) -> String {
     format!("caravel.io/server-{}", digest(server))
 }
 
-/// Creates the policy, unless another server has.
+/// Makes `node` the first server, by creating the policy. Fails if another server has already done
+/// that.
 pub async fn claim(api: &Api, node: &str) -> Result<()> {
     let rule = |groups: Value, resource: &str| json!({"apiGroups": groups, "apiVersions": ["*"], "operations": ["CREATE", "UPDATE", "DELETE"], "resources": [resource]});
     let policy = json!({
@@ -71,20 +77,22 @@ pub async fn claim(api: &Api, node: &str) -> Result<()> {
         "spec": {
             "matchConstraints": {
                 "resourceRules": [rule(json!(["*"]), "*/*")],
-                // A component exits if it loses its Lease. The others store nothing.
+                // Leases stay writable, because a component exits if it loses its Lease. The other
+                // excluded requests, reviews and token requests, store nothing.
                 "excludeResourceRules": [
                     rule(json!(["coordination.k8s.io", "authentication.k8s.io", "authorization.k8s.io"]), "*"),
                     rule(json!([""]), "serviceaccounts/token"),
                 ],
             },
             "validations": [{
-                // These must be able to start again for a revert.
+                // The API server and k3s may still write, because they must be able to start again
+                // if the migration is reverted.
                 "expression": "request.userInfo.username == 'system:apiserver' || request.userInfo.username.startsWith('system:k3s-')",
                 "message": "this cluster is read-only while it moves to Caravel; `caravel migrate revert` on a server cancels the move",
             }],
         },
     });
-    tolerate(409, api.send(Method::POST, POLICIES, Some(policy)).await)?;
+    ignore_status(409, api.send(Method::POST, POLICIES, Some(policy)).await)?;
     let stored = api.get(&format!("{POLICIES}/{NAME}")).await?;
     let first = stored["metadata"]["annotations"][FIRST_SERVER]
         .as_str()
@@ -102,7 +110,8 @@ pub async fn is_superseded(api: &Api, node: &str) -> bool {
     stored.is_ok_and(|policy| policy["metadata"]["annotations"][FIRST_SERVER] != node)
 }
 
-/// Reports this server's phase, and returns those of all. The status 404 means that the migration was cancelled.
+/// Reports this server's phase, and returns the phases of all servers. The status 404 means that
+/// the migration was cancelled.
 pub async fn announce(api: &Api, node: &str, phase: Phase) -> Result<Progress, RequestError> {
     let patch = json!({"metadata": {"annotations": {annotation(node): phase.name()}}});
     let policy = api
@@ -114,7 +123,7 @@ pub async fn announce(api: &Api, node: &str, phase: Phase) -> Result<Progress, R
 /// Binds the policy, and returns once each API server in `urls` denies writes.
 pub async fn freeze(api: &Api, urls: &[String]) -> Result<()> {
     let binding = json!({"metadata": {"name": NAME}, "spec": {"policyName": NAME, "validationActions": ["Deny"]}});
-    tolerate(409, api.send(Method::POST, BINDINGS, Some(binding)).await)?;
+    ignore_status(409, api.send(Method::POST, BINDINGS, Some(binding)).await)?;
     let deadline = Instant::now() + TIMEOUT;
     for url in urls {
         let server = api.at(url)?;
@@ -138,7 +147,7 @@ pub async fn freeze(api: &Api, urls: &[String]) -> Result<()> {
 }
 
 pub async fn unfreeze(api: &Api) -> Result<(), RequestError> {
-    tolerate(
+    ignore_status(
         404,
         api.send(Method::DELETE, &format!("{BINDINGS}/{NAME}"), None)
             .await,
@@ -147,7 +156,7 @@ pub async fn unfreeze(api: &Api) -> Result<(), RequestError> {
 
 /// Unfreezes the cluster, and tells the servers that still wait that the migration is cancelled.
 pub async fn cancel(api: &Api) -> Result<(), RequestError> {
-    tolerate(
+    ignore_status(
         404,
         api.send(Method::DELETE, &format!("{POLICIES}/{NAME}"), None)
             .await,
@@ -155,7 +164,7 @@ pub async fn cancel(api: &Api) -> Result<(), RequestError> {
     unfreeze(api).await
 }
 
-fn tolerate(code: u16, result: Result<Value, RequestError>) -> Result<(), RequestError> {
+fn ignore_status(code: u16, result: Result<Value, RequestError>) -> Result<(), RequestError> {
     match result {
         Err(error) if error.code != Some(code) => Err(error),
         _ => Ok(()),

@@ -1,15 +1,17 @@
-//! Writes the `helm` command that does the work of one of k3s's HelmCharts. Pure.
+//! Builds the `helm` command that replaces one of k3s's HelmChart objects, since Caravel has no
+//! Helm controller. It does no I/O.
 
 use super::object::Object;
 
 /// The release already stores the chart's values, which may be secret, so the command reuses them.
 pub(super) fn command(chart: &Object) -> String {
-    let or = |pointer: &str, default: &str| match chart.text(pointer) {
+    let field_or = |pointer: &str, default: &str| match chart.text(pointer) {
         "" => default.to_owned(),
         given => given.to_owned(),
     };
     let source = match chart.text("/spec/chart") {
-        // The archive is in the object, or k3s serves it.
+        // The chart is embedded in the object, or k3s serves it at a `%{...}` URL. The command gets
+        // a placeholder, which the user must replace.
         given if given.is_empty() || given.contains("%{") => "CHART.tgz",
         given => given,
     };
@@ -19,9 +21,12 @@ pub(super) fn command(chart: &Object) -> String {
         quoted(source)
     );
     for (flag, value) in [
-        ("repo", or("/spec/repo", "")),
-        ("version", or("/spec/version", "")),
-        ("namespace", or("/spec/targetNamespace", chart.namespace())),
+        ("repo", field_or("/spec/repo", "")),
+        ("version", field_or("/spec/version", "")),
+        (
+            "namespace",
+            field_or("/spec/targetNamespace", chart.namespace()),
+        ),
     ] {
         if !value.is_empty() {
             command += &format!(" --{flag} {}", quoted(&value));

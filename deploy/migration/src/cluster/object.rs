@@ -1,4 +1,5 @@
-//! An exported object. It stays JSON, because it can be of any kind and must not lose a field.
+//! An API object that was exported from the cluster being migrated. It stays JSON, because it can
+//! be of any kind and must not lose a field.
 
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
@@ -6,7 +7,7 @@ use std::fmt;
 
 #[derive(Clone, Debug)]
 pub struct Object {
-    /// Its plural and its group, as `pods` or `deployments.apps`.
+    /// The resource's plural name and its group, such as `pods` or `deployments.apps`.
     pub resource: String,
     pub json: Value,
 }
@@ -23,7 +24,7 @@ pub(crate) fn items<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
     list.map(Vec::as_slice).unwrap_or_default()
 }
 
-/// Sixteen hex digits.
+/// The first sixteen hex digits of the text's SHA-256 digest.
 pub(crate) fn digest(text: &str) -> String {
     hex::encode(&Sha256::digest(text)[..8])
 }

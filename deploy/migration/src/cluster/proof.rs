@@ -1,6 +1,10 @@
-//! Lets a machine prove to the others that its containers have stopped, while neither API is running (ADR 102).
+//! Lets a machine show the others that its containers have stopped, at a point in a migration to
+//! Caravel, or in its revert, when neither cluster's API is running (ADR 102).
 //!
-//! The machine answers with one line at the ports that it has freed. A closed port proves nothing, because containers outlive a daemon.
+//! After stopping its containers, the machine listens on the ports that its API server or kubelet
+//! used, and sends one line of text to whoever connects. That listener is a [`Witness`], and what
+//! another machine learns by connecting is a [`Proof`]. A closed port proves nothing, because
+//! containers outlive a daemon.
 
 use caravel_auth::authority::CLUSTER_CA;
 use caravel_auth::certificate::parse_pem;
@@ -24,13 +28,15 @@ const CARAVEL_STOPPED: &str = "Caravel has stopped\n";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Proof {
+    /// The old installation, k3s or kubeadm, and its containers have stopped.
     OldStopped,
+    /// Caravel and its containers have stopped, for a revert.
     CaravelStopped,
     /// The old API server or kubelet responds.
     OldRunning,
 }
 
-/// What each URL has proved. One that has proved nothing is absent.
+/// The proof that was obtained from each URL. A URL that gave none is absent.
 pub type Proofs<'a> = BTreeMap<&'a str, Proof>;
 
 /// Answers with this machine's proof until it is dropped.
@@ -48,11 +54,13 @@ impl Witness {
         Self::listen(urls, CARAVEL_STOPPED).await
     }
 
-    /// A port that is still in use is left out, so it proves no stop.
+    /// Listens on the port of each URL. A port that is still in use is skipped, so other machines
+    /// get no proof of a stop from it.
     async fn listen(urls: &[String], line: &'static str) -> Self {
         let mut listeners = Vec::new();
         for own in urls.iter().filter_map(|url| address(url)) {
-            // Behind NAT, a URL's address is on no interface.
+            // Try the wildcard addresses first, because behind NAT the URL's address is on no local
+            // interface.
             for ip in [
                 Ipv6Addr::UNSPECIFIED.into(),
                 Ipv4Addr::UNSPECIFIED.into(),
@@ -81,7 +89,7 @@ impl Witness {
 async fn answer(listener: &TcpListener, line: &str) {
     loop {
         match listener.accept().await {
-            // The peer tries again.
+            // A failed write is ignored, because the peer retries.
             Ok((mut stream, _)) => drop(stream.write_all(line.as_bytes()).await),
             Err(_) => sleep(Duration::from_millis(100)).await,
         }
@@ -103,7 +111,7 @@ pub async fn collect<'a>(urls: impl IntoIterator<Item = &'a String>, old_ca: &st
 
 async fn probe(url: &str, old_ca: &str) -> Option<Proof> {
     let address = address(url)?;
-    // kubeadm's kubelets sign their own certificates.
+    // Accept any certificate, because kubeadm's kubelets sign their own.
     let verifier = caravel_tls::AnyCertificate(Arc::new(caravel_tls::provider()));
     let config = caravel_tls::client()
         .dangerous()
@@ -129,7 +137,8 @@ fn issuer(stream: &caravel_tls::Stream) -> Option<String> {
     Some(leaf.issuer().to_string())
 }
 
-/// A kubelet names its own CA `NODE-ca@TIME`.
+/// Whether a certificate's issuer belongs to the old installation: the old cluster's CA, or a
+/// kubelet's self-signed CA, which is named `NODE-ca@TIME`.
 fn is_old(issuer: &str, old_ca: &str) -> bool {
     issuer.contains("-ca@")
         || parse_pem(old_ca).iter().any(|der| {
@@ -137,7 +146,8 @@ fn is_old(issuer: &str, old_ca: &str) -> bool {
         })
 }
 
-/// Whether the successor of the old cluster responds at `url`. The old CA verifies it.
+/// Whether Caravel's API server responds at `url`. Its certificate is verified with the old CA,
+/// which has cross-signed Caravel's.
 pub async fn is_caravel(url: &str, old_ca: &str) -> bool {
     let config = Config {
         servers: vec![url.to_owned()],
@@ -151,9 +161,11 @@ pub async fn is_caravel(url: &str, old_ca: &str) -> bool {
     issuer(&stream).is_some_and(|issuer| issuer.contains(CLUSTER_CA))
 }
 
-/// The machines on which Caravel's containers may still run. `listeners` has the machine of each URL.
+/// The machines on which Caravel's containers may still run during a revert. `listeners` maps each
+/// URL to its machine.
 ///
-/// An old API server runs only if Caravel has never started, or if that server has collected all proofs.
+/// There are none if an old API server is running. It runs only if Caravel never started, or if its
+/// machine has already received a proof from every other machine.
 pub fn unproven<'a>(
     listeners: &'a BTreeMap<String, String>,
     api_urls: &[String],
@@ -213,6 +225,7 @@ mod tests {
 
     #[test]
     fn a_revert_waits_for_every_machine_without_a_proof() {
+        // Each pair is a URL and its machine. "s" and "n" stand for the kubelets' URLs.
         let listeners = [("api", "server"), ("s", "server"), ("n", "node")];
         let listeners = BTreeMap::from(listeners.map(|(url, name)| (url.into(), name.into())));
         for (proofs, expected) in [

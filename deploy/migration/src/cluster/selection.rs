@@ -1,4 +1,6 @@
-//! Decides which objects move, which give way to Caravel's built-in components, and how the others are adapted. Pure.
+//! Decides which objects of a k3s or kubeadm cluster are carried over to Caravel, and which are
+//! dropped because Caravel has their component built in. It also adapts the objects that are
+//! carried over. It does no I/O.
 
 use super::export::{API_SERVICES, CRDS};
 use super::freeze;
@@ -15,7 +17,8 @@ pub(crate) const HELM_CHARTS: &str = "helmcharts.helm.cattle.io";
 pub(crate) const TOKEN_SECRET: &str = "kubernetes.io/service-account-token";
 const OWNER_KIND: &str = "objectset.rio.cattle.io/owner-gvk";
 const ON_NODE: &str = "local.path.provisioner/selected-node";
-/// k3s's own controllers would have removed them.
+/// The finalizers that are removed from all objects, because only k3s's own controllers would ever
+/// remove them.
 const FINALIZERS: [&str; 3] = [
     "svccontroller.k3s.cattle.io/daemonset",
     "wrangler.cattle.io/managed-etcd-controller",
@@ -135,8 +138,8 @@ pub fn select(objects: Vec<Object>, installation: &Installation) -> Selection {
         .filter(|object| has_traefik && needs_traefik(object));
     let traefik_users = Vec::from_iter(users.map(Object::to_string));
     let replaces_traefik = has_traefik && traefik_users.is_empty();
-    let mut fates = Vec::from_iter(objects.iter().map(|object| {
-        let own = match installation.distribution {
+    let mut replacements = Vec::from_iter(objects.iter().map(|object| {
+        let of_distribution = match installation.distribution {
             Distribution::K3s => of_k3s(object, replaces_traefik),
             Distribution::Kubeadm => {
                 let id = object.to_string();
@@ -146,15 +149,15 @@ pub fn select(objects: Vec<Object>, installation: &Installation) -> Selection {
                     .map(|(_, component)| *component)
             }
         };
-        own.or_else(|| is_of_control_plane(object).then_some(Component::ControlPlane))
+        of_distribution.or_else(|| is_of_control_plane(object).then_some(Component::ControlPlane))
     }));
-    while add_dependents(&objects, &mut fates) {}
+    while mark_dependents(&objects, &mut replacements) {}
     let mut selection = Selection {
         traefik_users,
         ..Selection::default()
     };
-    for (mut object, fate) in objects.into_iter().zip(fates) {
-        if let Some(component) = fate {
+    for (mut object, replacement) in objects.into_iter().zip(replacements) {
+        if let Some(component) = replacement {
             selection.replaced.push((component, object));
         } else {
             adapt(&mut object, installation.storage.as_deref());
@@ -218,7 +221,8 @@ fn of_k3s(object: &Object, replaces_traefik: bool) -> Option<Component> {
     } else if replaces_traefik && is_of_traefik(object) {
         Some(Component::Traefik)
     } else if object.plural() == "storageclasses" {
-        // Claims name it, and the built-in provisioner serves it.
+        // k3s's StorageClass is carried over, because claims refer to it and Caravel's built-in
+        // provisioner serves it.
         None
     } else {
         addon(object).and_then(bundled)
@@ -229,28 +233,30 @@ fn of_k3s(object: &Object, replaces_traefik: bool) -> Option<Component> {
 fn is_of_traefik(object: &Object) -> bool {
     let release = ["name", "namespace"]
         .map(|part| object.annotation(&format!("meta.helm.sh/release-{part}")));
-    let record = [
+    let release_secret = [
         object.label("owner"),
         object.label("name"),
         Some(object.namespace()),
     ];
     release == [Some("traefik"), Some("kube-system")]
-        || record == [Some("helm"), Some("traefik"), Some("kube-system")]
+        || release_secret == [Some("helm"), Some("traefik"), Some("kube-system")]
 }
 
 fn needs_traefik(object: &Object) -> bool {
-    let is_its_kind = matches!(object.group(), "traefik.io" | "traefik.containo.us");
-    let is_its_config =
+    let is_traefik_kind = matches!(object.group(), "traefik.io" | "traefik.containo.us");
+    let is_traefik_config =
         object.resource == "helmchartconfigs.helm.cattle.io" && object.name() == "traefik";
-    (is_its_kind && !is_of_traefik(object)) || is_its_config
+    (is_traefik_kind && !is_of_traefik(object)) || is_traefik_config
 }
 
-/// Gives the objects whose owners are all replaced the same fate. Returns whether there were any.
-fn add_dependents(objects: &[Object], fates: &mut [Option<Component>]) -> bool {
+/// Marks an object as replaced if all its owners are, and Endpoints if their Service is.
+/// `replacements` has an entry for each object: the replaced component that it belongs to, or
+/// `None` if it is carried over. Returns whether any entry changed.
+fn mark_dependents(objects: &[Object], replacements: &mut [Option<Component>]) -> bool {
     let mut by_uid = BTreeMap::new();
     let mut by_service = BTreeMap::new();
-    for (object, fate) in objects.iter().zip(fates.iter()) {
-        if let Some(component) = *fate {
+    for (object, replacement) in objects.iter().zip(replacements.iter()) {
+        if let Some(component) = *replacement {
             by_uid.insert(object.uid(), component);
             if object.resource == "services" {
                 by_service.insert((object.namespace(), object.name()), component);
@@ -258,18 +264,23 @@ fn add_dependents(objects: &[Object], fates: &mut [Option<Component>]) -> bool {
         }
     }
     let mut has_added = false;
-    for (object, fate) in objects.iter().zip(fates).filter(|(_, fate)| fate.is_none()) {
+    for (object, replacement) in objects
+        .iter()
+        .zip(replacements)
+        .filter(|(_, replacement)| replacement.is_none())
+    {
         let owners = object
             .owners()
             .iter()
             .map(|owner| by_uid.get(text(owner, "/uid")).copied());
-        *fate = match object.resource.as_str() {
+        *replacement = match object.resource.as_str() {
             "endpoints" => by_service
                 .get(&(object.namespace(), object.name()))
                 .copied(),
+            // `None` sorts first, so one owner that is carried over keeps the object.
             _ => owners.min().flatten(),
         };
-        has_added |= fate.is_some();
+        has_added |= replacement.is_some();
     }
     has_added
 }
@@ -283,7 +294,8 @@ fn adapt(object: &mut Object, storage: Option<&Path>) {
             let version = object.text("/status/nodeInfo/kubeletVersion").to_owned();
             object.json["metadata"]["annotations"][MIGRATED_KUBELET] = version.into();
         }
-        // The token controller then issues one with the new key.
+        // Remove the token, so that the token controller issues one that is signed with the new
+        // key.
         "secrets" if object.text("/type") == TOKEN_SECRET => {
             if let Some(Value::Object(data)) = object.json.get_mut("data") {
                 data.remove("token");
@@ -316,7 +328,8 @@ fn adapt_volume(volume: &mut Object, storage: Option<&Path>) {
 }
 
 impl Selection {
-    /// Turns off the built-in components that would compete with objects that move.
+    /// Adds settings to `keys`, Caravel's configuration, that turn off the built-in components that
+    /// would compete with add-ons that are carried over.
     pub fn add_settings(&self, distribution: Distribution, keys: &mut Mapping) {
         if !self.traefik_users.is_empty() {
             append(keys, "disable", "ingress".into());

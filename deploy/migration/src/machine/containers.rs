@@ -1,4 +1,5 @@
-//! Exports containerd's images, stops its pods through the CRI, and proves that none of their processes remains.
+//! Exports the images of the containerd of k3s or kubeadm, for a migration to Caravel. It also
+//! stops that runtime's pods through the CRI, and verifies that none of their processes remains.
 
 use super::{pre_stop, program, volumes};
 use crate::installation::{Distribution, Installation, names_in};
@@ -23,7 +24,8 @@ use tonic::transport::{Channel, Endpoint};
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(100);
 const MAX_MESSAGE: usize = 64 << 20;
-/// The old control plane's data is exported by now, and an API server without its etcd never exits by itself.
+/// The grace period of the old control plane's containers, in seconds. It is short because their
+/// data is exported by now, and an API server whose etcd has stopped never exits by itself.
 const CONTROL_PLANE_GRACE: i64 = 3;
 const CONTROL_PLANE: [&str; 4] = [
     "etcd",
@@ -39,7 +41,8 @@ fn channel(installation: &Installation) -> Result<Channel> {
     Ok(Endpoint::from_shared(address)?.connect_lazy())
 }
 
-/// The tags of each image, or else its digests. An import adds the digests of a tag.
+/// The names of each image: its tags, or its digests if it has no tag. A tagged image needs no
+/// digests here, because importing it records them.
 pub async fn images(installation: &Installation) -> Result<Vec<Vec<String>>> {
     let mut client =
         ImageServiceClient::new(channel(installation)?).max_decoding_message_size(MAX_MESSAGE);
@@ -78,12 +81,13 @@ pub async fn export_image(
     program::run(installation, &words, "").await.map(drop)
 }
 
-/// Stops all pods, whose kubelet must have exited. Returns the failures that have left no process behind.
+/// Stops all pods. The kubelet must have exited. Fails if a process of a pod remains. Otherwise it
+/// returns the errors of individual stops, which are then only warnings.
 pub async fn stop_all(installation: &Installation) -> Result<Vec<String>> {
     let is_k3s = installation.distribution == Distribution::K3s;
     let mut runtime = Runtime::new(channel(installation)?).max_decoding_message_size(MAX_MESSAGE);
     // k3s's containerd exits with k3s. Started again, it reconnects to the containers' shims.
-    let mut own_containerd = None;
+    let mut started_containerd = None;
     let deadline = Instant::now() + TIMEOUT;
     let containers = loop {
         let listed = timeout(
@@ -96,8 +100,8 @@ pub async fn stop_all(installation: &Installation) -> Result<Vec<String>> {
             Err(status) if Instant::now() > deadline => {
                 return Err(status).context("list containerd's containers");
             }
-            Err(_) if is_k3s && own_containerd.is_none() => {
-                own_containerd = Some(start_containerd(installation)?)
+            Err(_) if is_k3s && started_containerd.is_none() => {
+                started_containerd = Some(start_containerd(installation)?)
             }
             Err(_) => sleep(POLL).await,
         }
@@ -114,7 +118,8 @@ pub async fn stop_all(installation: &Installation) -> Result<Vec<String>> {
     let running = containers
         .iter()
         .filter(|container| container.state() != ContainerState::Exited);
-    // A volume's server may be another pod, which must outlive the last write.
+    // Stop the pods with CSI or NFS volumes first, and unmount those volumes. Another pod may serve
+    // such a volume, and must keep running until the last write.
     let (clients, others): (Vec<&Container>, Vec<&Container>) = running.partition(|container| {
         let pod = container.labels.get("io.kubernetes.pod.uid");
         pod.is_some_and(|uid| volumes::has_remote(&Path::new(volumes::PODS).join(uid)))
@@ -125,7 +130,7 @@ pub async fn stop_all(installation: &Installation) -> Result<Vec<String>> {
         volumes::unmount(&volumes::kubelet_trees())?;
     }
     results.extend(join_all(others.into_iter().map(|one| stop(runtime.clone(), one))).await);
-    // This also releases each pod's address and host ports.
+    // Stopping a sandbox also releases the pod's address and host ports.
     let stops = sandboxes.iter().map(|sandbox| {
         let mut runtime = runtime.clone();
         let request = IdRequest {
@@ -181,12 +186,14 @@ fn start_containerd(installation: &Installation) -> Result<tokio::process::Child
         .context("start k3s's containerd")
 }
 
-/// Kills the containerd that an interrupted [`stop_all`] has left, which would lock out that of k3s.
+/// Kills the containerd that an interrupted [`stop_all`] has started, because it would keep k3s
+/// from starting its own.
 pub fn kill_own_containerd(installation: &Installation) {
     kill_bundled(installation, &["containerd"]);
 }
 
-/// Kills the processes that run from k3s's data directory. The kernel cuts their `names` to 15 bytes.
+/// Kills the processes with one of these `names` whose program is in k3s's data directory. The
+/// names are compared with `/proc/PID/comm`, which the kernel cuts to 15 bytes.
 fn kill_bundled(installation: &Installation, names: &[&str]) {
     if installation.distribution != Distribution::K3s {
         return;

@@ -1,4 +1,6 @@
-//! Judges this machine's files: whether its volumes can be renamed, and which manifests nobody will apply. It only reads.
+//! Checks this machine before its migration from k3s or kubeadm to Caravel: whether its local
+//! volumes can be moved by a rename, and which manifests and configuration files will stop having
+//! an effect. It changes nothing.
 
 use super::{containers, volumes};
 use crate::cluster::selection::bundled;
@@ -28,7 +30,8 @@ pub async fn check(installation: &Installation, report: &mut Report) -> anyhow::
             format!("{:>6} images", images.len()),
             "These are imported from containerd.",
         ),
-        // The containerd of k3s is started again to stop its containers.
+        // Only with kubeadm is this a blocker. The migration can start k3s's containerd itself when
+        // it stops the containers.
         Err(error) if installation.distribution == Distribution::Kubeadm => report.add(
             Section::Blocker,
             format!(

@@ -1,4 +1,5 @@
-//! Runs a container's preStop hook in place of its kubelet, which has recorded the hook in the container's annotations.
+//! Runs a container's preStop hook while a migration stops the old cluster's pods. The kubelet has
+//! exited by then, but it has recorded the hook in the container's annotations.
 
 use crate::cluster::object::{items, text};
 use anyhow::{Context as _, Result};
@@ -39,7 +40,8 @@ fn hook(annotations: &BTreeMap<String, String>) -> Option<Hook> {
     Some(Hook::Get(action.clone(), port.as_u64()?.try_into().ok()?))
 }
 
-/// The caller limits the hook's time.
+/// Runs the container's hook, if it has one. `seconds` is the timeout of an exec hook. The caller
+/// must also apply a timeout, which covers the other kinds.
 pub(super) async fn run(
     runtime: &mut RuntimeServiceClient<Channel>,
     container: &Container,
@@ -70,7 +72,8 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// A pod in the host's network has no `ip`.
+/// The URL of an `httpGet` action. `ip` is the pod's address, which is empty for a pod in the
+/// host's network.
 fn url(action: &Value, port: u16, ip: &str) -> Result<Url> {
     let mut hosts = [text(action, "/host"), ip].into_iter();
     let host = hosts.find(|host| !host.is_empty()).unwrap_or("127.0.0.1");

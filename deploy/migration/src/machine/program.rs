@@ -1,4 +1,5 @@
-//! Runs the machine's programs, and those that k3s bundles.
+//! Runs external programs during a migration. With k3s, the programs that it bundles are also in
+//! the `PATH`.
 
 use crate::installation::{Distribution, Installation};
 use anyhow::{Context as _, Result, ensure};
@@ -9,13 +10,14 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
-/// The export of a large image takes the longest.
+/// The timeout for any program. It must allow for the slowest one, the export of a large image.
 const TIMEOUT: Duration = Duration::from_secs(1800);
 
 pub(super) fn command(installation: &Installation, program: &str) -> Command {
     let mut command = Command::new(program);
     if installation.distribution == Distribution::K3s {
-        // As in k3s, its own containerd comes first, and its own iptables last.
+        // Use the same order as k3s: its `bin` directory, with containerd, precedes the system's
+        // `PATH`, and its `aux` directory, with iptables, follows it.
         let bundled = installation.root.join("data/current/bin");
         let mut path = OsString::from(&bundled);
         path.push(":");

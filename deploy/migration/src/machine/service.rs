@@ -1,4 +1,5 @@
-//! Disables, enables and finally removes the old installation's service and scripts.
+//! Disables the systemd service and the scripts of k3s or kubeadm during a migration to Caravel. A
+//! revert enables them again, and `caravel migrate finish` removes them.
 
 use super::{program, volumes};
 use crate::installation::{CARAVEL_STORAGE, Installation, UNITS, names_in, read};
@@ -7,10 +8,12 @@ use caravel_host::files;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// k3s's scripts empty `/var/lib/kubelet`, where Caravel mounts the volumes of its pods.
+/// The line that is inserted into k3s's uninstall and killall scripts to disable them. They would
+/// empty `/var/lib/kubelet`, where Caravel mounts the volumes of its pods.
 const GUARD: &str = "echo 'This machine has moved to Caravel, and this script would delete its data. Use caravel migrate finish or revert.' >&2; exit 1\n";
 
-/// Keeps the unit from starting, even if a package or an installer enables it again. A unit in `/etc` cannot be masked.
+/// The path of the drop-in that keeps the unit from starting, even if a package or an installer
+/// enables it again. `systemctl mask` does not work for a unit whose file is in `/etc`.
 fn drop_in(installation: &Installation) -> PathBuf {
     Path::new(UNITS).join(format!("{}.d/caravel-migration.conf", installation.unit))
 }
@@ -67,7 +70,8 @@ pub async fn enable(installation: &Installation) -> Result<()> {
     guard_scripts(installation, false)?;
     remove_path(&drop_in(installation))?;
     systemctl(installation, &["daemon-reload"]).await?;
-    // k3s reports its start only once it has a quorum or a server.
+    // Do not wait for the start. k3s reports it only once it has a quorum or reaches a server, and
+    // the other machines may not have been reverted yet.
     systemctl(
         installation,
         &["enable", "--now", "--no-block", &installation.unit],
@@ -123,7 +127,7 @@ pub fn ensure_unused(paths: &[PathBuf], config: &str) -> Result<()> {
 
 pub async fn remove(installation: &Installation, paths: &[PathBuf]) -> Result<()> {
     paths.iter().try_for_each(|path| remove_path(path))?;
-    // These stay unless they are empty.
+    // These directories are removed only if they are empty.
     for directory in installation.storage.iter().chain([&installation.root]) {
         _ = fs::remove_dir(directory);
     }

@@ -1,4 +1,5 @@
-//! Renames local volumes and pods' directories between the two installations. It never copies or deletes a volume.
+//! Moves local volumes and pods' directories from k3s or kubeadm to Caravel, and back for a revert.
+//! It only renames directories, and never copies or deletes a volume.
 
 use crate::installation::{KUBELET, names_in};
 use anyhow::{Context as _, Result};
@@ -8,7 +9,8 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 pub(crate) const PODS: &str = "/var/lib/kubelet/pods";
-/// A pod keeps its UID, so Caravel would otherwise find the kubelet's files in the pod's directory.
+/// The directory to which [`PODS`] is renamed. A migrated pod keeps its UID, so Caravel would
+/// otherwise find the old kubelet's files in the pod's directory.
 pub(crate) const OLD_PODS: &str = "/var/lib/kubelet/pods.before-caravel";
 
 /// The volumes in a directory.
@@ -27,16 +29,17 @@ pub(crate) fn mount_points() -> Result<Vec<PathBuf>> {
 
 /// Whether the directory `from` can be renamed into `to`, which need not exist yet.
 pub(crate) fn is_renameable(from: &Path, to: &Path, mount_points: &[PathBuf]) -> bool {
-    let place = |path: &Path| {
+    let mount_and_device = |path: &Path| {
         let real = path
             .ancestors()
             .find_map(|above| above.canonicalize().ok())?;
         let mounts = mount_points.iter().filter(|point| real.starts_with(point));
         let mount = mounts.max_by_key(|point| point.as_os_str().len()).cloned();
-        // The subvolumes of Btrfs differ only in their devices.
+        // Compare devices too. A rename cannot cross Btrfs subvolumes, which share a mount but have
+        // different device numbers.
         Some((mount, real.metadata().ok()?.dev()))
     };
-    place(from) == place(to)
+    mount_and_device(from) == mount_and_device(to)
 }
 
 /// Renames each of `names` that is still in `from`.
@@ -46,7 +49,8 @@ pub fn rename_all(names: &[String], from: &Path, to: &Path) -> Result<()> {
     }
     let create = || {
         fs::create_dir_all(to.parent().unwrap_or(to))?;
-        // Only pods reach the volumes, through their own mounts.
+        // Only root needs access to this directory, because pods reach their volumes through bind
+        // mounts.
         DirBuilder::new().recursive(true).mode(0o700).create(to)
     };
     create().with_context(|| format!("create {}", to.display()))?;
@@ -81,12 +85,14 @@ pub(crate) fn has_remote(pod: &Path) -> bool {
     plugins.iter().any(|plugin| pod.join(plugin).exists())
 }
 
-/// The starts of the kubelet's mount points. Its directory is often a symbolic link to another disk.
+/// The path prefixes of the kubelet's mount points. They are canonicalized, because its directory
+/// is often a symbolic link to another disk.
 pub(crate) fn kubelet_trees() -> Vec<String> {
     let root = fs::canonicalize(KUBELET).unwrap_or_else(|_| KUBELET.into());
     Vec::from(["pods", "plugins"].map(|name| format!("{}/{name}/", root.display())))
 }
 
+/// Unmounts every mount point that starts with one of `prefixes`.
 pub(crate) fn unmount(prefixes: &[String]) -> Result<()> {
     caravel_lab::mounts::detach_below_but(Path::new("/"), |point| {
         let point = point.to_string_lossy();

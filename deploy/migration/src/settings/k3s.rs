@@ -1,11 +1,13 @@
-//! Merges the settings of a k3s service: its variables, then its files, then its flags.
+//! Reads the settings of a k3s service, and converts them into keys of Caravel's configuration
+//! file. Its flags override its configuration files, which override its environment variables.
 
 use super::{Mapping, Settings, append, flags, variables, words};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// Short flags, and the variables that are not named after their keys.
+/// The configuration key of each short flag, and of each `K3S_` variable that is not named after
+/// its key.
 const ALIASES: [(&str, &str); 10] = [
     ("c", "config"),
     ("d", "data-dir"),
@@ -18,7 +20,8 @@ const ALIASES: [(&str, &str); 10] = [
     ("kubeconfig-mode", "write-kubeconfig-mode"),
     ("kubeconfig-output", "write-kubeconfig"),
 ];
-/// The keys that have a variable. The installer also saves unrelated ones, such as `K3S_VERSION`.
+/// The keys that a `K3S_` variable can set. Other variables are ignored, because k3s's installer
+/// also saves unrelated ones, such as `K3S_VERSION`.
 const VARIABLES: &str = "agent-token agent-token-file config data-dir debug lb-server-port resolv-conf selinux token vpn-auth vpn-auth-file \
     write-kubeconfig write-kubeconfig-group write-kubeconfig-mode";
 /// The keys that locate the old cluster and its files, which the migration replaces.
@@ -59,16 +62,16 @@ impl Service {
         let assignments = unit
             .lines()
             .filter_map(|line| line.trim().strip_prefix("Environment="));
-        let mut own = BTreeMap::<String, String>::new();
+        let mut assigned = BTreeMap::<String, String>::new();
         for word in assignments.flat_map(words) {
-            own.extend(
+            assigned.extend(
                 word.split_once('=')
                     .map(|(name, value)| (name.to_owned(), value.to_owned())),
             );
         }
-        // In systemd, the files win.
-        own.extend(variables(environment));
-        let variables = own;
+        // In systemd, environment files override `Environment=` lines.
+        assigned.extend(variables(environment));
+        let variables = assigned;
         let expanded = words(line).into_iter().flat_map(|word| {
             let name = word
                 .strip_prefix('$')
@@ -116,7 +119,8 @@ impl Service {
 
     /// `files` are the texts of the configuration file and its drop-ins, in order.
     pub fn merge(&self, files: &[String]) -> Result<Mapping, caravel_yaml::Error> {
-        // k3s passes the files' keys as flags, so they win over variables, and a list gets the values of both.
+        // k3s turns the keys of its files into flags. So they override variables, and a repeatable
+        // setting gets the values of both the files and the command line.
         let mut merged = self.of_variables.clone();
         for file in files {
             let keys: Option<Mapping> = caravel_yaml::from_str(file)?;
@@ -137,7 +141,8 @@ impl Service {
     pub fn settings(self, mut keys: Mapping, registries: Option<&str>) -> Settings {
         keys.retain(|key, _| !REPLACED.contains(&key.as_str()));
         keys.extend(registries.map(|path| ("registries".to_owned(), Value::from(path))));
-        // A token's secret still admits new machines. Its hash is that of k3s's CA.
+        // Keep each token's secret, so that it still admits new machines. A full token is
+        // `K10HASH::USER:SECRET`, and the hash is dropped because it is that of k3s's CA.
         for (old, new) in [("token", "server-token"), ("agent-token", "agent-token")] {
             let token = keys.remove(old).filter(|_| self.is_server);
             if let Some(token) = token.as_ref().and_then(Value::as_str) {
@@ -147,7 +152,7 @@ impl Service {
                 keys.insert(new.to_owned(), full.unwrap_or(token).into());
             }
         }
-        // In k3s, the API's address follows the node's.
+        // In k3s, `advertise-address` defaults to the first `node-ip`.
         let address = keys
             .get("node-ip")
             .map(|given| given.get(0).unwrap_or(given));
@@ -199,6 +204,8 @@ mod tests {
 
     #[test]
     fn flags_variables_and_files_are_merged() {
+        // Columns: the arguments in `ExecStart`, the environment file, the configuration files, and
+        // Caravel's expected settings.
         for (command, environment, files, expected) in [
             (
                 "server \\\n\t'--disable' \\\n\t'traefik' \\\n\t'--disable=servicelb' '--secrets-encryption' \\\n",

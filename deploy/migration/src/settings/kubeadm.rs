@@ -1,14 +1,16 @@
-//! Reads kubeadm's settings from the flags of its static pods and of the kubelet.
+//! Converts the flags of kubeadm's static pods and of its kubelet into keys of Caravel's
+//! configuration file.
 //!
-//! A flag that kubeadm does not set by itself becomes an entry of `kube-apiserver-arg` or its siblings, which the configuration file
-//! maps or refuses by name.
+//! A flag that kubeadm does not set by itself becomes an entry of `kube-apiserver-arg`,
+//! `kubelet-arg` or the like. When Caravel loads its configuration, it either applies such a flag
+//! or rejects it by name.
 
 use super::{Mapping, Settings, append, flags, variables, words};
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 use x509_parser::extensions::GeneralName;
 
-/// The flags that have a key of another name.
+/// The flags that have a key of their own in Caravel's configuration, each with that key.
 const RENAMED: [(&str, &str); 6] = [
     ("advertise-address", "advertise-address"),
     ("cluster-cidr", "cluster-cidr"),
@@ -17,14 +19,16 @@ const RENAMED: [(&str, &str); 6] = [
     ("service-account-issuer", "service-account-issuer"),
     ("service-cluster-ip-range", "service-cidr"),
 ];
-/// The starts of the flags, as `NAME=VALUE`, with which kubeadm connects the components to each other.
+/// The flags with which kubeadm connects the components to each other, which are dropped. Each
+/// entry is a prefix of `NAME=VALUE`.
 const WIRING: &str = "allocate-node-cidrs= allow-privileged=true authentication-kubeconfig= authorization-kubeconfig= \
     bind-address=127.0.0.1 client-ca-file= cluster-name= cluster-signing-cert-file= cluster-signing-key-file= container-runtime-endpoint= \
     enable-bootstrap-token-auth= encryption-provider-config etcd- hostname-override= kubeconfig= kubelet-client- \
     kubelet-preferred-address-types= leader-elect= node-labels= pod-infra-container-image= proxy-client- register-with-taints= \
     requestheader- root-ca-file= service-account-key-file= service-account-private-key-file= service-account-signing-key-file= \
     tls-cert-file= tls-private-key-file= use-service-account-credentials=";
-/// The flags that ask for what Caravel does anyway, with these values only.
+/// The flags that are dropped if they have exactly these values, because Caravel behaves that way
+/// anyway.
 const DEFAULTS: [&str; 4] = [
     "authorization-mode=Node,RBAC",
     "bind-address=0.0.0.0",
@@ -32,7 +36,8 @@ const DEFAULTS: [&str; 4] = [
     "enable-admission-plugins=NodeRestriction",
 ];
 
-/// The texts of the installation's files. Those of a server are empty on a node.
+/// The contents of the installation's files. The files that only a control-plane node has are empty
+/// on a worker.
 #[derive(Default)]
 pub(crate) struct Files {
     pub api_server: String,
@@ -78,7 +83,8 @@ pub(crate) fn settings(files: &Files) -> Result<Settings> {
             "tls-san",
             names(&files.serving_certificate).into(),
         );
-        // kubeadm has none of these, so the cluster keeps the add-ons that it has for them.
+        // kubeadm has no built-in equivalent of these components, so the cluster has its own
+        // add-ons for them, which it keeps.
         append(
             &mut keys,
             "disable",
@@ -110,7 +116,8 @@ fn add_flags(keys: &mut Mapping, component: &str, words: &[String]) {
             .any(|start| flag.starts_with(start));
         match RENAMED.iter().find(|(old, _)| *old == name) {
             Some((_, key @ "service-account-issuer")) => append(keys, key, value.into()),
-            // The controller manager has a `secure-port` too, and comes later.
+            // The first value wins, so that the API server's `secure-port` is not replaced by the
+            // controller manager's.
             Some((_, key)) => {
                 keys.entry(*key).or_insert(value.into());
             }

@@ -1,4 +1,5 @@
-//! The fate of each kind of object.
+//! Tests which objects of a k3s or kubeadm cluster are carried over to Caravel, and which are
+//! dropped because a built-in component replaces them.
 
 use super::Component::*;
 use super::*;
@@ -17,7 +18,9 @@ pub(crate) fn installation(distribution: Distribution) -> Installation {
     }
 }
 
-/// In a line, `ADDON=` precedes the name of one of k3s's manifests, and `TRAEFIK` marks an object of that release.
+/// Parses `RESOURCE [NAMESPACE/]NAME YAML`. The UID is the name, unless the YAML has one.
+/// `ADDON=NAME` stands for the annotations of an object that k3s applied from its manifest NAME,
+/// and `TRAEFIK` for those of an object in Traefik's Helm release.
 pub(crate) fn object(line: &str) -> Object {
     let addon = format!(
         "{OWNER_KIND}: 'k3s.cattle.io/v1, Kind=Addon', objectset.rio.cattle.io/owner-name: "
@@ -26,6 +29,8 @@ pub(crate) fn object(line: &str) -> Object {
     Object::parse(&line.replace("ADDON=", &addon).replace("TRAEFIK", release))
 }
 
+/// Each row is an object, and the replaced component that it belongs to, or `None` if it is carried
+/// over. Asserts that, and returns the settings that Caravel gets for these objects.
 fn check(distribution: Distribution, rows: &[(&str, Option<Component>)]) -> Mapping {
     let objects = rows.iter().map(|(line, _)| object(line)).collect();
     let selection = select(objects, &installation(distribution));
@@ -46,7 +51,7 @@ const CHART: &str = "helmcharts.helm.cattle.io kube-system/traefik {metadata: {u
 const TRAEFIK: &str = "deployments.apps kube-system/traefik {metadata: {annotations: {TRAEFIK}}}";
 
 #[test]
-fn the_bundled_components_of_k3s_give_way_with_their_dependents() {
+fn the_bundled_components_of_k3s_are_replaced_with_their_dependents() {
     let rows = [
         (
             "pods kube-system/coredns-1-a {metadata: {ownerReferences: [{uid: coredns-1}]}}",
@@ -125,7 +130,7 @@ fn traefik_stays_if_the_user_installed_it_or_needs_it() {
 }
 
 #[test]
-fn the_add_ons_of_kubeadm_give_way_and_its_administrators_stay() {
+fn the_add_ons_of_kubeadm_are_replaced_and_its_administrators_stay() {
     let rows = [
         ("services kube-system/kube-dns", Some(CoreDns)),
         ("endpoints kube-system/kube-dns", Some(CoreDns)),
