@@ -1,4 +1,6 @@
-//! Reads the validity of the cluster's certificates: from a kubeconfig, and by TLS handshakes with servers, which report those of nodes.
+//! Reads the validity periods of the cluster's certificates. Those of the CA and the user are in
+//! the kubeconfig, and a server's comes from a TLS handshake with it. For a node, a server reports
+//! the certificate that the node presented to it.
 
 use crate::member;
 use crate::node_route::{self, Route};
@@ -20,13 +22,13 @@ use tokio::time::timeout;
 
 /// The timeout for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The timeout for a live node. It is longer than a server's connect timeout, so that the server's
-/// error arrives.
+/// The timeout for a node that sends heartbeats. It is longer than the timeout with which a server
+/// connects to the node, so that the server's error is reported instead of a plain timeout.
 const LIVE_NODE_TIMEOUT: Duration = Duration::from_secs(11);
 const NODES_AT_ONCE: usize = 64;
 /// The kubelet port.
 const NODE_PORT: u16 = 10250;
-/// Identifies the CA in JSON output, which scripts match.
+/// Identifies the CA in JSON output. It must not change, because scripts match it.
 const CA: &str = "the cluster's authority";
 
 /// A certificate's validity period, in Unix time.
@@ -53,11 +55,12 @@ pub enum SpanError {
 
 /// The validity of a certificate, or why it could not be read.
 pub struct CertificateStatus {
+    /// The certificate's owner, such as `server NAME` or `node NAME`.
     pub whose: String,
     pub span: Result<Span, SpanError>,
 }
 
-/// The name of a certificate's holder in tables and messages.
+/// The name of a certificate's owner in tables and messages.
 pub fn display_name(whose: &str) -> &str {
     if whose == CA {
         "the cluster's CA"
@@ -68,7 +71,7 @@ pub fn display_name(whose: &str) -> &str {
 
 /// The certificates of the administrator, the CA, the servers and the nodes.
 pub async fn all(kubeconfig: &Kubeconfig) -> Vec<CertificateStatus> {
-    let mut shown = own(kubeconfig);
+    let mut statuses = own(kubeconfig);
     let config = kubeconfig.config();
     let mut urls = Vec::new();
     match caravel_client::grpc::channel(&config).await {
@@ -81,19 +84,19 @@ pub async fn all(kubeconfig: &Kubeconfig) -> Vec<CertificateStatus> {
                         .map(|member| (member.name, member.api_url)),
                 );
             }
-            Err(status) => shown.push(failed("servers", status.message())),
+            Err(status) => statuses.push(failed("servers", status.message())),
         },
-        Err(error) => shown.push(failed("servers", &error.to_string())),
+        Err(error) => statuses.push(failed("servers", &error.to_string())),
     }
     for (name, url) in urls {
         let span = of_url(&url, &kubeconfig.ca).await;
-        shown.push(CertificateStatus {
+        statuses.push(CertificateStatus {
             whose: format!("server {name}"),
             span,
         });
     }
     let Ok(client) = connect::connect(&kubeconfig.config()).await else {
-        return shown;
+        return statuses;
     };
     let listed = Api::<Node>::all(client.clone())
         .list(&ListParams::default())
@@ -103,27 +106,27 @@ pub async fn all(kubeconfig: &Kubeconfig) -> Vec<CertificateStatus> {
         .iter()
         .zip(of_nodes(&client, &kubeconfig.ca, &nodes).await)
     {
-        shown.push(CertificateStatus {
+        statuses.push(CertificateStatus {
             whose: format!("node {}", node.metadata.name.as_deref().unwrap_or_default()),
             span,
         });
     }
-    shown
+    statuses
 }
 
 /// Returns the validity of the kubeconfig's CA and client certificate.
 pub fn own(kubeconfig: &Kubeconfig) -> Vec<CertificateStatus> {
-    let mut shown = vec![CertificateStatus {
+    let mut statuses = vec![CertificateStatus {
         whose: CA.to_owned(),
         span: of_pem(&kubeconfig.ca),
     }];
     if let Some(cert) = kubeconfig.credential.certificate() {
-        shown.push(CertificateStatus {
+        statuses.push(CertificateStatus {
             whose: format!("user {}", kubeconfig.user),
             span: of_pem(cert),
         });
     }
-    shown
+    statuses
 }
 
 /// Returns the validity of each node's certificate, in the order of `nodes`.
@@ -137,25 +140,26 @@ pub async fn of_nodes(
     responses.collect().await
 }
 
-/// Returns the validity of the certificate that the node presents to a server, because from here
-/// its private address may belong to another machine. If the server's release does not report it,
-/// this connects to the node directly.
+/// Returns the validity of the certificate that the node presents to a server. The request goes
+/// through a server because, from this machine, the node's private address may belong to another
+/// host. If the server's release does not report the certificate, this connects to the node
+/// directly.
 async fn of_node(client: &kube::Client, ca: &str, node: &Node) -> Result<Span, SpanError> {
     let address = address(node).ok_or(SpanError::NoAddress)?;
-    let within = if caravel_net::node::is_alive(node) {
+    let max_wait = if caravel_net::node::is_alive(node) {
         LIVE_NODE_TIMEOUT
     } else {
         HANDSHAKE_TIMEOUT
     };
     let name = node.metadata.name.as_deref().unwrap_or_default();
-    match timeout(within, node_route::of(client, name)).await {
+    match timeout(max_wait, node_route::of(client, name)).await {
         Ok(Some(Route::Reached {
             validity: (from, until),
             ..
         })) => Ok(Span { from, until }),
         Ok(Some(Route::Failed(why))) => Err(SpanError::Server(why)),
         Ok(None) => at(address, NODE_PORT, ca).await,
-        Err(_) => Err(SpanError::Timeout(within)),
+        Err(_) => Err(SpanError::Timeout(max_wait)),
     }
 }
 
@@ -184,12 +188,12 @@ pub async fn of_url(url: &str, ca: &str) -> Result<Span, SpanError> {
 
 /// Returns the validity of the certificate presented at an address. It must be signed by `ca`.
 pub async fn at(ip: IpAddr, port: u16, ca: &str) -> Result<Span, SpanError> {
-    let shown = timeout(
+    let result = timeout(
         HANDSHAKE_TIMEOUT,
         handshake_with((ip, port), ServerName::from(ip), ca),
     )
     .await;
-    match shown {
+    match result {
         Ok(Ok(span)) => Ok(span),
         Ok(Err(error)) => Err(SpanError::Read(error)),
         Err(_) => Err(SpanError::Timeout(HANDSHAKE_TIMEOUT)),

@@ -1,6 +1,8 @@
-//! Checks the kernel and the machine for what pods need, with a remedy for each thing that is missing.
+//! `caravel check`: tests whether the kernel and this machine have what pods need, and gives a
+//! remedy for each thing that is missing.
 //!
-//! Tests run in temporary namespaces and leave nothing behind, except that on cgroup v2 controllers stay enabled at the root.
+//! The tests run in temporary namespaces and leave nothing behind. The one exception is that on
+//! cgroup v2, the controllers that they enable in the root cgroup stay enabled.
 
 mod controllers;
 mod link;
@@ -18,8 +20,9 @@ use std::process::{Command, Stdio};
 pub struct Finding {
     pub name: &'static str,
     pub ok: bool,
-    /// Caravel cannot run pods without it.
+    /// Whether Caravel cannot run pods if this check fails.
     pub required: bool,
+    /// What the check observed, such as the kernel's version.
     pub found: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub remedy: Option<String>,
@@ -44,12 +47,14 @@ pub async fn lacking_for(data: Option<PathBuf>) -> Vec<(String, String)> {
 }
 
 fn missing(findings: Vec<Finding>) -> Vec<(String, String)> {
-    let missing = findings.into_iter().filter(|one| one.required && !one.ok);
+    let missing = findings
+        .into_iter()
+        .filter(|result| result.required && !result.ok);
     missing
-        .map(|one| {
+        .map(|result| {
             (
-                one.name.to_owned(),
-                format!("{}; {}", one.found, one.remedy.unwrap_or_default()),
+                result.name.to_owned(),
+                format!("{}; {}", result.found, result.remedy.unwrap_or_default()),
             )
         })
         .collect()
@@ -96,12 +101,16 @@ pub fn all() -> Vec<Finding> {
         ("uts namespaces", "uts"),
         ("ipc namespaces", "ipc"),
     ] {
-        let there = Path::new("/proc/self/ns").join(path).exists();
+        let is_available = Path::new("/proc/self/ns").join(path).exists();
         findings.push(finding(
             name,
-            there,
+            is_available,
             true,
-            if there { "yes" } else { "not in this kernel" },
+            if is_available {
+                "yes"
+            } else {
+                "not in this kernel"
+            },
             "use a kernel with namespaces (CONFIG_NAMESPACES)",
         ));
     }
@@ -197,8 +206,8 @@ fn cgroups() -> Finding {
         .filter_map(|l| l.split(' ').nth(2))
         .filter(|k| k.starts_with("cgroup"))
         .collect();
-    let (one, two) = (kinds.contains(&"cgroup"), kinds.contains(&"cgroup2"));
-    let found = match (one, two) {
+    let (has_v1, has_v2) = (kinds.contains(&"cgroup"), kinds.contains(&"cgroup2"));
+    let found = match (has_v1, has_v2) {
         (true, true) if matches!(Hierarchy::detect(), Hierarchy::V2 { .. }) => {
             "v1 and v2 (v2 is used)"
         }
@@ -209,7 +218,7 @@ fn cgroups() -> Finding {
     };
     finding(
         "cgroups",
-        one || two,
+        has_v1 || has_v2,
         true,
         found,
         "mount -t cgroup2 cgroup2 /sys/fs/cgroup, or boot with systemd",
@@ -266,7 +275,7 @@ fn link(name: &'static str, kind: &str, required: bool, remedy: &'static str) ->
 
 fn nftables() -> Finding {
     let rules = "add table ip t; add map ip t m { type ipv4_addr . inet_proto . inet_service : verdict; }; add chain ip t n { type nat hook output priority -110; }";
-    let there = in_namespace(|| {
+    let is_available = in_namespace(|| {
         Command::new("nft")
             .arg(rules)
             .stdout(Stdio::null())
@@ -276,9 +285,9 @@ fn nftables() -> Finding {
     });
     finding(
         "nftables",
-        there,
+        is_available,
         true,
-        if there {
+        if is_available {
             "yes"
         } else {
             "maps or NAT chains cannot be created"

@@ -1,7 +1,9 @@
-//! Diagnoses a cluster: gathers facts, derives findings with remedies from them, and writes support bundles.
+//! `caravel doctor`: gathers facts about a cluster, derives findings with remedies from them, and
+//! writes support bundles.
 //!
-//! Queries the cluster service, each server, the API and this machine, and changes nothing unless `--network` is given. `findings`
-//! evaluates the facts and is pure. No secret is requested, and text that looks like one is redacted from a bundle.
+//! It queries the servers, the Kubernetes API and this machine, and changes nothing unless
+//! `--network` is given. The module `findings` evaluates the facts without I/O. No secret is
+//! requested, and text that looks like one is redacted from a bundle.
 
 mod add_ons;
 mod addresses;
@@ -38,10 +40,12 @@ use std::path::Path;
 /// The facts about a cluster, and the findings that follow from them.
 pub struct Diagnosis {
     facts: facts::Facts,
+    /// The state of the daemons' components: their supervised loops, such as the scheduler.
     components: Components,
     findings: Vec<Finding>,
+    /// Descriptions of what was checked, for the output.
     checked: Vec<String>,
-    outlook: Option<failure::Report>,
+    prediction: Option<failure::Report>,
 }
 
 impl Diagnosis {
@@ -65,7 +69,7 @@ impl Diagnosis {
     ) -> Diagnosis {
         let (mut findings, components) = examine(kubeconfig, &facts).await;
         let mut checked = checked(&facts);
-        let mut outlook = None;
+        let mut prediction = None;
         if facts.nodes.is_ok() {
             checked.extend(Box::pin(objects::check(kubeconfig, &mut findings)).await);
             let report = what_if::request(kubeconfig, None)
@@ -75,7 +79,7 @@ impl Diagnosis {
                     incomplete: [describe(&error)].into(),
                 });
             findings.extend(what_if::stranded(&report));
-            outlook = Some(report);
+            prediction = Some(report);
             if let Some(image) = probe_image {
                 findings.extend(Box::pin(network::findings(kubeconfig, image)).await);
             }
@@ -86,11 +90,11 @@ impl Diagnosis {
             components,
             findings,
             checked,
-            outlook,
+            prediction,
         }
     }
 
-    /// Drops the findings with one of these codes, and says how many they were.
+    /// Drops the findings with one of these codes, and notes their number in the output.
     pub fn silence(&mut self, codes: &[String]) {
         let before = self.findings.len();
         self.findings
@@ -113,14 +117,14 @@ impl Diagnosis {
             &self.components,
             &self.findings,
             &self.checked,
-            self.outlook.as_ref(),
+            self.prediction.as_ref(),
         )
     }
 
     pub fn document(&self) -> serde_json::Value {
         let mut document = document(&self.facts, &self.components, &self.findings);
         document["checked"] = json!(self.checked);
-        document["whatIf"] = json!(self.outlook);
+        document["whatIf"] = json!(self.prediction);
         document
     }
 
@@ -188,7 +192,7 @@ fn table(
     components: &Components,
     findings: &[Finding],
     checked: &[String],
-    outlook: Option<&failure::Report>,
+    prediction: Option<&failure::Report>,
 ) -> String {
     let mut text = String::new();
     for finding in findings {
@@ -206,7 +210,7 @@ fn table(
     for subject in checked {
         text.push_str(&format!("checked  {subject}\n"));
     }
-    text.extend(outlook.map(what_if::summary));
+    text.extend(prediction.map(what_if::summary));
     let count = |severity| {
         findings
             .iter()

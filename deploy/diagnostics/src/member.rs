@@ -1,4 +1,4 @@
-//! Reads responses of the cluster's membership service.
+//! Helpers for the responses of the gRPC service that lists the cluster's Raft members.
 
 use caravel_rpc::cluster::v1::Member;
 use caravel_rpc::cluster::v1::member::Role;
@@ -8,6 +8,7 @@ pub fn is_there(member: &Member) -> bool {
     matches!(member.role(), Role::Voter | Role::Learner)
 }
 
+/// Converts a gRPC error into one that shows its message and code.
 pub fn refused(status: &tonic::Status) -> anyhow::Error {
     anyhow::anyhow!("{} ({:?})", status.message(), status.code())
 }

@@ -1,11 +1,14 @@
-//! Finds out how a server reaches a node, by a request to the node proxy.
+//! Finds out how a server reaches a node, by a request to the API server's node proxy. A server
+//! connects either directly, or through a *tunnel* that the node has opened to it, as from behind
+//! NAT.
 
 use caravel_apiserver::DIAL_ERROR;
 use caravel_tunnel::protocol::{ROUTE, VALIDITY};
 use http_body_util::{BodyExt as _, Limited};
 use std::time::Duration;
 
-/// Longer than a server's connect timeout, so that the server's error arrives.
+/// The request's timeout. It is longer than the timeout with which a server connects to a node, so
+/// that the server's error is received.
 const TIMEOUT: Duration = Duration::from_secs(12);
 const MAX_ERROR: usize = 16 << 10;
 
@@ -18,8 +21,8 @@ pub(crate) enum Route {
     Failed(String),
 }
 
-/// Returns the route to `node`, or `None` if the server does not report it, as one of an earlier
-/// release.
+/// Returns the route to `node`, or `None` if the server does not report it. Servers of earlier
+/// releases do not.
 pub(crate) async fn of(client: &kube::Client, node: &str) -> Option<Route> {
     let exchange = async {
         let request = http::Request::get(format!("/api/v1/nodes/{node}/proxy/healthz/ping"));

@@ -1,4 +1,5 @@
-//! Checks whether this release can take over a running cluster, and lists what would change. It only reads.
+//! `caravel upgrade check`: checks whether a running cluster can be upgraded to this binary's
+//! release, and lists what would change. It changes nothing.
 
 mod changes;
 mod cluster;

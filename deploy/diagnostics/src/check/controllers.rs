@@ -20,7 +20,8 @@ const CMDLINE_FILES: [&str; 3] = [
     "boot/cmdline.txt",
 ];
 
-/// `root` is `/` outside tests.
+/// Checks each controller. `root` is the root of the file system, which tests replace with a
+/// temporary directory.
 pub(super) fn findings(root: &Path) -> Vec<Finding> {
     let check = |(name, label)| {
         let enabled = is_enabled(root, name);

@@ -33,7 +33,8 @@ const RUNTIMES: [(&str, &str); 11] = [
     ("/run/cri-dockerd.sock", "Docker"),
     ("/run/podman", "Podman"),
 ];
-/// Image name fragments of add-ons that need more than the CRI, each with its remedy.
+/// Image name fragments of add-ons that need more from a runtime than the CRI offers, each with its
+/// remedy.
 const NEED_MORE: [(&str, &str); 3] = [
     (
         "spegel",
@@ -53,16 +54,18 @@ const CHAINED: [&str; 5] = ["multus", "istio", "linkerd", "kuma", "whereabouts"]
 /// Image name fragments of CNI plugins that must provide the whole pod network.
 const NETWORKS: [&str; 5] = ["flannel", "calico", "antrea", "kube-router", "kube-ovn"];
 
-/// The `pod-network` setting of each node, by node name.
+/// The `pod-network` setting of each node, by node name: `builtin` for Caravel's own pod network,
+/// `chained` for that network with CNI plugins added to it, or `cni` for a CNI plugin's network.
 type Modes = BTreeMap<String, String>;
-/// The mode of a stock kubelet, which has everything that such add-ons expect.
+/// The mode that stands for a node with the upstream kubelet, which has everything that such
+/// add-ons expect.
 const STOCK: &str = "stock";
 
 /// Findings by code and subject, so that a workload is reported once for all its pods.
 type Findings = BTreeMap<(&'static str, String), Finding>;
 
-/// Returns nothing if the user may not list nodes and pods. The check for unsupported fields
-/// reports that.
+/// Returns no findings if the user may not list nodes and pods. Another of doctor's checks already
+/// reports that missing permission.
 pub async fn findings(kubeconfig: &Kubeconfig) -> Vec<Finding> {
     let mut found = Findings::new();
     let _ = tokio::time::timeout(TIMEOUT, Box::pin(search(kubeconfig, &mut found))).await;
@@ -174,9 +177,9 @@ fn of_pod(pod: &Pod, modes: &Modes) -> Vec<Finding> {
             let message = format!(
                 "installs a CNI plugin and keeps crashing on node {node}, where new pods may get no network"
             );
-            let own = pod.metadata.name.as_deref().unwrap_or_default();
+            let pod_name = pod.metadata.name.as_deref().unwrap_or_default();
             let remedy = format!(
-                "see `kubectl logs -n {namespace} {own}`. A common cause is an address range other than `cluster-cidr`"
+                "see `kubectl logs -n {namespace} {pod_name}`. A common cause is an address range other than `cluster-cidr`"
             );
             found.push(Finding {
                 severity: Severity::Problem,
@@ -237,8 +240,8 @@ fn absent_runtime<'a>(
     }
     paths.iter().find_map(|source| {
         let (_, runtime) = RUNTIMES.iter().find(|(base, _)| is_below(source, base))?;
-        // The node has verified a volume of type `Socket`, so the machine does run that daemon,
-        // perhaps for builds.
+        // A pod with a volume of type `Socket` runs only if that socket exists. So the machine does
+        // run that other runtime, perhaps for image builds.
         let exists = is_running && source.type_.as_deref() == Some("Socket");
         (!exists).then_some((source.path.as_str(), *runtime))
     })
@@ -273,6 +276,8 @@ mod tests {
         let modes = Modes::from(
             ["builtin", "chained", "cni"].map(|mode| (mode.to_owned(), mode.to_owned())),
         );
+        // Columns: the pod's host paths (`PATH` or `PATH:TYPE`), its image, its node (named after
+        // its `pod-network`), its phase or waiting reason, and a part of the expected remedy.
         for (paths, image, node, phase, remedy) in [
             (
                 "/run/containerd/containerd.sock",

@@ -1,4 +1,5 @@
-//! Reports running nodes that have the same InternalIP, which works only with WireGuard.
+//! Reports running nodes that have the same InternalIP. That works only if pod traffic is encrypted
+//! with WireGuard.
 
 use super::facts::Facts;
 use super::findings::{Finding, Severity};
@@ -28,6 +29,7 @@ pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
     }
 }
 
+/// Whether pod traffic is encrypted. The setting is an annotation of the default ServiceCIDR.
 pub(super) async fn is_encrypted(kubeconfig: &Kubeconfig) -> anyhow::Result<bool> {
     let client = connect::connect(&kubeconfig.config()).await?;
     let range = Api::<ServiceCIDR>::all(client).get("kubernetes").await?;

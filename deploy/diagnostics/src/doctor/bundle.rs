@@ -17,9 +17,10 @@ use tokio::time::timeout;
 
 /// The timeout for each API request, and for `journalctl`.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The most journal lines, and the most objects of one kind, that a bundle holds.
-const LINES: &str = "5000";
-const OBJECTS: usize = 5000;
+/// The maximum number of lines from the systemd journal in a bundle.
+const MAX_LINES: &str = "5000";
+/// The maximum number of objects of one kind in a bundle.
+const MAX_OBJECTS: usize = 5000;
 
 /// The API requests: the file in the bundle, the path, and the fields kept of each object. With no
 /// fields, the whole response is kept.
@@ -143,7 +144,7 @@ async fn fetch(client: &kube::Client, path: &str, kept: &[&str]) -> String {
 /// out user-supplied values.
 fn reduced(list: &Value, kept: &[&str]) -> Value {
     let items = list["items"].as_array().map_or(&[][..], Vec::as_slice);
-    let reduced = items.iter().take(OBJECTS).map(|item| {
+    let reduced = items.iter().take(MAX_OBJECTS).map(|item| {
         let mut object = serde_json::Map::new();
         for name in [
             "namespace",
@@ -192,7 +193,7 @@ fn remove_nested_field(value: &mut Value, within: &str, field: &str) {
 /// be read.
 async fn journal() -> String {
     let command = tokio::process::Command::new("journalctl")
-        .args(["--unit", "caravel*", "--no-pager", "--lines", LINES])
+        .args(["--unit", "caravel*", "--no-pager", "--lines", MAX_LINES])
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output();
@@ -222,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bundle_is_an_archive_for_its_owner() {
+    fn a_bundle_is_a_tar_archive_of_redacted_files() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("b.tar.gz");
         let files = [("x/y.txt".to_owned(), "a token=abc b\n".to_owned())];

@@ -1,7 +1,8 @@
-//! Reads the clocks of the machines that do not respond otherwise, since a wrong clock may be the
-//! cause.
+//! Reads the clocks of the servers that fail doctor's other requests, and of the nodes without
+//! heartbeats, since a wrong clock may be the cause.
 //!
-//! The request carries no credential and verifies no certificate, since either may seem expired. Only its `Date` is used.
+//! The request carries no credential and verifies no certificate, since with a wrong clock either
+//! may seem expired. Only the `Date` header of the response is used.
 
 use super::facts::Facts;
 use super::findings::{Finding, SET_CLOCK, Severity, distance};
@@ -28,7 +29,7 @@ struct Machine {
 }
 
 pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
-    let checks = Vec::from_iter(silent(kubeconfig, facts).into_iter().map(check));
+    let checks = Vec::from_iter(unresponsive(kubeconfig, facts).into_iter().map(check));
     let found = stream::iter(checks)
         .buffered(PARALLEL)
         .take_until(tokio::time::sleep(ALL_MACHINES));
@@ -40,7 +41,7 @@ pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
         .collect()
 }
 
-fn silent(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Machine> {
+fn unresponsive(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Machine> {
     let mut machines = Vec::new();
     let mut add = |role, name, url| machines.push(Machine { role, name, url });
     if facts.members.is_err() {

@@ -1,4 +1,5 @@
-//! Reports the components of servers and nodes that fail, stall or have restarted.
+//! Reports the components of servers and nodes that fail, stall or have restarted. A *component* is
+//! a named loop of a daemon, such as the scheduler, which the daemon supervises and restarts.
 
 use super::daemons;
 use super::facts::Facts;
@@ -38,7 +39,8 @@ impl Components {
         self.0.values().map(|report| report.0.len()).sum()
     }
 
-    /// One finding for each fault, however many daemons have it.
+    /// Returns one finding for each fault, however many daemons have it. `leader` is the Raft
+    /// leader's name, if another server could take over from it.
     pub fn findings(&self, leader: Option<&str>) -> Vec<Finding> {
         let leader = leader.map(|name| format!("server {name}"));
         let mut groups = BTreeMap::<Fault, Vec<String>>::new();
@@ -110,6 +112,8 @@ impl Fault {
         })
     }
 
+    /// The fault if a task that the component runs for a single object, such as one pod, has
+    /// panicked.
     fn of_tasks(status: &Status) -> Option<Self> {
         (status.task_panics > 0).then(|| Self {
             severity: Severity::Notice,
@@ -197,14 +201,14 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_no_report_and_a_long_one_is_cut() {
+    fn an_error_response_is_not_a_report_and_a_long_report_is_truncated() {
         assert!(from_value::<Report>(json!({"kind": "Status", "code": 403})).is_err());
         let long: Report = from_value(vec![json!({}); 1000].into()).unwrap();
         assert_eq!(long.0.len(), MAX_COMPONENTS);
     }
 
     #[test]
-    fn a_transfer_is_suggested_only_for_a_failing_leader() {
+    fn a_leadership_transfer_is_suggested_only_for_a_failing_leader() {
         for (state, leader, expected) in [
             ("restarting", "a", true),
             ("restarting", "b", false),

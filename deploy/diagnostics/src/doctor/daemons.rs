@@ -13,7 +13,7 @@ const ALL_NODES: Duration = Duration::from_secs(30);
 const PARALLEL: usize = 32;
 const MAX_REPORT: usize = 1 << 20;
 /// The most daemons that one finding lists by name.
-const NAMED: usize = 5;
+const MAX_LISTED: usize = 5;
 
 /// Fetches the JSON at `path` from each daemon that responds in time. Each result is labelled
 /// `server NAME` or `node NAME`.
@@ -89,11 +89,11 @@ async fn fetch<T: DeserializeOwned>(
     Some((daemon, timeout(PER_DAEMON, Box::pin(exchange)).await.ok()??))
 }
 
-/// The subject of a finding that several daemons share.
+/// Lists the daemons that share a finding, such as `node a, node b and 3 more`.
 pub(super) fn subject(daemons: &[String]) -> String {
-    let mut subject = daemons[..daemons.len().min(NAMED)].join(", ");
-    if daemons.len() > NAMED {
-        subject += &format!(" and {} more", daemons.len() - NAMED);
+    let mut subject = daemons[..daemons.len().min(MAX_LISTED)].join(", ");
+    if daemons.len() > MAX_LISTED {
+        subject += &format!(" and {} more", daemons.len() - MAX_LISTED);
     }
     subject
 }

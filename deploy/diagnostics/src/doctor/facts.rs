@@ -1,4 +1,5 @@
-//! Gathers the facts for a diagnosis: each server, nodes and their leases, certificates, clocks and this machine.
+//! Gathers the facts that `caravel doctor` evaluates: the state of each server, the Nodes and their
+//! Leases, certificates, clocks, and this machine's requirements.
 //!
 //! A failed request is recorded as a fact, not returned as an error.
 
@@ -17,7 +18,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// The timeout for a request to a server.
-const WITHIN: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const LEASES: &str = "kube-node-lease";
 
 /// The facts about one server, from direct requests to it.
@@ -41,7 +42,7 @@ pub struct NodeFacts {
     /// The other conditions that are true, such as DiskPressure.
     pub pressures: Vec<String>,
     pub version: String,
-    /// False for a stock kubelet.
+    /// Whether the node runs Caravel, and not a *stock* (upstream) kubelet.
     pub is_caravel: bool,
     /// Whether a Caravel node's `pod-network` is `cni`.
     pub uses_cni: bool,
@@ -68,7 +69,7 @@ pub enum MembersError {
     Connect(anyhow::Error),
     #[error("{}", member::refused(.0))]
     Refused(tonic::Status),
-    #[error("no response within {} s", WITHIN.as_secs())]
+    #[error("no response within {} s", REQUEST_TIMEOUT.as_secs())]
     TimedOut,
 }
 
@@ -110,12 +111,12 @@ impl Facts {
 
 /// Lists the Raft members, and queries the health of each voter and learner.
 pub async fn servers(kubeconfig: &Kubeconfig) -> (Result<Vec<Member>, MembersError>, Vec<Server>) {
-    let members = match timeout(WITHIN, members(kubeconfig)).await {
+    let members = match timeout(REQUEST_TIMEOUT, members(kubeconfig)).await {
         Ok(members) => members,
         Err(_) => Err(MembersError::TimedOut),
     };
-    let there = members.iter().flatten().filter(|one| member::is_there(one));
-    let servers = join_all(there.map(|member| server(kubeconfig, member))).await;
+    let current = members.iter().flatten().filter(|one| member::is_there(one));
+    let servers = join_all(current.map(|member| server(kubeconfig, member))).await;
     (members, servers)
 }
 
@@ -160,28 +161,33 @@ async fn server(kubeconfig: &Kubeconfig, member: &Member) -> Server {
             .await
             .map_err(|error| error.to_string())?;
         let mut client = ClusterClient::new(channel);
-        let asked = caravel_host::clock::machine_now().as_millisecond();
+        let sent_at = caravel_host::clock::machine_now().as_millisecond();
         let response = client.health(HealthRequest {}).await;
         let received_at = caravel_host::clock::machine_now().as_millisecond();
         let health = response.map_err(|status| status.message().to_owned())?;
         let health = health.into_inner();
-        let theirs = i64::try_from(health.unix_ms).unwrap_or(0);
-        let round_trip = received_at - asked;
+        let server_time = i64::try_from(health.unix_ms).unwrap_or(0);
+        let round_trip = received_at - sent_at;
         Ok((
             health,
-            (theirs - asked - round_trip / 2, round_trip / 2 + 1),
+            (server_time - sent_at - round_trip / 2, round_trip / 2 + 1),
         ))
     };
-    let (asked, certificate) = tokio::join!(
-        timeout(WITHIN, query),
+    let (result, certificate) = tokio::join!(
+        timeout(REQUEST_TIMEOUT, query),
         certificate::of_url(&member.api_url, &kubeconfig.ca)
     );
-    let asked = asked.unwrap_or_else(|_| Err(format!("no response within {} s", WITHIN.as_secs())));
+    let result = result.unwrap_or_else(|_| {
+        Err(format!(
+            "no response within {} s",
+            REQUEST_TIMEOUT.as_secs()
+        ))
+    });
     let certificate = certificate.map_err(|error| error.to_string());
-    let skew = asked.as_ref().ok().map(|(_, skew)| *skew);
+    let skew = result.as_ref().ok().map(|(_, skew)| *skew);
     Server {
         member: member.clone(),
-        health: asked.map(|(health, _)| health),
+        health: result.map(|(health, _)| health),
         skew,
         certificate,
     }
@@ -197,8 +203,8 @@ async fn nodes(kubeconfig: &Kubeconfig) -> anyhow::Result<Vec<NodeFacts>> {
             .await?;
         anyhow::Ok((client, nodes, leases))
     };
-    let Ok(listed) = timeout(2 * WITHIN, Box::pin(lists)).await else {
-        anyhow::bail!("no response within {} s", 2 * WITHIN.as_secs());
+    let Ok(listed) = timeout(2 * REQUEST_TIMEOUT, Box::pin(lists)).await else {
+        anyhow::bail!("no response within {} s", 2 * REQUEST_TIMEOUT.as_secs());
     };
     let (client, nodes, leases) = listed?;
     let certificates = certificate::of_nodes(&client, &kubeconfig.ca, &nodes.items).await;
@@ -216,27 +222,28 @@ async fn nodes(kubeconfig: &Kubeconfig) -> anyhow::Result<Vec<NodeFacts>> {
                 .items
                 .iter()
                 .find(|lease| lease.metadata.name.as_ref() == Some(&name));
-            one_node(node, name, lease.and_then(ahead), certificate)
+            one_node(node, name, lease.and_then(clock_skew_ms), certificate)
         });
     Ok(facts.collect())
 }
 
 /// Estimates the node's clock skew in milliseconds. `renewTime` comes from the node's clock, and
 /// the time in `managedFields` from the server's.
-fn ahead(lease: &Lease) -> Option<i64> {
+fn clock_skew_ms(lease: &Lease) -> Option<i64> {
     let spec = lease.spec.as_ref()?;
-    // A revocation clears the holder. That is not a renewal, even under the same field manager.
+    // When a server revokes a node's Lease, it clears `holderIdentity`. That write can use the
+    // node's field manager, but is not a renewal, so its time says nothing about the node's clock.
     spec.holder_identity.as_ref()?;
     let renewed = spec.renew_time.as_ref()?.0;
     let writes = lease.metadata.managed_fields.iter().flatten();
-    let taken = writes
+    let stored_at = writes
         .filter(|write| {
             let fields = write.fields_v1.as_ref();
             fields.is_some_and(|fields| fields.0["f:spec"]["f:renewTime"].is_object())
         })
         .filter_map(|write| Some(write.time.as_ref()?.0))
         .max()?;
-    Some(renewed.as_millisecond() - taken.as_millisecond())
+    Some(renewed.as_millisecond() - stored_at.as_millisecond())
 }
 
 fn one_node(
@@ -288,6 +295,8 @@ mod tests {
 
     #[test]
     fn only_a_renewal_shows_the_clock_of_a_node() {
+        // Columns: `holderIdentity`, the field that was written 21 s after `renewTime`, and the
+        // expected skew in milliseconds.
         for (holder, field, expected) in [
             (Some("a"), "f:renewTime", Some(-21_000)),
             (Some("a"), "f:leaseTransitions", Some(0)),
@@ -300,7 +309,10 @@ mod tests {
                 ]},
                 "spec": {"holderIdentity": holder, "renewTime": "2027-01-01T00:00:00.000000Z"},
             });
-            assert_eq!(ahead(&serde_json::from_value(lease).unwrap()), expected);
+            assert_eq!(
+                clock_skew_ms(&serde_json::from_value(lease).unwrap()),
+                expected
+            );
         }
     }
 }

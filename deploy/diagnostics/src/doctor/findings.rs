@@ -1,4 +1,8 @@
-//! Derives problems and their remedies from the gathered facts. Does no I/O.
+//! Derives the findings of `caravel doctor`, problems with their remedies, from the facts that were
+//! gathered about the servers and nodes. Does no I/O.
+//!
+//! The servers are the members of a Raft cluster. A *stock* kubelet is the upstream one, on a node
+//! that does not run Caravel.
 
 use super::facts::{Facts, NodeFacts, Server};
 use super::node_remedies;
@@ -9,10 +13,10 @@ use caravel_rpc::cluster::v1::member::Role;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A certificate is overdue for renewal if it has less than `SOON` seconds left, and less than
-/// 1/`LAST_PART` of its lifetime.
-const SOON: i64 = 30 * 86_400;
-const LAST_PART: i64 = 5;
+/// A certificate is overdue for renewal if it has less than `EXPIRES_SOON` seconds left, and less
+/// than 1/`LIFETIME_DIVISOR` of its lifetime.
+const EXPIRES_SOON: i64 = 30 * 86_400;
+const LIFETIME_DIVISOR: i64 = 5;
 /// The tolerated clock skew, in milliseconds.
 const MAX_SKEW_MS: i64 = 1_000;
 /// The tolerated skew of a node, in milliseconds. Its clock is known only to a second, and a Lease
@@ -117,7 +121,7 @@ fn quorum(facts: &Facts, found: &mut Findings) {
         found.problem("no-server", "", format!("{message}: {why}"), remedy);
         return;
     }
-    let (living, voters) = voters(facts);
+    let (reachable, voters) = voters(facts);
     let leaders: BTreeSet<u64> = facts
         .servers
         .iter()
@@ -125,11 +129,11 @@ fn quorum(facts: &Facts, found: &mut Findings) {
         .filter(|leader| *leader != 0)
         .collect();
     let needed = voters / 2 + 1;
-    if living < needed {
+    if reachable < needed {
         found.problem(
             "no-quorum",
             "",
-            format!("{living} of {voters} voters are reachable, and a quorum needs {needed}: all writes fail"),
+            format!("{reachable} of {voters} voters are reachable, and a quorum needs {needed}: all writes fail"),
             "start the unreachable servers. If their disks are lost, stop a remaining server and run `caravel server --cluster-reset` on it",
         );
     } else if leaders.is_empty() {
@@ -148,7 +152,7 @@ fn quorum(facts: &Facts, found: &mut Findings) {
             "run doctor again in a few seconds. If this persists, check that the peer port (2380) is open between all servers",
         );
     }
-    if voters == 1 && living == 1 {
+    if voters == 1 && reachable == 1 {
         found.add(
             Severity::Notice,
             "one-server",
@@ -163,10 +167,10 @@ fn quorum(facts: &Facts, found: &mut Findings) {
 fn voters(facts: &Facts) -> (usize, usize) {
     let all = facts.servers.iter();
     let voters = all.filter(|server| server.member.role() == Role::Voter);
-    let living = voters
+    let reachable = voters
         .clone()
         .filter(|server| server.health.is_ok() && successor(facts, server).is_none());
-    (living.count(), voters.count())
+    (reachable.count(), voters.count())
 }
 
 /// Returns the member ID that replaced `server`, if its machine lost its disk and joined again.
@@ -189,12 +193,12 @@ fn servers(facts: &Facts, found: &mut Findings) {
 /// Reports the servers that were replaced or do not respond, and returns their IDs.
 fn unreachable_servers(facts: &Facts, found: &mut Findings) -> BTreeSet<u64> {
     let named = |server: &Server| format!("server {} ({})", server.member.id, server.member.name);
-    let (living, all) = voters(facts);
-    let majority = living > all / 2;
-    let mut silent = BTreeSet::new();
+    let (reachable, all) = voters(facts);
+    let majority = reachable > all / 2;
+    let mut unreachable = BTreeSet::new();
     for server in &facts.servers {
-        if let Some(now) = successor(facts, server) {
-            silent.insert(server.member.id);
+        if let Some(new_id) = successor(facts, server) {
+            unreachable.insert(server.member.id);
             let counts = match server.member.role() {
                 Role::Voter => ", and counts as an unreachable voter",
                 _ => "",
@@ -203,13 +207,13 @@ fn unreachable_servers(facts: &Facts, found: &mut Findings) -> BTreeSet<u64> {
                 "server-replaced",
                 &server.member.name,
                 format!(
-                    "{} was replaced: its machine joined again as server {now}. The old ID is still a member{counts}",
+                    "{} was replaced: its machine joined again as server {new_id}. The old ID is still a member{counts}",
                     named(server)
                 ),
                 format!("`caravel member remove {}`", server.member.id),
             );
         } else if let Err(why) = &server.health {
-            silent.insert(server.member.id);
+            unreachable.insert(server.member.id);
             found.problem(
                 "server-down",
                 &server.member.name,
@@ -229,19 +233,20 @@ fn unreachable_servers(facts: &Facts, found: &mut Findings) -> BTreeSet<u64> {
             );
         }
     }
-    silent
+    unreachable
 }
 
 /// Returns the alarms by their kind and the ID of the server that they are about.
 fn current_alarms(facts: &Facts) -> BTreeMap<(i32, u64), Alarm> {
-    // Every server reports its alarms, so they are deduplicated. A server in an old term, such as a
-    // partitioned leader, is trusted only about itself.
+    // Several servers report the same alarm, so alarms are deduplicated. A server in an old Raft
+    // term, such as a partitioned leader, has an outdated view of the other servers, so only its
+    // alarms about itself count.
     let mut alarms = BTreeMap::new();
     let healths = || facts.servers.iter().flat_map(|server| &server.health);
     let newest = healths().map(|health| health.term).max();
     for health in healths() {
-        let knows = |alarm: &&Alarm| alarm.member == health.id || Some(health.term) == newest;
-        for alarm in health.alarms.iter().filter(knows) {
+        let is_reliable = |alarm: &&Alarm| alarm.member == health.id || Some(health.term) == newest;
+        for alarm in health.alarms.iter().filter(is_reliable) {
             alarms
                 .entry((alarm.kind, alarm.member))
                 .or_insert_with(|| alarm.clone());
@@ -250,8 +255,8 @@ fn current_alarms(facts: &Facts) -> BTreeMap<(i32, u64), Alarm> {
     alarms
 }
 
-/// Reports the servers' alarms. The servers in `silent` were already reported as unreachable.
-fn alarms(facts: &Facts, silent: &BTreeSet<u64>, found: &mut Findings) {
+/// Reports the servers' alarms. The servers in `unreachable` were already reported.
+fn alarms(facts: &Facts, unreachable: &BTreeSet<u64>, found: &mut Findings) {
     for ((_, member), alarm) in current_alarms(facts) {
         let subject = match member {
             0 => String::new(),
@@ -264,7 +269,7 @@ fn alarms(facts: &Facts, silent: &BTreeSet<u64>, found: &mut Findings) {
         let (severity, code, remedy) = match alarm.kind() {
             // These were reported above in more detail.
             Kind::NoQuorum => continue,
-            Kind::MemberSilent if silent.contains(&member) => continue,
+            Kind::MemberSilent if unreachable.contains(&member) => continue,
             Kind::MemberSilent => (
                 Severity::Problem,
                 "server-silent",
@@ -360,6 +365,7 @@ fn clocks(facts: &Facts, found: &mut Findings) {
     }
 }
 
+/// Describes a clock skew, such as `3.0 s ahead of` or `2 days behind`.
 pub(super) fn distance(ahead_ms: i64) -> String {
     let seconds = ahead_ms.abs() as f64 / 1000.0;
     let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
@@ -478,7 +484,8 @@ fn certificates(facts: &Facts, found: &mut Findings) {
             )
         });
     let nodes = facts.nodes.iter().flatten().filter(|node| is_ready(node));
-    // `node-unreachable` reports a stock kubelet without a certificate.
+    // Skip a stock kubelet whose certificate could not be read, because the finding
+    // `node-unreachable` covers it.
     let nodes = nodes.filter(|node| node.is_caravel || node.certificate.is_ok());
     let nodes = nodes.map(|node| {
         let remedy = if node.is_caravel {
@@ -517,7 +524,7 @@ fn certificates(facts: &Facts, found: &mut Findings) {
 
 fn is_overdue(span: &Span, now: i64) -> bool {
     let left = span.until - now;
-    left < SOON && left < (span.until - span.from) / LAST_PART
+    left < EXPIRES_SOON && left < (span.until - span.from) / LIFETIME_DIVISOR
 }
 
 fn backups(facts: &Facts, found: &mut Findings) {

@@ -1,4 +1,5 @@
-//! Finds Ingresses whose class does not exist, and that the built-in class does not stand in for.
+//! Finds Ingresses whose IngressClass does not exist. An Ingress is not reported if Caravel's
+//! built-in class is configured to serve that class name too.
 
 use super::findings::{Finding, Severity};
 use caravel_client::{Api, Kubeconfig, connect};

@@ -1,4 +1,5 @@
-//! `caravel doctor --network`: runs a server and a client pod on every Ready node, in a namespace that it removes again.
+//! `caravel doctor --network`: tests the pod network. It runs an HTTP server pod and a client pod
+//! on every Ready node, in a namespace that it deletes afterwards.
 //!
 //! Clients report through their termination message, which arrives even where the kubelet's port is blocked.
 
@@ -19,9 +20,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use verdicts::{Observed, finding};
 
-const START: Duration = Duration::from_secs(60);
-const RUN: Duration = Duration::from_secs(240);
-const REQUEST: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const RUN_TIMEOUT: Duration = Duration::from_secs(240);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(300);
 
 pub async fn findings(kubeconfig: &Kubeconfig, image: &str) -> Vec<Finding> {
@@ -38,13 +39,16 @@ pub async fn findings(kubeconfig: &Kubeconfig, image: &str) -> Vec<Finding> {
         let name = namespace.metadata.name.unwrap_or_default();
         eprintln!("testing the network from pods in the namespace {name}");
         let observed = tokio::select! {
-            observed = tokio::time::timeout(START + RUN + START, Box::pin(observe(&client, &name, image))) => {
+            observed = tokio::time::timeout(START_TIMEOUT + RUN_TIMEOUT + START_TIMEOUT, Box::pin(observe(&client, &name, image))) => {
                 observed.context("the API server stopped responding").flatten()
             }
             () = caravel_bootstrap::signals::terminated() => Err(anyhow::anyhow!("it was interrupted")),
         };
-        let deleted =
-            tokio::time::timeout(REQUEST, namespaces.delete(&name, &DeleteParams::default())).await;
+        let deleted = tokio::time::timeout(
+            REQUEST_TIMEOUT,
+            namespaces.delete(&name, &DeleteParams::default()),
+        )
+        .await;
         if !matches!(deleted, Ok(Ok(()))) {
             eprintln!("remove it with: kubectl delete namespace {name}");
         }
@@ -90,26 +94,28 @@ async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow:
         api.create(&post, &from_value(&pods::server(node, image))?)
             .await?;
     }
-    let servers = settled(&api, "server", START, pods::is_serving).await?;
+    let servers = wait_for_pods(&api, "server", START_TIMEOUT, pods::is_serving).await?;
     let serving = Vec::from_iter(servers.iter().filter(|entry| pods::is_serving(entry.1)));
     let targets = pods::targets(&serving, &nodes, &service);
     for (node, _) in &serving {
         api.create(&post, &from_value(&pods::client(node, image, &targets))?)
             .await?;
     }
-    let clients = settled(&api, "client", RUN, |pod| pods::report(pod).is_some());
-    let kubelet = async |node: &String| {
+    let clients = wait_for_pods(&api, "client", RUN_TIMEOUT, |pod| {
+        pods::report(pod).is_some()
+    });
+    let name_if_unreachable = async |node: &String| {
         let request = http::Request::get(format!("/api/v1/nodes/{node}/proxy/healthz/ping"))
             .body(Vec::new())
             .ok()?;
-        let answered = tokio::time::timeout(REQUEST, client.request_text(request)).await;
+        let answered = tokio::time::timeout(REQUEST_TIMEOUT, client.request_text(request)).await;
         (!matches!(answered, Ok(Ok(_)))).then(|| node.clone())
     };
-    let silent = futures::stream::iter(&names)
-        .map(kubelet)
+    let unreachable = futures::stream::iter(&names)
+        .map(name_if_unreachable)
         .buffered(32)
         .collect::<Vec<_>>();
-    let (clients, silent) = tokio::join!(clients, silent);
+    let (clients, unreachable) = tokio::join!(clients, unreachable);
     let clients = clients?;
     let wireguard = async |(name, node): (&String, &Node)| {
         node.metadata
@@ -117,8 +123,10 @@ async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow:
             .as_ref()?
             .get(caravel_net::node::WIREGUARD_KEY)?;
         let request = http::Request::get(format!("/api/v1/nodes/{name}/proxy/debug/wireguard"));
-        let response =
-            tokio::time::timeout(REQUEST, client.request_text(request.body(Vec::new()).ok()?));
+        let response = tokio::time::timeout(
+            REQUEST_TIMEOUT,
+            client.request_text(request.body(Vec::new()).ok()?),
+        );
         Some((
             name.clone(),
             serde_json::from_str(&response.await.ok()?.ok()?).ok()?,
@@ -128,6 +136,7 @@ async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow:
         .map(wireguard)
         .buffered(32);
     let wireguard = wireguard.filter_map(std::future::ready).collect().await;
+    // A node that the API server cannot connect to, as behind NAT, opens a tunnel to it instead.
     let tunnelled = async |name: &String| match node_route::of(client, name).await? {
         Route::Reached { is_tunnelled, .. } => is_tunnelled.then(|| name.clone()),
         Route::Failed(_) => None,
@@ -135,7 +144,7 @@ async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow:
     let responding = Vec::from_iter(
         names
             .iter()
-            .zip(&silent)
+            .zip(&unreachable)
             .filter(|pair| pair.1.is_none())
             .map(|pair| pair.0),
     );
@@ -158,14 +167,14 @@ async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow:
             .collect(),
         wireguard,
         tunnelled,
-        silent: silent.into_iter().flatten().collect(),
+        unreachable: unreachable.into_iter().flatten().collect(),
         nodes: names.into_iter().zip(nodes).collect(),
     })
 }
 
 /// Waits until every pod of `role` is `done` or has failed, or for `max_wait`. Returns the pods by
 /// node name.
-async fn settled(
+async fn wait_for_pods(
     api: &Api<Pod>,
     role: &str,
     max_wait: Duration,

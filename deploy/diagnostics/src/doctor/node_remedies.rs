@@ -1,4 +1,5 @@
-//! The advice for a node's conditions, selected by what the node itself reports.
+//! The remedies that `caravel doctor` suggests for a node's conditions, selected by the condition's
+//! status and message.
 
 use caravel_node_state::health::NO_POD_RANGE;
 use caravel_node_state::phrases;
@@ -53,7 +54,7 @@ pub(super) fn not_ready(status: &str, message: &str) -> &'static str {
     )
 }
 
-/// As [`not_ready`], for a stock kubelet.
+/// Like [`not_ready`], for a node that runs the upstream kubelet instead of Caravel.
 pub(super) fn stock_not_ready(status: &str, message: &str) -> &'static str {
     if status == "Unknown" {
         "check that the machine is on and reaches the server in its /etc/kubernetes/kubelet.conf, then `systemctl status kubelet` there. If it is permanently lost: `kubectl delete node`"

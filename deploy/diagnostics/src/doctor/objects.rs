@@ -1,4 +1,5 @@
-//! Requests the servers' diagnosis of the cluster's objects, which the web UI's Overview also shows (ADR 88).
+//! Requests the API server's report on unhealthy objects, which the web UI's Overview also shows,
+//! and adds it to the findings of `caravel doctor` (ADR 88).
 
 use super::findings::{Finding, Severity};
 use anyhow::Context as _;
@@ -7,7 +8,8 @@ use caravel_health::{Fix, Reference, Report};
 use serde::de::DeserializeOwned;
 use std::time::Duration;
 
-/// A server without this report would list pods instead, so the field selector matches none.
+/// An older server ignores `report` and lists pods. The field selector matches no pod, which keeps
+/// that response small.
 const PATH: &str = "/api/v1/pods?report=problems&fieldSelector=spec.nodeName%3Dcaravel.io%2Fnone";
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Pairs of a kind and a finding's code. If doctor has that finding for an object, the server's

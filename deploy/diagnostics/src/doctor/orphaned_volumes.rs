@@ -1,5 +1,5 @@
-//! Reports local-path directories that no PersistentVolume refers to, as after restoring a snapshot
-//! that is older than they are.
+//! Reports the directories of local-path volumes that no PersistentVolume refers to. That happens,
+//! for example, after a restore of a datastore snapshot from before the volumes were created.
 
 use super::daemons::from_nodes;
 use super::facts::Facts;
@@ -15,7 +15,7 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(45);
 const PAGE: u32 = 500;
 /// The most directories that are listed for one node. The rest are counted.
-const NAMED: usize = 10;
+const MAX_LISTED: usize = 10;
 
 /// Returns nothing if the user may not list volumes. A node of release 0.4.0 or earlier reports no
 /// directories.
@@ -29,9 +29,9 @@ async fn search(kubeconfig: &Kubeconfig, facts: &Facts) -> anyhow::Result<Vec<Fi
     let classes = Api::<StorageClass>::all(client.clone())
         .list(&ListParams::default())
         .await?;
-    let nodes = from_nodes::<Vec<String>>(&client, facts, &request(&classes.items)).await;
-    // The volumes are listed after the directories, because a directory is created before its
-    // PersistentVolume.
+    let nodes = from_nodes::<Vec<String>>(&client, facts, &report_path(&classes.items)).await;
+    // A directory is created before its PersistentVolume. Listing the volumes after the directories
+    // makes it unlikely that a volume being provisioned is reported.
     let volumes = Api::<PersistentVolume>::all(client);
     let mut parameters = ListParams::default().limit(PAGE);
     let mut used = BTreeSet::new();
@@ -49,7 +49,7 @@ async fn search(kubeconfig: &Kubeconfig, facts: &Facts) -> anyhow::Result<Vec<Fi
         .collect())
 }
 
-fn request(classes: &[StorageClass]) -> String {
+fn report_path(classes: &[StorageClass]) -> String {
     let mut query = url::form_urlencoded::Serializer::new(String::new());
     for class in classes
         .iter()
@@ -83,10 +83,13 @@ fn finding(node: String, mut paths: Vec<String>, used: &BTreeSet<String>) -> Opt
         return None;
     }
     paths.sort();
-    let named = paths.iter().take(NAMED).map(|path| format!("{path:.512}"));
+    let named = paths
+        .iter()
+        .take(MAX_LISTED)
+        .map(|path| format!("{path:.512}"));
     let mut list = Vec::from_iter(named).join(", ");
-    if paths.len() > NAMED {
-        list += &format!(" and {} more", paths.len() - NAMED);
+    if paths.len() > MAX_LISTED {
+        list += &format!(" and {} more", paths.len() - MAX_LISTED);
     }
     Some(Finding {
         severity: Severity::Notice,
@@ -116,6 +119,6 @@ mod tests {
         assert!(remedy.contains("volume restore"));
         assert_eq!(named(1), None);
         assert!(named(2).unwrap().ends_with(": /v/pvc-1"));
-        assert!(named(NAMED + 3).unwrap().ends_with(" and 2 more"));
+        assert!(named(MAX_LISTED + 3).unwrap().ends_with(" and 2 more"));
     }
 }

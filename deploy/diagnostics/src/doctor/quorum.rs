@@ -1,4 +1,5 @@
-//! The servers as the web UI's overview shows them: quorum, leader, lag, disks and the last backup.
+//! Builds the summary of the servers for the web UI's overview: the Raft quorum and leader,
+//! replication lag, disks, and the last backup.
 
 use super::facts::{self, Server};
 use caravel_client::Kubeconfig;

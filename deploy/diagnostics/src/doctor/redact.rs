@@ -1,6 +1,7 @@
-//! Redacts text that looks like a secret.
+//! Redacts text that looks like a secret from a support bundle.
 //!
-//! Defence in depth: Secrets, ConfigMaps and pod specs are never put into a bundle.
+//! This is a second line of defence, since Secrets, ConfigMaps and pod specs are never put into a
+//! bundle.
 
 /// The replacement for a secret.
 const REDACTED: &str = "<redacted>";

@@ -7,7 +7,8 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use std::time::Duration;
 
-/// A server without this report would list Secrets instead, so the field selector matches none.
+/// An older server ignores `report` and lists Secrets. The field selector matches no Secret, which
+/// keeps that response empty.
 const PATH: &str = "/api/v1/secrets?report=certificates&fieldSelector=type%3Dcaravel.io%2Fnone";
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// The most certificates that are listed, and likewise the most orders.
@@ -113,6 +114,8 @@ mod tests {
     fn overdue_certificates_and_failing_orders_are_named() {
         let site = json!({"namespace": "shop", "secret": "tls", "notAfter": 60, "overdueAt": 40});
         let order = json!({"namespace": "shop", "secret": "tls", "message": "dns: NXDOMAIN"});
+        // Columns: the server's report, the current time, the number of findings, and a part of
+        // their messages.
         #[rustfmt::skip] // a table
         let cases = [
             (json!({"certificates": []}), 99, 0, ""),

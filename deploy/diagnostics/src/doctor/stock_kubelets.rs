@@ -1,4 +1,6 @@
-//! Reports the nodes that run a stock kubelet, the settings that cut them off, and their requests that await approval.
+//! Reports the nodes that run a *stock* (upstream) kubelet instead of Caravel. It also reports the
+//! cluster settings that break their pods' network, and their CertificateSigningRequests that await
+//! approval.
 
 use super::facts::Facts;
 use super::findings::{Finding, Severity};
@@ -100,7 +102,8 @@ fn is_supported(version: &str) -> bool {
     matches!((minor, own), (Ok(minor), Ok(own)) if minor <= own && own - minor <= MAX_SKEW)
 }
 
-/// Reports the node's newest request if it is undecided. A kubelet replaces its request every 15 minutes or more.
+/// Reports the node's newest CertificateSigningRequest if it is neither approved nor denied. Older
+/// ones are obsolete, because a kubelet replaces an unanswered request after 15 minutes or more.
 fn pending(node: &str, requests: &[CertificateSigningRequest]) -> Option<Finding> {
     let user = Some(format!("system:node:{node}"));
     let own = requests
@@ -124,7 +127,8 @@ fn pending(node: &str, requests: &[CertificateSigningRequest]) -> Option<Finding
     let request = Request::from_pem(&newest.spec.request.0).ok()?;
     let mut names = request.dns_names;
     names.extend(request.ips.iter().map(ToString::to_string));
-    // The node chooses the name, and the remedy is pasted into a shell.
+    // Accept only a valid DNS name, because the node chooses the request's name, and the user
+    // pastes the remedy into a shell.
     let name = newest.metadata.name.as_deref();
     let name = name.filter(|name| caravel_api::names::dns_subdomain(name).is_empty())?;
     Some(Finding {

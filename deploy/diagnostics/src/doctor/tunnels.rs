@@ -1,4 +1,6 @@
-//! Reports the Ready nodes that a server reaches through their tunnels, or not at all.
+//! Reports the Ready nodes that a server reaches only through a tunnel, or not at all. A *tunnel*
+//! is a connection that a node opens to a server, which the server uses if it cannot connect to the
+//! node's kubelet port, as behind NAT. A *stock* (upstream) kubelet opens none.
 
 use super::addresses;
 use super::facts::Facts;
@@ -15,7 +17,7 @@ const PARALLEL: usize = 32;
 /// The delay before a second attempt, in case the node's daemon is reloading.
 const RETRY: Duration = Duration::from_secs(2);
 /// The most nodes that the notice lists by name.
-const NAMED: usize = 5;
+const MAX_LISTED: usize = 5;
 const OR_TUNNEL: &str = ", directly or through a tunnel";
 
 /// A node, a server, and the route between them.
@@ -85,9 +87,9 @@ fn grouped(routes: impl Iterator<Item = Observed>, is_encrypted: bool) -> Vec<Fi
         }
     }));
     if !tunnelled.is_empty() {
-        let mut subject = Vec::from_iter(tunnelled.iter().take(NAMED).cloned()).join(", ");
-        if tunnelled.len() > NAMED {
-            subject += &format!(" and {} more", tunnelled.len() - NAMED);
+        let mut subject = Vec::from_iter(tunnelled.iter().take(MAX_LISTED).cloned()).join(", ");
+        if tunnelled.len() > MAX_LISTED {
+            subject += &format!(" and {} more", tunnelled.len() - MAX_LISTED);
         }
         let behind_nat = if is_encrypted {
             "this is expected, and pod encryption is already on"

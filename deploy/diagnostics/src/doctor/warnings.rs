@@ -1,4 +1,5 @@
-//! Collects the warnings that servers and nodes hold about their own set-up. A daemon of an older release has none.
+//! Collects the warnings that servers and nodes report about their own configuration and machine. A
+//! daemon of an older release reports none.
 
 use super::daemons;
 use super::facts::Facts;
@@ -16,6 +17,7 @@ fn grouped(reports: Vec<(String, Report)>) -> Vec<Finding> {
     let mut processes = BTreeSet::new();
     let mut groups = BTreeMap::<_, Vec<String>>::new();
     for (daemon, report) in reports {
+        // A server and a node can run in one process, and then report the same warnings.
         if !processes.insert(report.process) {
             continue;
         }

@@ -1,4 +1,5 @@
-//! Requests and prints the servers' prediction of what each machine's failure would cost. The web UI's node page shows the same.
+//! Requests and prints the API server's prediction of the impact of each machine's failure, for
+//! `caravel doctor --what-if`. The web UI's node page shows the same prediction.
 
 use super::findings::{Finding, Severity};
 use super::objects::{self, qualified};
@@ -6,7 +7,8 @@ use crate::plain::plain;
 use caravel_client::Kubeconfig;
 use caravel_health::failure::{Impact, MachineReport, Outcome, Report};
 
-/// A server without this report would list nodes instead, so the label selector matches none.
+/// An older server ignores `report` and lists Nodes. The label selector matches no Node, which
+/// keeps that response small.
 const PATH: &str = "/api/v1/nodes?report=failure&labelSelector=caravel.io%2Fnone";
 const SUMMARIZED: usize = 10;
 const MAX_FINDINGS: usize = 100;
@@ -57,10 +59,10 @@ pub fn table(report: &Report) -> String {
             text += &format!("  {} more are not shown\n", machine.omitted);
         }
     }
-    text + &gaps(report)
+    text + &incomplete_lines(report)
 }
 
-fn gaps(report: &Report) -> String {
+fn incomplete_lines(report: &Report) -> String {
     let lines = report
         .incomplete
         .iter()
@@ -68,7 +70,7 @@ fn gaps(report: &Report) -> String {
     Vec::from_iter(lines).concat()
 }
 
-/// A line for each of the machines whose failure would cost most.
+/// Returns a line for each of the machines whose failure would have the worst outcome.
 pub(super) fn summary(report: &Report) -> String {
     let mut machines = Vec::from_iter(
         report
@@ -77,8 +79,8 @@ pub(super) fn summary(report: &Report) -> String {
             .filter(|machine| !machine.impacts.is_empty()),
     );
     machines.sort_by_key(|machine| machine.impacts[0].outcome);
-    let mut lines =
-        String::from_iter(machines.into_iter().take(SUMMARIZED).map(headline)) + &gaps(report);
+    let mut lines = String::from_iter(machines.into_iter().take(SUMMARIZED).map(headline))
+        + &incomplete_lines(report);
     lines += "`caravel doctor --what-if` has the details for each machine";
     Vec::from_iter(lines.lines().map(|line| format!("outlook  {line}\n"))).concat()
 }

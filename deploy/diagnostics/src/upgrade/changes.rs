@@ -1,6 +1,6 @@
-//! The entries under "Before you upgrade" in the changelog that can be detected on a single object.
-//! Those that depend on one field of a pod or a Service are in
-//! `control/registry/src/enforced_since.tsv` instead.
+//! The behaviour changes of releases up to 0.4.0 that `caravel upgrade check` can detect on a
+//! single object. They are entries under "Before you upgrade" in the changelog. Changes that depend
+//! on one field of a pod or a Service are in `control/registry/src/enforced_since.tsv` instead.
 
 use super::discovery::{items, text};
 use caravel_api::storage::LOCAL_PATH;
@@ -39,19 +39,19 @@ pub const CHANGES: &[Change] = &[
     (
         "0.2.0",
         "Role",
-        streams_with_get,
+        allows_exec_only_with_get,
         "exec, attach and port-forward need the verb create",
     ),
     (
         "0.2.0",
         "ClusterRole",
-        streams_with_get,
+        allows_exec_only_with_get,
         "exec, attach and port-forward need the verb create",
     ),
     (
         "0.2.0",
         "CustomResourceDefinition",
-        |crd| has_class_in_pattern(&crd["spec"]["versions"]),
+        |crd| has_character_class_in_pattern(&crd["spec"]["versions"]),
         "\\d, \\w and \\s in its patterns match ASCII only",
     ),
     (
@@ -165,14 +165,15 @@ pub const CHANGES: &[Change] = &[
     (
         "0.4.0",
         "Ingress",
-        |ingress| ingress_options(ingress).is_some_and(|(_, is_closed)| is_closed),
+        |ingress| ingress_options(ingress).is_some_and(|(_, denies_all)| denies_all),
         "it has another controller's access rule that the proxy cannot enforce, so every request gets 403",
     ),
     (
         "0.4.0",
         "Ingress",
         |ingress| {
-            ingress_options(ingress).is_some_and(|(has_effect, is_closed)| has_effect && !is_closed)
+            ingress_options(ingress)
+                .is_some_and(|(has_effect, denies_all)| has_effect && !denies_all)
         },
         "its annotations for ingress-nginx take effect",
     ),
@@ -269,7 +270,7 @@ fn contains(list: &Value, wanted: &str) -> bool {
         .any(|item| item.eq_ignore_ascii_case(wanted))
 }
 
-fn streams_with_get(role: &Value) -> bool {
+fn allows_exec_only_with_get(role: &Value) -> bool {
     ["pods/exec", "pods/attach", "pods/portforward"]
         .iter()
         .any(|resource| {
@@ -282,13 +283,15 @@ fn streams_with_get(role: &Value) -> bool {
         })
 }
 
-fn has_class_in_pattern(schema: &Value) -> bool {
+fn has_character_class_in_pattern(schema: &Value) -> bool {
     let pattern = text(schema, "/pattern").to_ascii_lowercase();
     let members = schema.as_object().into_iter().flat_map(|map| map.values());
     [r"\d", r"\w", r"\s"]
         .iter()
         .any(|class| pattern.contains(class))
-        || members.chain(items(schema)).any(has_class_in_pattern)
+        || members
+            .chain(items(schema))
+            .any(has_character_class_in_pattern)
 }
 
 /// Whether variable expansion changes an exec probe. `$(NAME)` is expanded only if the container
@@ -318,6 +321,7 @@ fn has_host_port(pod: &Value) -> bool {
     pod["spec"]["hostNetwork"] != true && ports.any(|port| port["hostPort"].as_u64() > Some(0))
 }
 
+/// Whether the pod mounts a service account token, and sets `runAsUser` or `fsGroup`.
 fn has_private_token(pod: &Value) -> bool {
     let spec = &pod["spec"];
     let mut sources =
@@ -332,6 +336,7 @@ fn has_private_token(pod: &Value) -> bool {
             .any(|context| context["runAsUser"].is_number() || context["fsGroup"].is_number())
 }
 
+/// Whether the pod is a static pod's mirror, and has a key that YAML 1.1 reads as a boolean.
 fn is_static_with_converted_key(pod: &Value) -> bool {
     let maps = [
         "/metadata/labels",
@@ -356,7 +361,8 @@ fn bypasses_scheduler_with_claim(pod: &Value) -> bool {
         && items(&pod["spec"]["volumes"]).any(|volume| volume["persistentVolumeClaim"].is_object())
 }
 
-/// Built-in taints are excluded, because a node that has one is already reported as not Ready.
+/// Whether a user added this NoExecute taint. Built-in taints are excluded, because a node that has
+/// one is already reported as not Ready.
 fn is_custom_no_execute(taint: &Value) -> bool {
     taint["effect"] == "NoExecute" && !text(taint, "/key").starts_with("node.kubernetes.io/")
 }
@@ -381,6 +387,8 @@ mod tests {
             json!({"metadata": {"annotations": annotations}, "spec": {"ingressClassName": class}})
         };
         let mounts = |path: &str| json!({"spec": {"volumes": [{"hostPath": {"path": path}}, {"emptyDir": {}}]}});
+        // Columns: the release, the kind, an object that exactly one rule affects, and a similar
+        // one that none does.
         #[rustfmt::skip]
         let cases = [
             ("0.2.0", "Role", json!({"rules": [{"resources": ["pods/exec"], "verbs": ["get"]}]}), json!({"rules": [{"resources": ["pods/exec"], "verbs": ["get", "create"]}]})),

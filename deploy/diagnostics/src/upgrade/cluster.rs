@@ -1,5 +1,8 @@
-//! Checks the servers before an upgrade: their versions, the datastore's format level, the quorum,
-//! backups, and key or CA rotations in progress.
+//! Checks the servers before an upgrade: their versions, the Raft quorum, backups, and key or CA
+//! rotations in progress.
+//!
+//! It also checks the datastore's *level*, the version of its log entry formats. The level rises
+//! once all servers support a higher one, and is never lowered.
 
 use super::release::Version;
 use super::report::Report;
@@ -17,11 +20,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(15);
+/// The leader counts as in contact with a member that it has heard from within this time.
 const SILENT_MS: u64 = 3000;
 const RECENT_BACKUP_HOURS: u64 = 24;
 const MAX_SKEW_DAYS: u64 = 30;
-/// The start of 2025 in Unix time. A server with an earlier clock adopts the others' time when it
-/// starts, so it does not count as skewed.
+/// The start of 2025 in Unix time. An earlier time means that a server's clock was never set. Such
+/// a server takes the time from the other servers when it starts, so it does not count as skewed.
 const CLOCK_IS_SET: u64 = 1_735_689_600;
 
 #[derive(Debug, Default)]
@@ -158,12 +162,12 @@ pub fn judge(facts: &Facts, report: &mut Report) {
         );
     }
     let now = facts.healths().map(|health| health.unix_ms / 1000).max();
-    let set = facts
+    let valid_clocks = facts
         .healths()
         .map(|health| health.unix_ms / 1000)
         .filter(|seconds| *seconds >= CLOCK_IS_SET);
     if now
-        .zip(set.min())
+        .zip(valid_clocks.min())
         .is_some_and(|(latest, earliest)| latest - earliest > MAX_SKEW_DAYS * 86_400)
     {
         let why = format!(
@@ -222,13 +226,15 @@ mod tests {
     }
 
     #[test]
-    fn what_blocks_an_upgrade() {
+    fn only_some_findings_block_an_upgrade() {
         fn alarm(kind: Kind) -> Vec<Alarm> {
             vec![Alarm {
                 kind: kind.into(),
                 ..Alarm::default()
             }]
         }
+        // A change to a healthy server, the codes of the expected findings, and whether they block
+        // the upgrade.
         type Case = (fn(&mut HealthResponse), &'static [&'static str], bool);
         let cases: [Case; 8] = [
             (|_| (), &[], false),

@@ -1,5 +1,5 @@
-//! Discovers the resources that the running cluster serves, compares them with this binary's, and
-//! lists their objects in pages.
+//! Discovers the resources that the running cluster serves, compares them with those that this
+//! binary would serve after an upgrade, and lists their objects in pages.
 
 use super::report::{Report, Severity};
 use anyhow::Context as _;
@@ -13,7 +13,7 @@ const PAGE: usize = 100;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const TRIES: u32 = 3;
 
-/// The API version and the plural of each resource.
+/// The resources that the running cluster serves, each as its API version and plural name.
 #[derive(Debug, Default)]
 pub struct Served(BTreeSet<(String, String)>);
 
@@ -245,7 +245,8 @@ mod tests {
 
     #[test]
     fn a_resource_stays_if_the_program_or_an_extension_serves_it() {
-        // What the cluster serves, the CRD or APIService behind it, and the findings.
+        // Columns: the API version and resource that the cluster serves, what backs it (a CRD, or
+        // an aggregated or local APIService), and the codes of the expected findings.
         let cases: [(_, _, _, &[&str]); 7] = [
             ("apps/v1", "deployments", "", &[]),
             ("apps/v0", "deployments", "", &["removed-api"]),

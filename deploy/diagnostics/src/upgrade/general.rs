@@ -1,9 +1,9 @@
-//! Behaviour changes that cannot be detected on a stored object. They are reported for the whole
-//! cluster.
+//! The behaviour changes that `caravel upgrade check` cannot detect on a stored object. They are
+//! reported for the whole cluster.
 
 use super::report::{Report, Severity};
 
-/// The release, and the new behaviour.
+/// Each entry is a release, and the message about its new behaviour.
 const GENERAL: &[(&str, &str)] = &[
     (
         "0.4.0",
@@ -126,6 +126,7 @@ const GENERAL: &[(&str, &str)] = &[
     ),
 ];
 
+/// Reports the changes of `releases`, which are those that the upgrade applies.
 pub fn report(releases: &[&str], report: &mut Report) {
     for (_, change) in GENERAL
         .iter()

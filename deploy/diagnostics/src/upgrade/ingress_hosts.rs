@@ -1,4 +1,6 @@
-//! Finds the Ingresses that change in release 0.4.0 because of the annotations of another one with the same namespace and host.
+//! Finds the Ingresses whose behaviour changes in release 0.4.0 because of another Ingress with the
+//! same namespace and host. That release applies the annotations of ingress-nginx, and some of them
+//! affect a whole host.
 
 use caravel_ingress_rules::{Options, is_ours};
 use serde_json::Value;
@@ -9,7 +11,9 @@ use super::discovery::{items, text};
 /// How an Ingress's annotations affect the other Ingresses of its host, strongest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Effect {
-    Closes,
+    /// The Ingress has an access rule for the whole host that the proxy cannot enforce, so every
+    /// request for the host gets 403.
+    DeniesAll,
     /// Access rules, regular expressions and canaries may match requests that another rule served.
     MayReroute,
     None,
@@ -27,7 +31,7 @@ impl IngressHosts {
         let namespace = text(object, "/metadata/namespace");
         let annotations = ingress.metadata.annotations.unwrap_or_default();
         let effect = match Options::of_other_controllers(namespace, &annotations) {
-            options if options.closes_hosts && options.canary().is_none() => Effect::Closes,
+            options if options.closes_hosts && options.canary().is_none() => Effect::DeniesAll,
             options if options == Options::default() => Effect::None,
             _ => Effect::MayReroute,
         };
@@ -40,15 +44,15 @@ impl IngressHosts {
         }
     }
 
-    /// Returns each affected Ingress with a message. One whose own annotations have the same effect
-    /// is left out, because it is already reported for those.
+    /// Returns each affected Ingress with a message. An Ingress whose own annotations have the same
+    /// effect is left out, because another check already reports it for those.
     pub fn changes(&self) -> Vec<(&str, String)> {
         let mut changes = Vec::new();
         for ((_, host), ingresses) in &self.0 {
             let Some((strongest, cause)) = ingresses.first() else {
                 continue;
             };
-            let message = if *strongest == Effect::Closes {
+            let message = if *strongest == Effect::DeniesAll {
                 format!(
                     "{cause} has an access rule for all of host {host} that the proxy cannot enforce, so every request there gets 403"
                 )
@@ -72,6 +76,8 @@ mod tests {
     #[test]
     fn annotations_affect_the_same_namespace_and_host() {
         let mut hosts = IngressHosts::default();
+        // `auth-tls-secret` denies the whole host, `rewrite-target` may reroute requests, and
+        // `proxy-buffer-size` has no effect.
         for (name, namespace, host, annotation) in [
             ("admin", "n", "a", "auth-tls-secret"),
             ("closed", "n", "a", "proxy-buffer-size"),

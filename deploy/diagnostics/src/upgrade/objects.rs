@@ -1,5 +1,5 @@
-//! Finds the stored objects that this binary would refuse to update, or that would behave
-//! differently.
+//! Finds the stored objects that, after an upgrade to this binary, would behave differently or
+//! could no longer be updated.
 
 use super::changes::CHANGES;
 use super::discovery::{Served, each, items, text};
@@ -110,6 +110,7 @@ pub async fn check(
     Ok(())
 }
 
+/// Reports each Node whose pod CIDR is inside another Node's.
 fn report_nested(mut pod_cidrs: Vec<(Cidrs, String)>, report: &mut Report) {
     pod_cidrs.sort_by_key(|(range, _)| range.primary().trunc());
     pod_cidrs.dedup_by(|(inner, node), (outer, owner)| {
@@ -131,6 +132,8 @@ fn changes(
     if releases.is_empty() || is_from_template(object) {
         return Vec::new();
     }
+    // A workload is checked twice: its pod template against the rules for pods, and the object
+    // itself against those for its kind. A CronJob is checked as its Job template.
     let pod = support::pod_in(resource_type).and_then(|pointer| object.pointer(pointer));
     let (kind, part) = pod.map_or((resource_type.kind.as_str(), object), |pod| ("Pod", pod));
     let mut found = Vec::new();
@@ -138,14 +141,14 @@ fn changes(
         let all = fields.in_object(resource_type, object).into_iter();
         found.extend(all.map(|(path, effect)| format!("{path}: {effect}")));
     }
-    let whole = match resource_type.kind.as_str() {
+    let as_workload = match resource_type.kind.as_str() {
         "CronJob" => ("Job", &object["spec"]["jobTemplate"]),
         kind => (kind, object),
     };
     let rules = [CHANGES, release_0_5::CHANGES, release_0_6::CHANGES];
     for (release, of, applies, effect) in rules.into_iter().flatten() {
         let is_affected = |(kind, part): (&str, &Value)| *of == kind && applies(part);
-        if releases.contains(release) && (is_affected((kind, part)) || is_affected(whole)) {
+        if releases.contains(release) && (is_affected((kind, part)) || is_affected(as_workload)) {
             found.push((*effect).to_owned());
         }
     }
@@ -195,6 +198,8 @@ mod tests {
             json!({"spec": {"jobTemplate": {"spec": {"podFailurePolicy": {}, "template": {}}}}});
         let critical = json!({"spec": {"priorityClassName": "system-cluster-critical"}});
         let (both, last) = (&["0.2.0", "0.3.0"][..], &["0.3.0"][..]);
+        // Columns: the object's API version and kind, the object, the releases that the upgrade
+        // applies, and the number of expected changes.
         for (version, kind, object, releases, count) in [
             ("v1", "Pod", &pod, both, 2),
             ("v1", "Pod", &pod, last, 1),

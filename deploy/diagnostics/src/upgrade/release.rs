@@ -1,4 +1,5 @@
-//! Versions, and which releases lie between a running cluster and this program.
+//! Parses Caravel's versions, and finds the releases that an upgrade of a running cluster to this
+//! binary would apply.
 
 use caravel_api::ResourceType;
 use caravel_api::kinds::KINDS;
@@ -14,7 +15,7 @@ impl Version {
         Self::parse(env!("CARGO_PKG_VERSION")).unwrap_or_default()
     }
 
-    /// A server's `0.3.0`, or a node's `v1.37.0+caravel-0.3.0`.
+    /// Parses a server's version, such as `0.3.0`, or a node's, such as `v1.37.0+caravel-0.3.0`.
     pub fn parse(text: &str) -> Option<Self> {
         let text = text
             .split_once("+caravel-")
@@ -30,7 +31,9 @@ impl std::fmt::Display for Version {
     }
 }
 
-/// Returns the releases whose changes the oldest server or node does not have yet.
+/// Returns the releases whose changes the oldest server or node does not have yet. `lacks_calls`
+/// says whether the servers lack an RPC that this binary has, and `is_served` whether they serve a
+/// resource.
 pub fn after(
     oldest: Option<Version>,
     lacks_calls: bool,
@@ -49,9 +52,11 @@ pub fn after(
 
 fn lacking(oldest: Version, has_runtime_classes: bool, has_whole_api: bool) -> Vec<&'static str> {
     let lacks = |release: Version| match oldest {
-        // Release 0.2.0 reports 0.1.0.
+        // Release 0.2.0 reports its version as 0.1.0. It can be recognized because it serves
+        // RuntimeClasses.
         Version(0, 1, 0) if has_runtime_classes => release > Version(0, 2, 0),
-        // A development build already has this release's version number, but may lack its changes.
+        // A development build already has this release's version number. If it lacks a part of this
+        // binary's API, it may lack this release's changes too.
         _ if oldest == Version::own() && !has_whole_api => release >= oldest,
         _ => release > oldest,
     };
@@ -66,6 +71,8 @@ mod tests {
     #[test]
     fn the_releases_that_a_cluster_lacks() {
         let own = Version::own().to_string();
+        // Columns: the oldest version, whether the cluster serves RuntimeClasses, whether it serves
+        // this binary's whole API, and the first release that it lacks.
         for (version, runtime_classes, whole_api, first) in [
             ("0.1.0", false, false, Some("0.2.0")),
             ("v1.37.0+caravel-0.1.0", true, false, Some("0.3.0")),

@@ -1,5 +1,7 @@
-//! The changes of release 0.5.0 that can be detected on a single object. The kind `Job` includes
-//! the templates of CronJobs.
+//! The behaviour changes of release 0.5.0 that `caravel upgrade check` can detect on a single
+//! object. Each [`Change`] is the release, a kind, a predicate for the affected objects, and the
+//! message for the user. The kind `Pod` includes pod templates, and `Job` the templates of
+//! CronJobs.
 
 use super::changes::{Change, containers};
 use super::discovery::{items, text};
@@ -35,7 +37,7 @@ pub const CHANGES: &[Change] = &[
     (
         RELEASE,
         "Ingress",
-        has_other_spelling,
+        has_path_that_needs_normalizing,
         "the built-in controller compares its paths in normal form, so they also match other spellings, and conflict with them",
     ),
     (
@@ -59,7 +61,10 @@ pub const CHANGES: &[Change] = &[
     (
         RELEASE,
         "Pod",
-        |pod| pod["spec"]["restartPolicy"] == "OnFailure" && containers(pod).any(has_fatal_probe),
+        |pod| {
+            pod["spec"]["restartPolicy"] == "OnFailure"
+                && containers(pod).any(has_liveness_or_startup_probe)
+        },
         "a container that fails its liveness or startup probe is restarted even if it exits with 0",
     ),
     (
@@ -177,11 +182,12 @@ fn has_hook(pod: &Value, hook: &str) -> bool {
     containers(pod).any(|container| container["lifecycle"][hook].is_object())
 }
 
-fn has_fatal_probe(container: &Value) -> bool {
+fn has_liveness_or_startup_probe(container: &Value) -> bool {
     container["livenessProbe"].is_object() || container["startupProbe"].is_object()
 }
 
-/// Every exec probe counts, because only the image shows whether its command exists.
+/// Whether a probe names a port that the container lacks, or is an exec probe. Every exec probe
+/// counts, because only the image shows whether its command exists.
 fn has_probe_that_may_not_run(container: &Value) -> bool {
     let is_unknown = |port: &Value| {
         port.is_string() && items(&container["ports"]).all(|known| known["name"] != *port)
@@ -230,7 +236,7 @@ fn has_new_annotation(ingress: &Value) -> bool {
         || value("upstream-vhost").is_some_and(|host| host.contains('$'))
 }
 
-fn has_other_spelling(ingress: &Value) -> bool {
+fn has_path_that_needs_normalizing(ingress: &Value) -> bool {
     let paths = items(&ingress["spec"]["rules"]).flat_map(|rule| items(&rule["http"]["paths"]));
     paths
         .map(|path| text(path, "/path"))

@@ -14,7 +14,7 @@ const MAX_MESSAGE_CHARS: usize = 500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub enum Severity {
-    /// This binary cannot upgrade the cluster.
+    /// The cluster cannot be upgraded to this binary.
     Blocker,
     Warning,
     /// An object would behave differently.
@@ -34,7 +34,7 @@ pub struct Report {
     /// How many servers and nodes run each version.
     pub servers: BTreeMap<String, usize>,
     pub nodes: BTreeMap<String, usize>,
-    /// Objects that were checked.
+    /// The number of objects that were checked.
     pub objects: usize,
     pub findings: Vec<Finding>,
     counts: BTreeMap<(Severity, &'static str), usize>,

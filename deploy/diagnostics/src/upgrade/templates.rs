@@ -1,5 +1,6 @@
-//! Builds a pod from each workload's template, and runs this binary's create path on it: defaults,
-//! built-in admission and validation.
+//! Finds the workloads whose new pods would be rejected after an upgrade to this binary. It builds
+//! a pod from each workload's template, and passes it to an in-process API server, which applies
+//! defaults, built-in admission and validation.
 //!
 //! Quotas, webhooks and admission policies are left out: they do not depend on the release, and the
 //! check must not call external services.

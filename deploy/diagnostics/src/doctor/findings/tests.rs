@@ -1,4 +1,5 @@
-//! Tests the findings for unhealthy clusters.
+//! Tests the findings of `caravel doctor` for unhealthy clusters. The servers are Raft members, and
+//! an *alarm* is a problem that a server reports about a member.
 
 use super::*;
 use crate::doctor::facts::MembersError;
@@ -7,7 +8,7 @@ use caravel_rpc::cluster::v1::{Alarm, HealthResponse, Member, SavedSnapshot};
 const NOW: i64 = 1_800_000_000;
 const YEAR: i64 = 365 * 86_400;
 
-fn fresh() -> Result<Span, String> {
+fn valid_certificate() -> Result<Span, String> {
     Ok(Span {
         from: NOW - 86_400,
         until: NOW + YEAR - 86_400,
@@ -34,7 +35,7 @@ fn server(id: u64) -> Server {
             ..HealthResponse::default()
         }),
         skew: Some((3, 5)),
-        certificate: fresh(),
+        certificate: valid_certificate(),
     }
 }
 
@@ -48,7 +49,7 @@ pub(in crate::doctor) fn node(name: &str) -> NodeFacts {
         is_caravel: true,
         uses_cni: false,
         ahead_ms: Some(700),
-        certificate: fresh(),
+        certificate: valid_certificate(),
     }
 }
 
@@ -58,7 +59,7 @@ pub(in crate::doctor) fn healthy() -> Facts {
         members: Ok(vec![]),
         servers: vec![server(1), server(2), server(3)],
         nodes: Ok(vec![node("a"), node("b")]),
-        certificates: vec![("user admin".into(), fresh())],
+        certificates: vec![("user admin".into(), valid_certificate())],
         lacking: vec![],
     }
 }
@@ -74,11 +75,13 @@ fn alarm(kind: Kind, member: u64) -> Alarm {
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn each_problem_is_reported_once() {
-    type Sicken = fn(&mut Facts);
-    let cases: &[(&str, Sicken, &[&str])] = &[
+    type InjectFault = fn(&mut Facts);
+    // Columns: the case, its change to a healthy cluster, and the codes of the expected findings. A
+    // server's `skew` is its clock's offset and the margin of error, in milliseconds.
+    let cases: &[(&str, InjectFault, &[&str])] = &[
         ("healthy", |_| {}, &[]),
         (
-            "a leader that is cut off and does not know of its successor",
+            "a partitioned leader does not know of the new leader",
             |facts| {
                 let terms = [1, 2, 2];
                 for (server, term) in facts.servers.iter_mut().zip(terms) {
@@ -92,12 +95,12 @@ fn each_problem_is_reported_once() {
             &["server-silent"],
         ),
         (
-            "nobody answers",
+            "no server responds",
             |facts| facts.members = Err(MembersError::TimedOut),
             &["no-server"],
         ),
         (
-            "one server is down, as the leader says too",
+            "one server is down, and the others have an alarm about it",
             |facts| {
                 facts.servers[1].health = Err("refused".into());
                 facts.servers[1].certificate = Err("refused".into());
@@ -109,12 +112,12 @@ fn each_problem_is_reported_once() {
             &["server-down"],
         ),
         (
-            "one lost its disk and joined again under a new number, and the old one is still a member",
+            "a server lost its disk and rejoined with a new ID, and the old ID is still a member",
             |facts| {
-                let mut again = server(4);
-                again.member.api_url = facts.servers[2].member.api_url.clone();
-                facts.servers.push(again);
-                // Whoever is there now answers for both.
+                let mut rejoined = server(4);
+                rejoined.member.api_url = facts.servers[2].member.api_url.clone();
+                facts.servers.push(rejoined);
+                // Members 3 and 4 have the same URL, so the new server responds for both.
                 for at in [0, 2, 3] {
                     let health = facts.servers[at].health.as_mut().unwrap();
                     health.alarms = vec![alarm(Kind::MemberSilent, 3)];
@@ -123,18 +126,18 @@ fn each_problem_is_reported_once() {
             &["server-replaced"],
         ),
         (
-            "and another is down: three of four voters must answer",
+            "one server rejoined and another is down, so only two of four voters respond",
             |facts| {
-                let mut again = server(4);
-                again.member.api_url = facts.servers[2].member.api_url.clone();
-                facts.servers.push(again);
+                let mut rejoined = server(4);
+                rejoined.member.api_url = facts.servers[2].member.api_url.clone();
+                facts.servers.push(rejoined);
                 facts.servers[1].health = Err("refused".into());
                 facts.servers[1].certificate = Err("refused".into());
             },
             &["no-quorum", "server-down", "server-replaced"],
         ),
         (
-            "two of three are down",
+            "two of three servers are down",
             |facts| {
                 for at in [1, 2] {
                     facts.servers[at].health = Err("refused".into());
@@ -146,7 +149,7 @@ fn each_problem_is_reported_once() {
             &["no-quorum", "server-down", "server-down", "nodes-unknown"],
         ),
         (
-            "they do not reach each other",
+            "the servers cannot reach each other",
             |facts| {
                 for server in &mut facts.servers {
                     server.health.as_mut().unwrap().leader = 0;
@@ -155,7 +158,7 @@ fn each_problem_is_reported_once() {
             &["no-leader"],
         ),
         (
-            "a slow disk, a full one, and one that lags, each told by several",
+            "all disks are slow, one is nearly full, and all servers report a lagging member",
             |facts| {
                 for server in &mut facts.servers {
                     server.health.as_mut().unwrap().alarms = vec![
@@ -179,17 +182,17 @@ fn each_problem_is_reported_once() {
             ],
         ),
         (
-            "a server's clock",
+            "a server's clock is wrong",
             |facts| facts.servers[2].skew = Some((-3_600_000, 20)),
             &["clock-skew"],
         ),
         (
-            "a slow answer is no skew",
+            "a slow response is not clock skew",
             |facts| facts.servers[2].skew = Some((1_500, 800)),
             &[],
         ),
         (
-            "nodes' clocks",
+            "the nodes' clocks are wrong",
             |facts| {
                 let nodes = facts.nodes.as_mut().unwrap();
                 nodes[0].ahead_ms = Some(30_000);
@@ -198,12 +201,12 @@ fn each_problem_is_reported_once() {
             &["clock-skew", "clock-skew"],
         ),
         (
-            "a renewal that waited for an election is no skew",
+            "a Lease renewal that was delayed by an election is not clock skew",
             |facts| facts.nodes.as_mut().unwrap()[0].ahead_ms = Some(-9_000),
             &[],
         ),
         (
-            "a node is silent, another's disk fills",
+            "one node sends no heartbeats, and another has disk pressure",
             |facts| {
                 let nodes = facts.nodes.as_mut().unwrap();
                 nodes[0].ready =
@@ -214,18 +217,18 @@ fn each_problem_is_reported_once() {
             &["node-not-ready", "node-pressure"],
         ),
         (
-            "certificates near their end",
+            "certificates expire soon",
             |facts| {
-                let ending = || {
+                let expiring = || {
                     Ok(Span {
                         from: NOW - YEAR,
                         until: NOW + 86_400,
                     })
                 };
-                facts.certificates[0].1 = ending();
-                facts.servers[0].certificate = ending();
-                facts.nodes.as_mut().unwrap()[0].certificate = ending();
-                // Short-lived ones are renewed late.
+                facts.certificates[0].1 = expiring();
+                facts.servers[0].certificate = expiring();
+                facts.nodes.as_mut().unwrap()[0].certificate = expiring();
+                // This short-lived certificate has half of its lifetime left, so it is not overdue.
                 facts.nodes.as_mut().unwrap()[1].certificate = Ok(Span {
                     from: NOW - 3_600,
                     until: NOW + 3_600,
@@ -234,22 +237,22 @@ fn each_problem_is_reported_once() {
             &["certificate-ends", "certificate-ends", "certificate-ends"],
         ),
         (
-            "a stranger's certificate",
+            "a server's certificate is from an unknown CA",
             |facts| facts.servers[1].certificate = Err("UnknownIssuer".into()),
             &["certificate-unseen"],
         ),
         (
-            "releases",
+            "the servers run different releases",
             |facts| facts.servers[1].health.as_mut().unwrap().version = "2".into(),
             &["version-skew"],
         ),
         (
-            "this machine",
+            "this machine lacks a requirement",
             |facts| facts.lacking = vec![("nft".into(), "install it".into())],
             &["machine"],
         ),
         (
-            "no backup is a notice, and so is one server",
+            "there is only one server, and no snapshot",
             |facts| {
                 facts.servers.truncate(1);
                 facts.servers[0].health.as_mut().unwrap().last_snapshot = None;
@@ -257,9 +260,9 @@ fn each_problem_is_reported_once() {
             &["one-server", "no-backup"],
         ),
     ];
-    for (name, sicken, expected) in cases {
+    for (name, inject_fault, expected) in cases {
         let mut facts = healthy();
-        sicken(&mut facts);
+        inject_fault(&mut facts);
         let found = findings(&facts);
         let codes: Vec<&str> = found.iter().map(|finding| finding.code).collect();
         assert_eq!(&codes, expected, "{name}: {found:#?}");
@@ -297,7 +300,7 @@ fn a_missing_snapshot_is_not_mistaken_for_a_volume_backup() {
 }
 
 #[test]
-fn a_stopped_server_may_have_either_unit() {
+fn the_remedy_for_a_stopped_server_also_names_the_unit_of_caravel_up() {
     let mut facts = healthy();
     facts.servers[1].health = Err("refused".into());
     assert!(findings(&facts)[0].remedy.contains("`caravel up`"));
@@ -314,7 +317,7 @@ fn a_refused_connection_is_not_blamed_on_the_ca() {
 }
 
 #[test]
-fn the_only_server_is_not_a_replaceable_leader() {
+fn a_single_server_cannot_transfer_its_leadership() {
     let mut facts = healthy();
     assert_eq!(facts.replaceable_leader(), Some("s1"));
     facts.servers.truncate(1);
@@ -322,7 +325,7 @@ fn the_only_server_is_not_a_replaceable_leader() {
 }
 
 #[test]
-fn the_ca_is_called_so_and_keeps_its_subject() {
+fn the_message_says_ca_and_the_json_subject_says_authority() {
     let mut facts = healthy();
     facts.certificates = vec![("the cluster's authority".into(), Err("damaged".into()))];
     let found = findings(&facts);
@@ -331,7 +334,7 @@ fn the_ca_is_called_so_and_keeps_its_subject() {
 }
 
 #[test]
-fn a_stock_kubelet_gets_no_remedy_for_caravel() {
+fn the_remedies_for_an_upstream_kubelet_name_the_kubelet() {
     let mut facts = healthy();
     let stock = |name, ready: &str| NodeFacts {
         is_caravel: false,

@@ -9,7 +9,7 @@ use caravel_wireguard::{Implementation, Path, PeerStatus};
 use std::collections::BTreeMap;
 
 /// The most node pairs that one finding lists.
-const NAMED: usize = 200;
+const MAX_LISTED: usize = 200;
 
 impl Observed {
     pub(super) fn is_encrypted(&self) -> bool {
@@ -70,10 +70,10 @@ impl Observed {
 
 pub(super) fn findings(observed: &Observed) -> Vec<Finding> {
     let mut groups = BTreeMap::<String, (usize, Vec<String>)>::new();
-    let mut add = |path: String, place: &dyn Fn() -> String| {
-        let (count, places) = groups.entry(path).or_default();
+    let mut add = |path: String, label: &dyn Fn() -> String| {
+        let (count, labels) = groups.entry(path).or_default();
         *count += 1;
-        places.extend((*count <= NAMED).then(place));
+        labels.extend((*count <= MAX_LISTED).then(label));
     };
     let names = Vec::from_iter(observed.nodes.keys());
     for (position, from) in names.iter().enumerate() {
@@ -89,9 +89,9 @@ pub(super) fn findings(observed: &Observed) -> Vec<Finding> {
             );
         }
     }
-    let notice = |(path, (count, mut places)): (String, (usize, Vec<String>))| {
-        places.extend((count > NAMED).then(|| format!("and {} more", count - NAMED)));
-        let message = format!("{path}: {}", places.join(", "));
+    let notice = |(path, (count, mut labels)): (String, (usize, Vec<String>))| {
+        labels.extend((count > MAX_LISTED).then(|| format!("and {} more", count - MAX_LISTED)));
+        let message = format!("{path}: {}", labels.join(", "));
         finding(
             Severity::Notice,
             "network-path",
@@ -108,7 +108,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_is_that_of_a_family_which_the_nodes_have() {
+    fn the_path_is_determined_for_the_ip_family_that_the_nodes_have() {
+        // Columns: the local network segment that both nodes report, their addresses, and the
+        // expected path.
         for (segment, addresses, expected) in [
             ("192.0.2.0/24", ["192.0.2.1", "192.0.2.2"], "routed"),
             ("192.0.2.0/25", ["192.0.2.1", "192.0.2.200"], "VXLAN"),

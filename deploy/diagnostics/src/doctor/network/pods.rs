@@ -1,4 +1,6 @@
-//! Builds the objects of the network test, and interprets their status. Does no I/O.
+//! Builds the objects for `caravel doctor --network`, and interprets their status. Each node gets
+//! an HTTP server pod, and a client pod that runs the script `probe.ash` against all servers. Does
+//! no I/O.
 
 use caravel_net::{Family, host_port, node};
 use caravel_pod::status::is_terminal;
@@ -40,8 +42,9 @@ pub(super) fn client(node: &str, image: &str, targets: &[String]) -> Value {
     )
 }
 
-/// Returns the arguments of `probe.ash`, one for each target. The Service uses only local
-/// endpoints, so that a broken pair of nodes does not fail its test too.
+/// Returns the arguments of `probe.ash`, one for each target, as `KIND NODE ADDRESS [NODE-IP]`.
+/// NODE is `-` for DNS and the Service. The Service uses only local endpoints, so that a broken
+/// link between two nodes does not fail its test too.
 pub(super) fn targets(
     servers: &[(&String, &Pod)],
     nodes: &[Node],
@@ -57,24 +60,24 @@ pub(super) fn targets(
             .map(|ip| format!("service - {}", host_port(ip, 80))),
     );
     for (name, pod) in servers {
-        let own = nodes
+        let server_node = nodes
             .iter()
             .filter(|node| node.metadata.name.as_ref() == Some(name));
         let addresses =
-            Vec::from_iter(own.flat_map(|machine| node::addresses(machine, "InternalIP")));
+            Vec::from_iter(server_node.flat_map(|machine| node::addresses(machine, "InternalIP")));
         let ips = pod
             .status
             .iter()
             .flat_map(|status| &status.pod_ips)
             .flatten();
         for ip in ips.filter_map(|pod_ip| pod_ip.ip.parse::<std::net::IpAddr>().ok()) {
-            let same = Family::of(ip).find(addresses.iter().copied());
-            let host = same.or(addresses.first().copied()).unwrap_or(ip);
+            let node_ip = Family::of(ip).find(addresses.iter().copied());
+            let host = node_ip.or(addresses.first().copied()).unwrap_or(ip);
             targets.push(format!(
                 "pod {name} {} {host}",
                 host_port(&ip.to_string(), PORT)
             ));
-            targets.extend(same.zip(node_port).map(|address| {
+            targets.extend(node_ip.zip(node_port).map(|address| {
                 format!(
                     "nodeport {name} {}",
                     std::net::SocketAddr::new(address.0, address.1 as u16)
@@ -103,6 +106,8 @@ pub(super) fn is_serving(pod: &Pod) -> bool {
     statuses.flatten().any(|container| container.ready)
 }
 
+/// The client's list of failures, from its termination message. `None` until the script has
+/// finished, which it marks with `done`.
 pub(super) fn report(pod: &Pod) -> Option<String> {
     let message = state(pod)?.terminated.as_ref()?.message.clone();
     message.filter(|text| text.trim_end().ends_with("done"))

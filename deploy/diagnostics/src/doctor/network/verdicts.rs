@@ -1,5 +1,10 @@
-//! Turns the client pods' reports into findings, which name the cause, such as a blocked port or
-//! the MTU. Does no I/O.
+//! Turns the results of `caravel doctor --network` into findings, which name the cause, such as a
+//! blocked port or the MTU. Does no I/O.
+//!
+//! A client pod on each node reports each failure as a line `KIND NODE DETAIL`. NODE is the
+//! target's node, or `-`. The kinds are `pod` (the pod does not respond, but its node does), `node`
+//! (neither responds), `mtu`, `dns`, `service` and `nodeport`. The detail is the target's address,
+//! or for `mtu`, `LARGEST_PACKET/MTU`. A *stock* kubelet is the upstream one.
 
 use crate::doctor::findings::{Finding, Severity};
 use caravel_net::Family;
@@ -8,7 +13,7 @@ use k8s_openapi::api::core::v1::Node;
 use std::collections::BTreeMap;
 
 /// The most nodes or node pairs that one finding lists.
-const NAMED: usize = 6;
+const MAX_LISTED: usize = 6;
 
 /// The results of the network test. The maps are keyed by node name.
 #[derive(Default)]
@@ -18,11 +23,12 @@ pub(super) struct Observed {
     pub reports: BTreeMap<String, String>,
     /// Why a node's pod did not run.
     pub stuck: BTreeMap<String, String>,
-    /// Nodes whose kubelet port the server does not reach.
-    pub silent: Vec<String>,
-    /// Nodes that the server reaches only through their tunnels.
+    /// The nodes whose kubelet port the API server cannot reach.
+    pub unreachable: Vec<String>,
+    /// The nodes that the API server reaches only through a tunnel that the node has opened, as
+    /// from behind NAT.
     pub tunnelled: Vec<String>,
-    /// What the nodes with WireGuard report.
+    /// The WireGuard status of each node that uses it.
     pub wireguard: BTreeMap<String, caravel_wireguard::Status>,
 }
 
@@ -43,12 +49,12 @@ pub(super) fn finding(
     }
 }
 
-/// A code, what fails, and a remedy.
+/// A finding's code, a description of the failure, and a remedy.
 type Verdict = (&'static str, String, String);
 
 pub(super) fn findings(observed: &Observed) -> Vec<Finding> {
     let mut failures = BTreeMap::<Verdict, Vec<String>>::new();
-    let mut add = |verdict, place: String| failures.entry(verdict).or_default().push(place);
+    let mut add = |verdict, location: String| failures.entry(verdict).or_default().push(location);
     for (node, why) in &observed.stuck {
         let remedy = "see `kubectl describe node`; without a registry, name an imported busybox image with --image";
         add(
@@ -63,7 +69,7 @@ pub(super) fn findings(observed: &Observed) -> Vec<Finding> {
     for (name, node) in observed
         .nodes
         .iter()
-        .filter(|entry| observed.silent.contains(entry.0))
+        .filter(|entry| observed.unreachable.contains(entry.0))
     {
         let port = (node.status.as_ref()).and_then(|status| {
             Some(
@@ -101,17 +107,17 @@ pub(super) fn findings(observed: &Observed) -> Vec<Finding> {
             }
         }
     }
-    let problem = |((code, what, remedy), mut places): (Verdict, Vec<String>)| {
-        places.sort();
-        places.dedup();
-        let more = places.len().saturating_sub(NAMED);
-        places.truncate(NAMED);
-        places.extend((more > 0).then(|| format!("and {more} more")));
+    let problem = |((code, what, remedy), mut locations): (Verdict, Vec<String>)| {
+        locations.sort();
+        locations.dedup();
+        let more = locations.len().saturating_sub(MAX_LISTED);
+        locations.truncate(MAX_LISTED);
+        locations.extend((more > 0).then(|| format!("and {more} more")));
         finding(
             Severity::Problem,
             code,
             "network",
-            format!("{what} {}", places.join(", ")),
+            format!("{what} {}", locations.join(", ")),
             remedy,
         )
     };
@@ -164,7 +170,8 @@ fn verdict(
         ("dns" | "service", _) if is_stock(from) => ("network-service", "Services or cluster DNS do not respond on a stock kubelet".into(), "run kube-proxy there, and check that kube-dns has endpoints (docs/operate/stock-kubelet.md)".into()),
         ("pod" | "mtu", _) if observed.has_plugin(from, to) => ("network-pods", "the CNI plugin's network loses packets between pods".into(), "see the plugin's logs, its MTU, and the ports that it needs between the nodes".into()),
         ("pod" | "node" | "nodeport", _) if is_across_nat && !is_encrypted => ("network-nat", "a node is behind NAT or a firewall, and pod traffic is lost".into(), "set `pod-encryption: wireguard` on the servers, and open their UDP port 51820".into()),
-        // Behind NAT, a node's own address is not meant to be reachable.
+        // The peer has never answered WireGuard at one of its own addresses, so it is behind NAT.
+        // Its node port is not expected to be reachable.
         ("nodeport", _) if peer.is_some_and(|peer| peer.verified.is_empty()) => return None,
         ("pod" | "node", _) if is_encrypted && has_key(from).and(has_key(to)).is_none() => ("network-encryption", "one of the nodes has no WireGuard key, and nothing is sent in clear text".into(), "upgrade that node, or see its log".into()),
         ("pod" | "node", _) if is_encrypted && peer.is_none_or(|peer| peer.path.is_none()) => ("network-port", "WireGuard has no path".into(), "open UDP port 51820, or that of --wireguard-port, on one of the two nodes or on a third that both reach; if that node is behind NAT, set its node-external-ip".into()),
@@ -190,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_is_named_by_the_path_that_it_was_on() {
+    fn the_reported_cause_depends_on_the_path_between_the_nodes() {
         let node = |(name, segment): (&str, u8)| {
             let node = serde_json::json!({"metadata": {"annotations": {caravel_net::node::SEGMENTS: format!("10.0.{segment}.0/24")}},
                 "status": {"addresses": [{"type": "InternalIP", "address": format!("10.0.{segment}.1")}]}});
