@@ -218,8 +218,8 @@ impl<'a> Scan<'a> {
             .next()
     }
 
-    /// The objects in the namespace of `charged_to` that match `selector`. `None` if the viewer may not list them, or the
-    /// budget is spent.
+    /// The objects in the namespace of `charged_to` that match `selector`. `None` if the viewer may
+    /// not list them, or the budget is spent.
     pub fn select(
         &self,
         resource: &str,

@@ -180,7 +180,8 @@ fn evaluate<'a>(
     Some(Finding { extent, ..finding })
 }
 
-/// The finding about a workload that differs from its spec and has not changed for `unchanged_seconds` seconds.
+/// The finding about a workload that differs from its spec and has not changed for
+/// `unchanged_seconds`.
 ///
 /// If there was a Warning event since that change, the event gives the reason and cause. Otherwise the workload counts
 /// as in progress for `allowed` seconds, and then gets the given `reason` and `cause`.

@@ -83,8 +83,9 @@ pub(crate) fn live(directory: &Path) -> Vec<LiveFile> {
     files
 }
 
-/// Moves at most the last `max_bytes` of `from` to `to`, starting at a line boundary, and returns the new size. `kept_at` becomes the
-/// modification time. If the file had to be copied, the caller must delete `from`.
+/// Moves at most the last `max_bytes` of `from` to `to`, starting at a line boundary, and returns
+/// the new size. `kept_at` becomes the modification time. If the file had to be copied, the caller
+/// must delete `from`.
 pub(crate) fn move_tail(
     from: &Path,
     to: &Path,

@@ -164,8 +164,8 @@ impl ContainerStatus {
         self.state.waiting.reason.contains("Image")
     }
 
-    /// The seconds of the container's last run, if that was shorter than [`STABLE_RUN_SECONDS`]. An exit with an unknown reason, as
-    /// after a node's reboot, does not count as a crash.
+    /// The seconds of the container's last run, if that was shorter than [`STABLE_RUN_SECONDS`]. An
+    /// exit with an unknown reason, as after a node's reboot, does not count as a crash.
     fn short_run(&self) -> Option<i64> {
         let exit = self
             .last_exit()

@@ -206,8 +206,8 @@ fn unfenced(pod: &Pod, kind: &str, spec: &Value, has_exclusive_volume: bool) -> 
     }
 }
 
-/// [`Recovery::RebindsToNode`] if the pod tolerates all `taints`, which the failed node has when the replacement is
-/// scheduled.
+/// Returns [`Recovery::RebindsToNode`] if the pod tolerates all `taints`, which the failed node has
+/// when the replacement is scheduled.
 fn may_return_to_node(pod: &Pod, taints: &[Taint]) -> Option<Recovery> {
     let tolerations = pod.spec.as_ref()?.tolerations.as_ref()?;
     let is_tolerated = |taint: &Taint| {
