@@ -3,13 +3,15 @@
 //!
 //! Follows `apiextensions-apiserver/pkg/apihelpers/helpers.go`.
 
-/// Holds the URL of the API review, or a reason that starts with `unapproved`.
+/// The annotation's key. Its value is the URL of the API review, or a reason that starts with
+/// `unapproved`.
 pub const ANNOTATION: &str = "api-approved.kubernetes.io";
 
 /// The state of a CRD's approval annotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Approval {
     Missing,
+    /// The value starts with `unapproved`, which is accepted in place of a review.
     Bypassed,
     Approved,
     Invalid,

@@ -1,6 +1,6 @@
 //! The catalog: every resource type that is served at one revision, both built-in and custom.
 //!
-//! A catalog is immutable, so its holder sees a consistent set of types. The router, discovery,
+//! A catalog is immutable, so its user sees a consistent set of types. The router, discovery,
 //! OpenAPI, garbage collection and namespace deletion read it. A built-in type takes precedence
 //! over a CRD with the same name.
 
@@ -23,7 +23,7 @@ struct Kinds {
     /// Indexes into `resource_types`, sorted by plural, group and version.
     by_name: Vec<u32>,
     /// The parsed CRDs, by name.
-    read: BTreeMap<String, ParsedCrd>,
+    crds: BTreeMap<String, ParsedCrd>,
 }
 
 /// A parsed CRD and the resource types that it serves, if any.
@@ -56,8 +56,8 @@ impl Catalog {
         definitions: impl Iterator<Item = Stored<'a>>,
         before: Option<&Catalog>,
     ) -> Catalog {
-        let read = definitions.filter_map(|stored| {
-            let known = before.and_then(|before| before.0.read.get(stored.name));
+        let crds = definitions.filter_map(|stored| {
+            let known = before.and_then(|before| before.0.crds.get(stored.name));
             if let Some(known) = known.filter(|known| known.source.revision == stored.revision) {
                 return Some((stored.name.to_owned(), known.clone()));
             }
@@ -67,18 +67,16 @@ impl Catalog {
                 ParsedCrd::new(definition, &stored, known),
             ))
         });
-        Catalog::of(read.collect())
+        Catalog::of(crds.collect())
     }
 
-    fn of(read: BTreeMap<String, ParsedCrd>) -> Catalog {
+    fn of(crds: BTreeMap<String, ParsedCrd>) -> Catalog {
         let mut resource_types: Vec<ResourceTypeRef> = KINDS
             .iter()
             .map(|resource_type| ResourceTypeRef::BuiltIn(resource_type))
             .collect();
-        let mut custom: Vec<&Arc<ResourceType>> = read
-            .values()
-            .flat_map(|read| &read.resource_types)
-            .collect();
+        let mut custom: Vec<&Arc<ResourceType>> =
+            crds.values().flat_map(|crd| &crd.resource_types).collect();
         custom.sort_by(|a, b| {
             let version = || priority(&b.version).cmp(&priority(&a.version));
             a.group
@@ -95,12 +93,12 @@ impl Catalog {
         // The sort is stable, so a lookup finds a built-in type before a custom one of the same
         // name.
         by_name.sort_by(|a, b| {
-            name(&resource_types[*a as usize]).cmp(&name(&resource_types[*b as usize]))
+            lookup_key(&resource_types[*a as usize]).cmp(&lookup_key(&resource_types[*b as usize]))
         });
         Catalog(Arc::new(Kinds {
             resource_types,
             by_name,
-            read,
+            crds,
         }))
     }
 
@@ -128,9 +126,9 @@ impl Catalog {
             by_name,
             ..
         } = &*self.0;
-        let at = by_name.partition_point(|at| name(&resource_types[*at as usize]) < wanted);
+        let at = by_name.partition_point(|at| lookup_key(&resource_types[*at as usize]) < wanted);
         let resource_type = &resource_types[*by_name.get(at)? as usize];
-        (name(resource_type) == wanted).then_some(resource_type)
+        (lookup_key(resource_type) == wanted).then_some(resource_type)
     }
 
     /// The type of an object with this `apiVersion` and `kind`.
@@ -150,29 +148,31 @@ impl Catalog {
             .strip_prefix(ROOT)?
             .strip_suffix('/')?
             .split_once('/')?;
-        let here = |resource_type: &&ResourceTypeRef| resource_type.storage == (group, plural);
+        let stored_here =
+            |resource_type: &&ResourceTypeRef| resource_type.storage == (group, plural);
         self.resource_types()
-            .filter(here)
+            .filter(stored_here)
             .find(|resource_type| resource_type.is_storage_version())
-            .or_else(|| self.resource_types().find(here))
+            .or_else(|| self.resource_types().find(stored_here))
     }
 
     /// Every CRD, whether or not it is served.
     pub fn definitions(&self) -> impl Iterator<Item = &Arc<Definition>> {
-        self.0.read.values().map(|read| &read.definition)
+        self.0.crds.values().map(|crd| &crd.definition)
     }
 
     pub fn definition(&self, name: &str) -> Option<&Arc<Definition>> {
-        Some(&self.0.read.get(name)?.definition)
+        Some(&self.0.crds.get(name)?.definition)
     }
 
-    /// A type through which a CRD's objects can be accessed, even if no version is served.
+    /// A resource type through which the objects of the CRD named `definition` can be listed and
+    /// deleted, even if the CRD serves no version.
     pub fn reaching(&self, definition: &str) -> Option<ResourceTypeRef> {
-        let read = self.0.read.get(definition)?;
-        match read.resource_types.first() {
+        let crd = self.0.crds.get(definition)?;
+        match crd.resource_types.first() {
             Some(resource_type) => Some(ResourceTypeRef::Made(resource_type.clone())),
             None => {
-                let resource_type = read.definition.hidden_type(&read.source)?;
+                let resource_type = crd.definition.hidden_type(&crd.source)?;
                 Some(ResourceTypeRef::Made(Arc::new(resource_type)))
             }
         }
@@ -192,7 +192,7 @@ impl Catalog {
     }
 }
 
-fn name(resource_type: &ResourceType) -> (&str, &str, &str) {
+fn lookup_key(resource_type: &ResourceType) -> (&str, &str, &str) {
     (
         &resource_type.plural,
         &resource_type.group,
@@ -202,17 +202,17 @@ fn name(resource_type: &ResourceType) -> (&str, &str, &str) {
 
 impl ParsedCrd {
     fn new(definition: Definition, stored: &Stored<'_>, before: Option<&ParsedCrd>) -> ParsedCrd {
-        let same = before.filter(|before| {
+        let same_generation = before.filter(|before| {
             let (old, new) = (&before.definition.metadata, &definition.metadata);
             old.uid == new.uid && old.generation == new.generation
         });
         let source = Source {
             json: stored.json.clone(),
             revision: stored.revision,
-            since: same.map_or(stored.revision, |before| before.source.since),
+            since: same_generation.map_or(stored.revision, |before| before.source.since),
         };
         // If no parsed field changed, keep the resource types and their compiled schemas.
-        if let Some(before) = same
+        if let Some(before) = same_generation
             && *before.definition == definition
         {
             return ParsedCrd {
@@ -251,6 +251,7 @@ mod tests {
         object.to_string().into()
     }
 
+    /// Builds a catalog from each CRD's name, JSON and revision.
     fn catalog(stored: &[(&str, Bytes, u64)], before: Option<&Catalog>) -> Catalog {
         let stored = stored.iter().map(|(name, json, revision)| Stored {
             name,
@@ -294,8 +295,8 @@ mod tests {
             Some(ResourceTypeRef::BuiltIn(_))
         ));
         assert!(catalog.by_resource("e.com", "v2", "xs").is_none());
-        let lies = catalog.by_key(&found.key("a", "b")).unwrap();
-        assert_eq!(lies.version, "v1beta1");
+        let stored_as = catalog.by_key(&found.key("a", "b")).unwrap();
+        assert_eq!(stored_as.version, "v1beta1");
         assert_eq!(
             catalog
                 .stored()
@@ -315,7 +316,7 @@ mod tests {
         let resource_type =
             |catalog: &Catalog| match catalog.by_resource("e.com", "v1", "xs").unwrap() {
                 ResourceTypeRef::Made(resource_type) => resource_type.clone(),
-                ResourceTypeRef::BuiltIn(_) => unreachable!("a definition made it"),
+                ResourceTypeRef::BuiltIn(_) => unreachable!("the type is a custom resource"),
             };
         let touched = catalog(
             &[("xs.e.com", definition("xs", "e.com", &["v1"], 1), 9)],
@@ -329,6 +330,7 @@ mod tests {
             &[("xs.e.com", definition("xs", "e.com", &["v1"], 2), 10)],
             Some(&touched),
         );
+        // `since` is the revision at which the CRD's current generation was first seen.
         let since =
             |resource_type: Arc<ResourceType>| resource_type.custom.as_ref().unwrap().source.since;
         assert_eq!(

@@ -1,7 +1,8 @@
 //! CronJob schedules: five cron fields, descriptors such as `@hourly`, or `@every 1h30m`.
 //!
-//! Syntax, meaning and messages are those of `github.com/robfig/cron/v3` (`ParseStandard`), which upstream uses. The time
-//! zones are the program's own copy of the IANA database: every server of a cluster knows the same ones.
+//! Syntax, meaning and messages are those of `github.com/robfig/cron/v3` (`ParseStandard`), which
+//! Kubernetes uses. Time zones come from a copy of the IANA database in the binary, so all servers
+//! of a cluster agree on them.
 
 use jiff::Timestamp;
 use jiff::civil::{Date, DateTime, Time};
@@ -11,8 +12,8 @@ use crate::{duration, time};
 
 /// How many years ahead to search. A schedule with no match by then never runs.
 const YEARS: i16 = 5;
-/// Marks a field written as `*`. If day of month or day of week has it, a date must match both
-/// fields. Otherwise it must match either.
+/// The bit that is set in a field that was written as `*`. If the day of the month or the day of
+/// the week has it, a date must match both fields. Otherwise it must match either.
 const STAR: u64 = 1 << 63;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -98,14 +99,14 @@ impl Schedule {
         }
     }
 
-    /// The last time after `after` and not after `until`.
+    /// The last run after `after` and not after `until`.
     pub fn latest(&self, after: Timestamp, until: Timestamp) -> Option<Timestamp> {
         let Times::Every(seconds) = self.times else {
             return latest_by(|at| self.next(at), after, until);
         };
         let first = self.next(after).filter(|first| *first <= until)?;
-        let more = (until.as_second() - first.as_second()) / seconds;
-        Some(time::after(first, more * seconds))
+        let later_runs = (until.as_second() - first.as_second()) / seconds;
+        Some(time::after(first, later_runs * seconds))
     }
 }
 
@@ -239,16 +240,16 @@ fn range(text: &str, bounds: &Bounds) -> Result<u64, String> {
         [span, step] => (span, Some(step)),
         _ => return Err(format!("too many slashes: {text}")),
     };
-    let ends: Vec<&str> = span.split('-').collect();
-    let all = matches!(ends[0], "*" | "?");
-    let (start, mut end) = match ends[..] {
-        _ if all => (bounds.min, bounds.max),
+    let endpoints: Vec<&str> = span.split('-').collect();
+    let is_wildcard = matches!(endpoints[0], "*" | "?");
+    let (start, mut end) = match endpoints[..] {
+        _ if is_wildcard => (bounds.min, bounds.max),
         [only] => (value(only, bounds)?, value(only, bounds)?),
         [start, end] => (value(start, bounds)?, value(end, bounds)?),
         _ => return Err(format!("too many hyphens: {text}")),
     };
     let step = step.map(number).transpose()?;
-    if step.is_some() && ends.len() == 1 {
+    if step.is_some() && endpoints.len() == 1 {
         end = bounds.max;
     }
     let Bounds { min, max, .. } = bounds;
@@ -271,7 +272,7 @@ fn range(text: &str, bounds: &Bounds) -> Result<u64, String> {
     if step == 0 {
         return Err(format!("step of range should be a positive number: {text}"));
     }
-    let star = if all && step == 1 { STAR } else { 0 };
+    let star = if is_wildcard && step == 1 { STAR } else { 0 };
     let values = (start..=end).step_by(step as usize);
     Ok(values.fold(star, |bits, value| bits | 1 << value))
 }
@@ -288,8 +289,8 @@ fn value(text: &str, bounds: &Bounds) -> Result<u32, String> {
 fn number(text: &str) -> Result<u32, String> {
     let number: i64 = text.parse().map_err(|_| {
         let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
-        let long = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
-        let why = if long {
+        let is_too_large = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
+        let why = if is_too_large {
             "value out of range"
         } else {
             "invalid syntax"
@@ -303,7 +304,7 @@ fn number(text: &str) -> Result<u32, String> {
 }
 
 fn descriptor(text: &str) -> Result<Times, String> {
-    let same = match text {
+    let equivalent = match text {
         "@yearly" | "@annually" => "0 0 1 1 *",
         "@monthly" => "0 0 1 * *",
         "@weekly" => "0 0 * * 0",
@@ -318,7 +319,7 @@ fn descriptor(text: &str) -> Result<Times, String> {
             return Ok(Times::Every(every.as_secs().max(1)));
         }
     };
-    fields(same).map(Times::Fields)
+    fields(equivalent).map(Times::Fields)
 }
 
 #[cfg(test)]
@@ -337,7 +338,7 @@ mod tests {
 
     #[test]
     #[expect(clippy::too_many_lines, reason = "a table of cases")]
-    fn the_next_time() {
+    fn finds_the_next_run() {
         // Cases from the tests of robfig/cron, and daylight saving changes.
         for (zone, text, after, expected) in [
             (
@@ -471,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_time() {
+    fn finds_the_last_run_in_a_period() {
         let (friday, monday) = (at("2026-01-02T00:00:00Z"), at("2026-01-05T08:00:00Z"));
         for (text, expected) in [
             ("30 6-16/4 * * 1-5", Some("2026-01-05T06:30:00Z")),

@@ -1,4 +1,5 @@
-//! The names that nodes, controllers and CSI sidecars derive for a volume. They are upstream's.
+//! The names that nodes, controllers and CSI sidecars derive for a volume. They are computed as in
+//! Kubernetes.
 
 use sha2::{Digest as _, Sha256};
 

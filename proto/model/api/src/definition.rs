@@ -176,8 +176,11 @@ impl Definition {
             .collect()
     }
 
-    /// False before its names are accepted, and for a CRD that stood in for a kind which is now built in: the objects under
-    /// that name are the built-in kind's, and deleting the CRD must not delete them.
+    /// Whether the objects that are stored under this CRD's group and plural belong to it.
+    ///
+    /// They do not before its names are accepted. Nor do they if a built-in kind has the same group
+    /// and plural, as when the CRD was installed before Caravel served that kind. Deleting such a
+    /// CRD must not delete the built-in kind's objects.
     fn has_own_objects(&self) -> bool {
         let (group, plural) = (&self.spec.group, &self.status.accepted_names.plural);
         let is_taken = |resource_type: &&ResourceType| {
@@ -198,9 +201,13 @@ impl Definition {
             .then(|| self.resource_type(at, source))
     }
 
-    fn resource_type(self: &Arc<Self>, at: usize, source: &Source) -> ResourceType {
-        let (names, version) = (&self.status.accepted_names, &self.spec.versions[at]);
-        let words = |words: &Option<Vec<String>>| NameList::Made(words.clone().unwrap_or_default());
+    fn resource_type(self: &Arc<Self>, version_index: usize, source: &Source) -> ResourceType {
+        let (names, version) = (
+            &self.status.accepted_names,
+            &self.spec.versions[version_index],
+        );
+        let name_list =
+            |list: &Option<Vec<String>>| NameList::Made(list.clone().unwrap_or_default());
         let text = |text: &str| Text::from(text.to_owned());
         let has_status = version
             .subresources
@@ -216,8 +223,8 @@ impl Definition {
             kind: text(&names.kind),
             plural: text(&names.plural),
             singular: text(&names.singular),
-            short_names: words(&names.short_names),
-            categories: words(&names.categories),
+            short_names: name_list(&names.short_names),
+            categories: name_list(&names.categories),
             scope: if self.is_namespaced() {
                 Scope::Namespaced
             } else {
@@ -238,7 +245,7 @@ impl Definition {
             conversion: None,
             custom: Some(Box::new(CustomResourceInfo {
                 definition: self.clone(),
-                version: at,
+                version: version_index,
                 source: source.clone(),
                 columns: columns(version),
                 rules: OnceLock::new(),
@@ -247,7 +254,8 @@ impl Definition {
     }
 }
 
-/// In upstream's order, which is what `kubectl api-resources -o wide` prints.
+/// The verbs of a custom resource, in the order in which `kubectl api-resources -o wide` prints
+/// them for Kubernetes.
 const VERBS: &[&str] = &[
     "delete",
     "deletecollection",
@@ -260,8 +268,9 @@ const VERBS: &[&str] = &[
 ];
 /// The verbs in discovery while the CRD is being deleted.
 const TERMINATING_VERBS: &[&str] = &["delete", "deletecollection", "get", "list", "watch"];
-/// The verbs in discovery for the `extensions` group, whose kinds have moved. Lists are still
-/// served, but a tool that lists everything it discovers would find each object twice.
+/// The verbs that discovery shows for the old `extensions` group, whose kinds are also served in
+/// newer groups. `list` and `watch` work but are not shown, because a tool that lists every
+/// resource that it discovers would find each object twice.
 const SINGLE_OBJECT_VERBS: &[&str] = &["create", "delete", "get", "patch", "update"];
 
 const SUBRESOURCES: [Subresource; 2] = [
@@ -277,7 +286,8 @@ const SUBRESOURCES: [Subresource; 2] = [
     },
 ];
 
-/// `com.example.stable.v1.CronTab`, as upstream names it in OpenAPI documents.
+/// The name of a custom resource's schema in OpenAPI documents, such as
+/// `com.example.stable.v1.CronTab`.
 pub fn schema_name(group: &str, version: &str, kind: &str) -> String {
     let mut parts: Vec<&str> = group.split('.').rev().collect();
     parts.extend([version, kind]);
@@ -301,6 +311,7 @@ pub struct CustomResourceInfo {
     /// The index of this type's version in the CRD's `spec.versions`.
     pub version: usize,
     pub source: Source,
+    /// Each printer column's entry in `columnDefinitions`, and the path of its cell.
     columns: Vec<(Value, JsonPath)>,
     /// Caches the compiled schema. Its type is erased because another crate defines it.
     rules: OnceLock<Box<dyn Any + Send + Sync>>,
@@ -367,19 +378,21 @@ impl CustomResourceInfo {
 
     /// The `columnDefinitions` of a Table.
     pub(crate) fn columns(&self) -> Vec<Value> {
-        let own = self.columns.iter().map(|(column, _)| column.clone());
+        let additional = self.columns.iter().map(|(column, _)| column.clone());
         std::iter::once(printer::NAME.definition())
-            .chain(own)
+            .chain(additional)
             .collect()
     }
 
     pub(crate) fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let own = self.columns.iter().map(|(column, path)| {
+        let additional = self.columns.iter().map(|(column, path)| {
             let kind = column["type"].as_str().unwrap_or_default();
             path.first(object)
                 .map_or(Value::Null, |value| cell(kind, value, now))
         });
-        std::iter::once(printer::name(object)).chain(own).collect()
+        std::iter::once(printer::name(object))
+            .chain(additional)
+            .collect()
     }
 }
 
@@ -393,8 +406,9 @@ impl ResourceType {
         }
     }
 
-    /// Whether an object written at this revision can be served as stored: this is the storage
-    /// version and, for a custom resource, the CRD's spec has not changed since.
+    /// Whether an object that was stored at the revision `written` can be served without conversion
+    /// or defaulting. That requires this type to be the storage version and, for a custom resource,
+    /// the CRD's spec to be unchanged since the write.
     pub fn shows_as_it_lies(&self, written: Revision) -> bool {
         self.is_storage_version()
             && self
@@ -426,10 +440,10 @@ fn columns(version: &Version) -> Vec<(Value, JsonPath)> {
     }];
     let columns = if given.is_empty() { &age } else { given };
     // Like upstream, drop the first column with an invalid path and all that follow it.
-    let read = columns
+    let parsed = columns
         .iter()
         .map_while(|column| Some((column, JsonPath::parse(&column.json_path).ok()?)));
-    read.map(|(column, path)| {
+    parsed.map(|(column, path)| {
         let description = column
             .description
             .clone()
@@ -456,8 +470,8 @@ fn cell(kind: &str, value: &Value, now: Timestamp) -> Value {
         ("string", other) => other.to_string().into(),
         ("integer", Value::Number(number)) => {
             #[allow(clippy::cast_possible_truncation)]
-            let whole = number.as_f64().map(|number| number as i64);
-            number.as_i64().or(whole).into()
+            let truncated = number.as_f64().map(|number| number as i64);
+            number.as_i64().or(truncated).into()
         }
         ("number", Value::Number(number)) => number.as_f64().into(),
         ("date", Value::String(text)) => match text.parse() {
@@ -468,7 +482,9 @@ fn cell(kind: &str, value: &Value, now: Timestamp) -> Value {
     }
 }
 
-/// A sort key in upstream's order: `v2` > `v1` > `v1beta1` > `v1alpha1` > anything else.
+/// A sort key in Kubernetes' order of versions: `v2` > `v1` > `v1beta1` > `v1alpha1` > any other
+/// name. It consists of the stability (3 for GA, 2 for beta, 1 for alpha), the major number, the
+/// minor number and, for other names, the name.
 pub fn priority(version: &str) -> (u8, u64, u64, std::cmp::Reverse<String>) {
     let other = || (0, 0, 0, std::cmp::Reverse(version.to_owned()));
     let Some(rest) = version.strip_prefix('v') else {

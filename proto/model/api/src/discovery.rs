@@ -1,6 +1,7 @@
 //! API discovery documents, both legacy and aggregated (apidiscovery.k8s.io/v2).
 //!
-//! Derived from the catalog of kinds, nothing else. Follows `k8s.io/apiserver/pkg/endpoints/discovery`.
+//! They are derived from the catalog, which lists every served resource type. Follows
+//! `k8s.io/apiserver/pkg/endpoints/discovery`.
 
 use base64::Engine as _;
 use serde_json::{Map, Value, json};
@@ -9,7 +10,7 @@ use sha2::{Digest as _, Sha256};
 use crate::catalog::Catalog;
 use crate::kinds::{ResourceType, ResourceTypeRef, Scope};
 
-/// Media types of the aggregated form, newest first, by the version they name.
+/// Each version of aggregated discovery and its media type, newest first.
 pub const AGGREGATED: [(&str, &str); 2] = [
     (
         "v2",
@@ -21,7 +22,7 @@ pub const AGGREGATED: [(&str, &str); 2] = [
     ),
 ];
 
-/// `/api`. `server` is host:port as clients reach it.
+/// The document at `/api`. `server` is the `host:port` at which clients reach the API.
 pub fn core_versions(server: &str) -> Value {
     json!({
         "kind": "APIVersions",
@@ -30,7 +31,7 @@ pub fn core_versions(server: &str) -> Value {
     })
 }
 
-/// Named groups in the catalog's order.
+/// Every group but the core group, in the catalog's order.
 pub fn groups(catalog: &Catalog) -> Vec<&str> {
     let mut groups = Vec::new();
     for resource_type in catalog.resource_types() {
@@ -118,19 +119,19 @@ fn resource_types<'a>(
 }
 
 fn resources(resource_type: &ResourceType) -> Vec<Value> {
-    let mut own = json!({
+    let mut resource = json!({
         "name": resource_type.plural, "singularName": resource_type.singular, "namespaced": resource_type.is_namespaced(), "kind": resource_type.kind, "verbs": resource_type.shown_verbs(),
     });
     if !resource_type.short_names.is_empty() {
-        own["shortNames"] = json!(resource_type.short_names);
+        resource["shortNames"] = json!(resource_type.short_names);
     }
     if !resource_type.categories.is_empty() {
-        own["categories"] = json!(resource_type.categories);
+        resource["categories"] = json!(resource_type.categories);
     }
     if resource_type.is_stored() {
-        own["storageVersionHash"] = storage_version_hash(resource_type).into();
+        resource["storageVersionHash"] = storage_version_hash(resource_type).into();
     }
-    let mut all = vec![own];
+    let mut all = vec![resource];
     let mut subresources: Vec<_> = resource_type.subresources.iter().collect();
     subresources.sort_by_key(|sub| sub.name);
     for sub in subresources {
@@ -147,7 +148,8 @@ fn resources(resource_type: &ResourceType) -> Vec<Value> {
     all
 }
 
-/// Changes when the storage version does, which tells a migrator to rewrite the objects.
+/// A hash that changes with the storage version, which tells a storage migrator to rewrite the
+/// objects.
 fn storage_version_hash(resource_type: &ResourceType) -> String {
     let stored = resource_type.storage_type();
     let version = match &resource_type.custom {
@@ -158,7 +160,8 @@ fn storage_version_hash(resource_type: &ResourceType) -> String {
     base64::engine::general_purpose::STANDARD.encode(&digest[..8])
 }
 
-/// `/api` and `/apis` in the aggregated form; `version` is `v2` or `v2beta1`.
+/// The aggregated document at `/api` if `core` is set, and otherwise at `/apis`. `version` is `v2`
+/// or `v2beta1`.
 pub fn aggregated(catalog: &Catalog, core: bool, version: &str) -> Value {
     let groups = if core { vec![""] } else { groups(catalog) };
     let items: Vec<Value> = groups
@@ -240,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn documents_follow_the_table() {
+    fn documents_list_the_built_in_kinds() {
         let catalog = &Catalog::built_in();
         let pods = resource_list(catalog, "", "v1").unwrap();
         let names: Vec<&str> = pods["resources"]
@@ -299,6 +302,10 @@ mod tests {
                 repeated.push(served.group_resource());
             }
         }
-        assert_eq!(repeated, ["events.events.k8s.io"], "as upstream");
+        assert_eq!(
+            repeated,
+            ["events.events.k8s.io"],
+            "Kubernetes also lists Events in two groups"
+        );
     }
 }

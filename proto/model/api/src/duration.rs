@@ -18,7 +18,8 @@ pub fn parse(text: &str) -> Result<SignedDuration, DurationError<'_>> {
     nanoseconds(text, |_| None).map(SignedDuration::from_nanos)
 }
 
-/// As [`parse`]. `other_unit` gives the nanoseconds of a unit that Go does not have.
+/// Like [`parse`], but returns nanoseconds. `other_unit` is called for a unit that Go does not
+/// have, and returns its length in nanoseconds.
 pub fn nanoseconds(
     text: &str,
     other_unit: fn(&str) -> Option<i64>,
@@ -58,7 +59,8 @@ pub fn nanoseconds(
 }
 
 /// Parses a duration that an administrator wrote in a flag, a file or an annotation. Besides Go's
-/// syntax, it accepts days of 24 hours, spelled-out units and ISO 8601. A negative one is `None`.
+/// syntax, it accepts days of 24 hours, spelled-out units and ISO 8601. Returns `None` for a
+/// malformed or negative duration.
 pub fn parse_setting(text: &str) -> Option<std::time::Duration> {
     if text == "0" {
         return Some(std::time::Duration::ZERO);

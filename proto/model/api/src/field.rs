@@ -8,9 +8,11 @@ use std::fmt;
 
 use serde_json::Value;
 
-/// The most errors kept for one object. A body can hold a million, and the first few suffice.
+/// The most errors that are kept for one object. A request body can cause a million errors, and the
+/// first few suffice.
 const MAX_ERRORS: usize = 500;
-/// Longest key, and longest path, that a message shows in full. Each error below a key repeats it.
+/// The length in bytes beyond which a map key or a path is truncated in messages. Every error in
+/// the value of a key repeats that key, so a huge key would make a huge response.
 const MAX_SHOWN: usize = 1024;
 
 /// `text`, cut short if it is too long to repeat in messages.
@@ -266,8 +268,8 @@ impl FieldErrors {
     }
 
     pub fn extend(&mut self, others: impl IntoIterator<Item = FieldError>) {
-        let room = MAX_ERRORS.saturating_sub(self.0.len());
-        self.0.extend(others.into_iter().take(room));
+        let remaining = MAX_ERRORS.saturating_sub(self.0.len());
+        self.0.extend(others.into_iter().take(remaining));
     }
 
     pub fn is_empty(&self) -> bool {

@@ -1,13 +1,14 @@
 //! Generates object names and UIDs.
 //!
-//! Follows `k8s.io/apiserver/pkg/storage/names` and `k8s.io/apimachinery/pkg/util/rand`: no vowels, so no words.
+//! Follows `k8s.io/apiserver/pkg/storage/names` and `k8s.io/apimachinery/pkg/util/rand`. The
+//! alphabet has no vowels, so that a random suffix cannot spell a word.
 
 use rand::RngExt;
 
 use crate::key::Uid;
 
 const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
-/// Longest base of a generated name: 63 less the suffix.
+/// The longest prefix of a generated name: 63 characters, minus the suffix of five.
 const MAX_BASE: usize = 58;
 
 /// `generateName` plus five random characters; a base that is too long is cut.
@@ -19,7 +20,8 @@ pub fn name(base: &str) -> String {
     format!("{}{}", &base[..end], suffix(5))
 }
 
-/// The name of an Event about `object`. Not every object's name makes a valid one.
+/// The name of an Event about `object`: `<object>.<nonce>`, or a UUID if that would not be a valid
+/// name.
 pub fn event_name(object: &str, nonce: impl std::fmt::LowerHex) -> String {
     let name = format!("{object}.{nonce:x}");
     if crate::names::dns_subdomain(&name).is_empty() {
@@ -42,12 +44,13 @@ pub fn uid() -> Uid {
     Uid::from(uuid())
 }
 
-/// A random UUID from the thread's generator, which saves a system call for each.
+/// A random UUID. It comes from the thread's random number generator, which avoids a system call.
 pub fn uuid() -> String {
     caravel_host::random::uuid().to_string()
 }
 
-/// Makes a hash's digits unlikely to spell words, as the pod-template-hash label is written.
+/// Maps each byte to the alphabet without vowels, as Kubernetes does for the `pod-template-hash`
+/// label.
 pub fn safe_encode(text: &str) -> String {
     text.bytes()
         .map(|byte| ALPHABET[usize::from(byte) % ALPHABET.len()] as char)

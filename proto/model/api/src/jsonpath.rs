@@ -26,7 +26,7 @@ enum Segment {
     Slice(Option<i64>, Option<i64>),
     All,
     /// Recursive descent (`..`): this value and all its descendants.
-    Below,
+    Descendants,
     Filter(Filter),
 }
 
@@ -48,7 +48,7 @@ enum Compare {
 }
 
 /// Longer operators come first, because `<` is a prefix of `<=`.
-const SIGNS: &[(&str, Compare)] = &[
+const OPERATORS: &[(&str, Compare)] = &[
     ("==", Compare::Equal),
     ("!=", Compare::NotEqual),
     ("<=", Compare::LessOrEqual),
@@ -76,7 +76,7 @@ impl JsonPath {
             let mut next = Vec::new();
             for value in found {
                 if next.len() < MAX_FOUND {
-                    step.take(value, &mut next);
+                    step.select(value, &mut next);
                 }
             }
             next.truncate(MAX_FOUND);
@@ -92,46 +92,54 @@ impl JsonPath {
 }
 
 impl Segment {
-    fn take<'v>(&self, value: &'v Value, found: &mut Vec<&'v Value>) {
+    fn select<'v>(&self, value: &'v Value, found: &mut Vec<&'v Value>) {
         match (self, value) {
             (Segment::Field(name), Value::Object(members)) => found.extend(members.get(name)),
             (Segment::Index(at), Value::Array(items)) => {
-                found.extend(place(*at, items.len()).and_then(|at| items.get(at)));
+                found.extend(resolve_index(*at, items.len()).and_then(|at| items.get(at)));
             }
             (Segment::Slice(from, to), Value::Array(items)) => {
-                let end = |at: &Option<i64>, none| {
-                    at.map_or(none, |at| {
-                        place(at, items.len()).unwrap_or(if at < 0 { 0 } else { items.len() })
+                let bound = |at: &Option<i64>, default| {
+                    at.map_or(default, |at| {
+                        resolve_index(at, items.len()).unwrap_or(if at < 0 {
+                            0
+                        } else {
+                            items.len()
+                        })
                     })
                 };
-                let (from, to) = (end(from, 0), end(to, items.len()).min(items.len()));
+                let (from, to) = (bound(from, 0), bound(to, items.len()).min(items.len()));
                 found.extend(items.get(from..to.max(from)).into_iter().flatten());
             }
             (Segment::All, Value::Array(items)) => found.extend(items),
             (Segment::All, Value::Object(members)) => found.extend(members.values()),
-            (Segment::Below, _) => below(value, found),
+            (Segment::Descendants, _) => collect_descendants(value, found),
             (Segment::Filter(filter), Value::Array(items)) => {
-                found.extend(items.iter().filter(|item| filter.holds(item)));
+                found.extend(items.iter().filter(|item| filter.matches(item)));
             }
             _ => {}
         }
     }
 }
 
-fn below<'v>(value: &'v Value, found: &mut Vec<&'v Value>) {
+fn collect_descendants<'v>(value: &'v Value, found: &mut Vec<&'v Value>) {
     if found.len() >= MAX_FOUND {
         return;
     }
     found.push(value);
     match value {
-        Value::Array(items) => items.iter().for_each(|item| below(item, found)),
-        Value::Object(members) => members.values().for_each(|member| below(member, found)),
+        Value::Array(items) => items
+            .iter()
+            .for_each(|item| collect_descendants(item, found)),
+        Value::Object(members) => members
+            .values()
+            .for_each(|member| collect_descendants(member, found)),
         _ => {}
     }
 }
 
 /// Resolves an index. A negative one counts from the end.
-fn place(at: i64, length: usize) -> Option<usize> {
+fn resolve_index(at: i64, length: usize) -> Option<usize> {
     let length = i64::try_from(length).ok()?;
     let at = if at < 0 { at + length } else { at };
     (0..=length)
@@ -140,7 +148,7 @@ fn place(at: i64, length: usize) -> Option<usize> {
 }
 
 impl Filter {
-    fn holds(&self, item: &Value) -> bool {
+    fn matches(&self, item: &Value) -> bool {
         let found = self.path.first(item);
         let Some((compare, wanted)) = &self.comparison else {
             return found.is_some();
@@ -167,7 +175,7 @@ fn steps(mut text: &str) -> Option<Vec<Segment>> {
     let mut steps = Vec::new();
     while let Some(first) = text.chars().next() {
         if let Some(rest) = text.strip_prefix("..") {
-            steps.push(Segment::Below);
+            steps.push(Segment::Descendants);
             // What follows is a field or a bracket without another dot.
             text = rest;
             if !text.starts_with('[') {
@@ -180,7 +188,7 @@ fn steps(mut text: &str) -> Option<Vec<Segment>> {
             '.' if text[1..].starts_with('[') => &text[1..],
             '.' => field(&text[1..], &mut steps)?,
             '[' => {
-                let end = closing(text)?;
+                let end = closing_bracket(text)?;
                 steps.push(bracket(text[1..end].trim())?);
                 &text[end + 1..]
             }
@@ -222,7 +230,7 @@ fn field<'t>(text: &'t str, steps: &mut Vec<Segment>) -> Option<&'t str> {
 }
 
 /// The offset of the `]` that matches the opening bracket. Quoted brackets are ignored.
-fn closing(text: &str) -> Option<usize> {
+fn closing_bracket(text: &str) -> Option<usize> {
     let (mut depth, mut quote) = (0, None);
     for (at, character) in text.char_indices() {
         match (character, quote) {
@@ -268,11 +276,11 @@ fn bracket(text: &str) -> Option<Segment> {
 
 fn filter(text: &str) -> Option<Filter> {
     let rest = text.strip_prefix('@')?;
-    let sign = SIGNS
+    let operator = OPERATORS
         .iter()
-        .filter_map(|(sign, compare)| Some((rest.find(sign)?, sign.len(), *compare)))
+        .filter_map(|(operator, compare)| Some((rest.find(operator)?, operator.len(), *compare)))
         .min_by_key(|(at, length, _)| (*at, std::cmp::Reverse(*length)));
-    let (path, comparison) = match sign {
+    let (path, comparison) = match operator {
         None => (rest, None),
         Some((at, length, compare)) => (
             &rest[..at],

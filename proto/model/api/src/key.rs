@@ -1,7 +1,7 @@
 //! Store keys, key ranges, revisions and object names.
 //!
 //! A key is `/registry/<group or core>/<plural>/<namespace>/<name>`, without the namespace for cluster-scoped
-//! kinds, as upstream's etcd layout. Never parse a key anywhere else.
+//! kinds, as in Kubernetes' etcd layout. Keys must not be parsed anywhere else.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -94,7 +94,8 @@ impl KeyRange {
     pub fn prefix(prefix: &str) -> Self {
         let mut end = prefix.to_owned();
         match end.pop() {
-            // Prefixes end in '/'; '0' is the next byte. Other ASCII ends work the same way.
+            // Incrementing the last byte gives the first key after the prefix. For the usual `/`,
+            // that is `0`.
             Some(last) if last.is_ascii() && last < '\x7f' => end.push((last as u8 + 1) as char),
             _ => end = "\u{10ffff}".to_owned(),
         }
@@ -164,6 +165,8 @@ impl fmt::Display for ObjectName {
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
+/// The number of a write in the cluster's history, which the API shows as `resourceVersion`. Zero
+/// precedes the first write.
 #[serde(transparent)]
 pub struct Revision(pub u64);
 
@@ -186,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_tells_its_kind_and_its_object() {
+    fn a_key_splits_into_its_kind_prefix_and_object_name() {
         for (key, prefix, object) in [
             (
                 "/registry/core/pods/default/web-1",
@@ -212,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_holds_its_own_keys_only() {
+    fn a_prefix_range_contains_only_keys_with_that_prefix() {
         let range = KeyRange::prefix("/registry/core/pods/a/");
         for (key, inside) in [
             ("/registry/core/pods/a/x", true),

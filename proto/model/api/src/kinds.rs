@@ -45,8 +45,8 @@ const PARTS: &[&[ResourceType]] = &[
     older::RESOURCE_TYPES,
 ];
 
-/// Every kind that is served, in every version. The first of the versions that one group has is the preferred one.
-pub static KINDS: &[&ResourceType] = &joined::<{ count(PARTS) }>(PARTS);
+/// Every built-in kind in every served version. A group's preferred version comes first.
+pub static KINDS: &[&ResourceType] = &concatenate::<{ count(PARTS) }>(PARTS);
 
 const fn count(parts: &[&[ResourceType]]) -> usize {
     let (mut part, mut count) = (0, 0);
@@ -57,7 +57,7 @@ const fn count(parts: &[&[ResourceType]]) -> usize {
     count
 }
 
-const fn joined<const N: usize>(
+const fn concatenate<const N: usize>(
     parts: &'static [&'static [ResourceType]],
 ) -> [&'static ResourceType; N] {
     let mut resource_types = [&parts[0][0]; N];
@@ -87,12 +87,13 @@ pub enum Scope {
 pub struct Subresource {
     pub name: &'static str,
     pub verbs: &'static [&'static str],
-    /// Group, version and kind of what is sent and received, where that is not the object itself.
+    /// The group, version and kind of the request and response bodies, if they are not the parent
+    /// object. For example, `deployments/scale` has a Scale.
     pub kind: Option<(&'static str, &'static str, &'static str)>,
 }
 
 impl Subresource {
-    /// Group, version and kind of what is sent and received.
+    /// The group, version and kind of the bodies when this is a subresource of `resource_type`.
     pub fn kind_in<'a>(&'a self, resource_type: &'a ResourceType) -> (&'a str, &'a str, &'a str) {
         self.kind.unwrap_or((
             &resource_type.group,
@@ -139,7 +140,7 @@ pub struct ResourceType {
     pub verbs: &'static [&'static str],
     pub subresources: &'static [Subresource],
     pub storage: Storage,
-    /// Name in the OpenAPI document, `io.k8s.api.apps.v1.Deployment`.
+    /// The name of the schema in the OpenAPI document, such as `io.k8s.api.apps.v1.Deployment`.
     pub definition: Text,
     /// For a version without a Rust type, the conversion to and from the storage version.
     pub conversion: Option<&'static Conversion>,
@@ -180,7 +181,8 @@ impl ResourceType {
         !self.storage.group.is_empty()
     }
 
-    /// Is this the version that objects are stored in? (events.k8s.io/v1 Events are stored as core/v1 ones.)
+    /// Whether objects are stored in this group and version. For example, Events of
+    /// `events.k8s.io/v1` are not: they are stored as `core/v1`.
     pub fn is_storage_version(&self) -> bool {
         if self.conversion.is_some() {
             return false;
@@ -188,12 +190,12 @@ impl ResourceType {
         if let Some(custom) = &self.custom {
             return self.version == custom.storage_version();
         }
-        let directory = if self.group.is_empty() {
+        let key_group = if self.group.is_empty() {
             "core"
         } else {
             &self.group
         };
-        self.storage == (directory, &*self.plural)
+        self.storage == (key_group, &*self.plural)
     }
 
     /// The type of a built-in kind's storage version. Custom resources and kinds that are not

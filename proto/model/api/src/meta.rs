@@ -53,7 +53,7 @@ pub struct Meta {
 impl Meta {
     /// Reads the JSON of `metadata` alone, as [`Encoded::new`] would.
     pub fn from_metadata(metadata: &str, node: Option<String>) -> Result<Meta, MetaError> {
-        Ok(serde_json::from_str::<Wire>(metadata)?.into_meta(node))
+        Ok(serde_json::from_str::<RawMetadata>(metadata)?.into_meta(node))
     }
 
     /// The owner that manages this object, if any.
@@ -97,8 +97,8 @@ impl Encoded {
     /// Reads the metadata and finds the slot, inserting an empty `resourceVersion` where there is none.
     pub fn new(json: impl Into<Vec<u8>>) -> Result<Encoded, MetaError> {
         let mut json = json.into();
-        let (meta, place) = read(&json)?;
-        let slot = match place {
+        let (meta, version_slot) = read(&json)?;
+        let slot = match version_slot {
             VersionSlot::Text(range) => range,
             VersionSlot::Other(range) => {
                 let start = range.start + 1;
@@ -123,7 +123,7 @@ impl Encoded {
         })
     }
 
-    /// The JSON with `revision` in its slot. One copy, no parse.
+    /// A copy of the JSON with `revision` in its slot. The JSON is not parsed again.
     pub fn at(&self, revision: Revision) -> Bytes {
         let digits = revision.to_string();
         let mut json = Vec::with_capacity(self.json.len() - self.slot.len() + digits.len());
@@ -145,23 +145,28 @@ impl Encoded {
     }
 }
 
+/// Where `metadata.resourceVersion` is in the JSON, in bytes.
 enum VersionSlot {
+    /// The value is a string, and this is the range between its quotes.
     Text(Range<usize>),
+    /// The value is not a string, and this is its whole range.
     Other(Range<usize>),
+    /// The field is absent. `open` is the offset of the `{` of `metadata`, and `empty` says that
+    /// `metadata` has no fields.
     Missing { open: usize, empty: bool },
 }
 
 fn read(json: &[u8]) -> Result<(Meta, VersionSlot), MetaError> {
     caravel_codec::passes::count(caravel_codec::passes::Pass::Parse);
     let mut deserializer = serde_json::Deserializer::from_slice(json);
-    let outline = Outline::deserialize(&mut deserializer)?;
+    let top_level = TopLevel::deserialize(&mut deserializer)?;
     deserializer.end()?;
-    let metadata = outline.metadata.ok_or(MetaError::NoMetadata)?;
-    // `Wire` skips unknown fields without a depth limit, so enforce serde_json's limit first.
+    let metadata = top_level.metadata.ok_or(MetaError::NoMetadata)?;
+    // `RawMetadata` skips unknown fields without a depth limit, so enforce serde_json's limit first.
     let _: Skip = serde_json::from_str(metadata.get())?;
-    let wire: Wire = serde_json::from_str(metadata.get())?;
+    let wire: RawMetadata = serde_json::from_str(metadata.get())?;
     let offset = |raw: &RawValue| raw.get().as_ptr() as usize - json.as_ptr() as usize;
-    let place = match wire.resource_version {
+    let version_slot = match wire.resource_version {
         Some(raw) => {
             let (start, length) = (offset(raw), raw.get().len());
             if raw.get().starts_with('"') && length >= 2 {
@@ -175,12 +180,12 @@ fn read(json: &[u8]) -> Result<(Meta, VersionSlot), MetaError> {
             empty: metadata.get()[1..].trim_start().starts_with('}'),
         },
     };
-    Ok((wire.into_meta(outline.node), place))
+    Ok((wire.into_meta(top_level.node), version_slot))
 }
 
 #[derive(serde::Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Wire<'a> {
+struct RawMetadata<'a> {
     #[serde(default, deserialize_with = "null_is_default")]
     name: String,
     #[serde(default, deserialize_with = "null_is_default")]
@@ -199,12 +204,13 @@ struct Wire<'a> {
     creation_timestamp: Option<Timestamp>,
     #[serde(default)]
     deletion_timestamp: Option<Timestamp>,
-    // A bare `Option<&RawValue>` would take `null` for absent, and a second value would be inserted beside it.
+    // By default, serde would treat `null` as absent, and `Encoded::new` would then insert a second
+    // `resourceVersion`.
     #[serde(borrow, default, deserialize_with = "present")]
     resource_version: Option<&'a RawValue>,
 }
 
-impl Wire<'_> {
+impl RawMetadata<'_> {
     fn into_meta(self, node: Option<String>) -> Meta {
         Meta {
             name: self.name,
@@ -232,23 +238,23 @@ fn null_is_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
 }
 
 /// The top level of an object: its metadata as raw text and `spec.nodeName`.
-struct Outline<'a> {
+struct TopLevel<'a> {
     metadata: Option<&'a RawValue>,
     node: Option<String>,
 }
 
-impl<'de> Deserialize<'de> for Outline<'de> {
+impl<'de> Deserialize<'de> for TopLevel<'de> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Top;
-        impl<'de> Visitor<'de> for Top {
-            type Value = Outline<'de>;
+        struct TopLevelVisitor;
+        impl<'de> Visitor<'de> for TopLevelVisitor {
+            type Value = TopLevel<'de>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Outline<'de>, A::Error> {
-                let mut outline = Outline {
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<TopLevel<'de>, A::Error> {
+                let mut top_level = TopLevel {
                     metadata: None,
                     node: None,
                 };
@@ -259,24 +265,24 @@ impl<'de> Deserialize<'de> for Outline<'de> {
                             if !raw.get().starts_with('{') {
                                 return Err(A::Error::custom("metadata is not an object"));
                             }
-                            if outline.metadata.replace(raw).is_some() {
+                            if top_level.metadata.replace(raw).is_some() {
                                 return Err(A::Error::duplicate_field("metadata"));
                             }
                         }
-                        MemberName::Spec => outline.node = map.next_value::<NodeOfSpec>()?.0,
+                        MemberName::Spec => top_level.node = map.next_value::<NodeOfSpec>()?.0,
                         _ => {
                             map.next_value::<Skip>()?;
                         }
                     }
                 }
-                Ok(outline)
+                Ok(top_level)
             }
         }
-        deserializer.deserialize_map(Top)
+        deserializer.deserialize_map(TopLevelVisitor)
     }
 }
 
-/// The few member names that matter; reading them so avoids an allocation per member.
+/// The JSON keys that this parser looks for. Unlike a `String`, this needs no allocation.
 enum MemberName {
     Metadata,
     Spec,
@@ -316,6 +322,8 @@ struct MaybeText(Option<String>);
 /// `spec.nodeName`, or `None` if `spec` is not an object.
 struct NodeOfSpec(Option<String>);
 
+/// Implements `Deserialize` for a type that accepts any JSON value. `$text` builds it from a
+/// string, `$map` builds it from an object's `nodeName`, and all other values give `$nothing`.
 macro_rules! any_value {
     ($Target:ident, $nothing:expr, text: $text:expr, map: $map:expr) => {
         impl<'de> Deserialize<'de> for $Target {
@@ -386,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn the_revision_goes_into_its_slot() {
+    fn the_revision_is_spliced_into_the_slot() {
         for (json, expected) in [
             (
                 r#"{"metadata":{}}"#,

@@ -31,14 +31,16 @@ fn check(text: &str, max: usize, valid: bool, message: &str) -> Problems {
     problems
 }
 
-fn lower(byte: u8) -> bool {
+fn is_lowercase_or_digit(byte: u8) -> bool {
     byte.is_ascii_lowercase() || byte.is_ascii_digit()
 }
 
 fn is_label(text: &str) -> bool {
     let bytes = text.as_bytes();
-    matches!((bytes.first(), bytes.last()), (Some(first), Some(last)) if lower(*first) && lower(*last))
-        && bytes.iter().all(|byte| lower(*byte) || *byte == b'-')
+    matches!((bytes.first(), bytes.last()), (Some(first), Some(last)) if is_lowercase_or_digit(*first) && is_lowercase_or_digit(*last))
+        && bytes
+            .iter()
+            .all(|byte| is_lowercase_or_digit(*byte) || *byte == b'-')
 }
 
 fn is_qualified_part(text: &str) -> bool {
@@ -134,7 +136,8 @@ pub fn config_key(text: &str) -> Problems {
     problems
 }
 
-/// Names of environment variables, as relaxed upstream: any printable ASCII but `=`.
+/// Names of environment variables, with Kubernetes' relaxed validation: any printable ASCII
+/// character but `=`.
 pub fn env_name(text: &str) -> Problems {
     let valid = !text.is_empty()
         && text
@@ -152,7 +155,7 @@ pub fn c_identifier(text: &str) -> Problems {
     check(text, usize::MAX, valid, C_IDENTIFIER)
 }
 
-/// Names that only have to fit into a URL: RBAC's.
+/// Names that only need to be valid as a URL path segment, such as those of RBAC objects.
 pub fn path_segment(text: &str) -> Problems {
     match text {
         "." => vec!["may not be '.'".to_owned()],
@@ -171,7 +174,11 @@ pub fn port_name(text: &str) -> Problems {
     if text.len() > 15 {
         problems.push(too_long(15));
     }
-    if !text.bytes().all(|byte| lower(byte) || byte == b'-') || text.is_empty() {
+    if !text
+        .bytes()
+        .all(|byte| is_lowercase_or_digit(byte) || byte == b'-')
+        || text.is_empty()
+    {
         problems.push(
             "must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)".to_owned(),
         );
@@ -210,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_judged_as_upstreams() {
+    fn names_are_validated_as_in_kubernetes() {
         let long = "a".repeat(64);
         for (check, good, bad) in [
             (

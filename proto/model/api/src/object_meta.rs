@@ -1,4 +1,5 @@
-//! Reads the identity of a typed object as Go does, where an absent field is the empty string.
+//! Accessors for an object's name, namespace and UID that return the empty string for an absent
+//! field, as in Go.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 

@@ -10,7 +10,7 @@ use crate::time;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Column {
     pub name: &'static str,
-    /// `string`, `integer`, `date`
+    /// The OpenAPI type of the cells, such as `string`, `integer` or `date`.
     pub kind: &'static str,
     pub format: &'static str,
     pub description: &'static str,
@@ -84,7 +84,7 @@ pub(crate) struct Printer {
     pub cells: fn(&Value, Timestamp) -> Vec<Value>,
 }
 
-/// Group, kind and printer, as each file of `columns/` lists its own.
+/// A list of API group, kind and printer. Each file in `columns/` has one.
 pub(crate) type Printers = &'static [(&'static str, &'static str, &'static Printer)];
 
 /// The value at a dotted path, or null.
@@ -106,9 +106,9 @@ pub(crate) fn or_unset(object: &Value, path: &str) -> Value {
     at(object, path).as_str().unwrap_or("<unset>").into()
 }
 
-/// A label selector as kubectl takes it, or `<none>`.
-pub(crate) fn selector(written: &Value) -> Value {
-    Selector::from_written(written).map_or_else(
+/// A label selector in the syntax of `kubectl -l`, or `<none>` if it is empty.
+pub(crate) fn selector(value: &Value) -> Value {
+    Selector::from_written(value).map_or_else(
         |_| "<error>".into(),
         |selector| or_none(&selector.to_string()),
     )
@@ -162,7 +162,8 @@ pub(crate) fn labels(map: &Value) -> String {
     }
 }
 
-/// Checks the cells of objects that are named `a` and are one minute old.
+/// Checks cases of printer, object and expected cells. Each object is first given the name `a` and
+/// an age of one minute.
 #[cfg(test)]
 pub(crate) fn assert_cells(cases: &[(&Printer, Value, Value)]) {
     let now = "2026-01-01T00:01:00Z".parse().unwrap();

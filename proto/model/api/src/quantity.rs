@@ -1,7 +1,8 @@
 //! Amounts of a resource: `100m`, `1Gi`, `1e3`.
 //!
-//! Follows `k8s.io/apimachinery/pkg/api/resource.Quantity`: fixed point to a billionth, rounded away from zero,
-//! at most 2^63-1; the canonical form has no fraction and the largest suffix that loses nothing.
+//! Follows `k8s.io/apimachinery/pkg/api/resource.Quantity`. An amount is a fixed-point number with
+//! a precision of one billionth, is rounded away from zero, and is capped at 2^63-1. Its canonical
+//! form is an integer with the largest suffix that represents it exactly.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -32,7 +33,7 @@ pub struct Quantity {
 pub struct BadQuantity;
 
 const BINARY: [&str; 7] = ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
-/// From 10^-9 in steps of a thousand.
+/// The decimal suffixes, from 10^-9 upwards in steps of a thousand.
 const DECIMAL: [&str; 10] = ["n", "u", "m", "", "k", "M", "G", "T", "P", "E"];
 
 impl Quantity {
@@ -131,7 +132,8 @@ impl Quantity {
         }
     }
 
-    /// As upstream's server writes it back: `0.5` -> `500m`, `1024Mi` -> `1Gi`.
+    /// The form in which the Kubernetes API server returns it: `0.5` becomes `500m`, and `1024Mi`
+    /// becomes `1Gi`.
     pub fn canonical(&self) -> String {
         if self.nanos == 0 {
             return "0".to_owned();
@@ -153,6 +155,7 @@ impl Quantity {
             step += 1;
         }
         match self.format {
+            // Step 3 is 10^0, which is written without an exponent.
             Format::Exponent if step != 3 => format!("{value}e{}", step as i32 * 3 - 9),
             _ => format!("{value}{}", DECIMAL[step]),
         }
@@ -164,7 +167,7 @@ pub fn canonical(text: &str) -> Result<String, BadQuantity> {
     Ok(Quantity::parse(text)?.canonical())
 }
 
-/// A k8s-openapi quantity, decoded.
+/// Parses the string in a `k8s-openapi` quantity.
 impl TryFrom<&k8s_openapi::apimachinery::pkg::api::resource::Quantity> for Quantity {
     type Error = BadQuantity;
 
@@ -181,6 +184,7 @@ impl From<Quantity> for k8s_openapi::apimachinery::pkg::api::resource::Quantity 
     }
 }
 
+/// The base and the exponent that a suffix multiplies by, and the suffix's family.
 fn scale(suffix: &str) -> Result<(i128, i32, Format), BadQuantity> {
     if let Some(step) = DECIMAL.iter().position(|name| *name == suffix) {
         return Ok((10, step as i32 * 3 - 9, Format::Decimal));
@@ -198,34 +202,35 @@ fn scale(suffix: &str) -> Result<(i128, i32, Format), BadQuantity> {
 
 /// `whole.fraction * base^exponent` in billionths, rounded up, at most [`MAX`].
 fn product(whole: &str, fraction: &str, base: i128, exponent: i32) -> i128 {
-    // Digits beyond the precision only set `inexact`, which rounds the result up.
+    // The number is `digits / 10^decimal_places`. Only the first 22 significant digits are kept.
+    // Further ones set `inexact`, which rounds the result up.
     let mut digits: i128 = 0;
-    let (mut shift, mut inexact) = (0i32, false);
+    let (mut decimal_places, mut inexact) = (0i32, false);
     for (at, byte) in whole.bytes().chain(fraction.bytes()).enumerate() {
         if digits < 1_000_000_000_000_000_000_000 {
             digits = digits * 10 + i128::from(byte - b'0');
-            shift += i32::from(at >= whole.len());
+            decimal_places += i32::from(at >= whole.len());
         } else {
             inexact |= byte != b'0';
-            shift -= i32::from(at < whole.len());
+            decimal_places -= i32::from(at < whole.len());
         }
     }
-    let mut ten = 9 - shift;
+    let mut power_of_ten = 9 - decimal_places;
     if base == 10 {
-        ten = ten.saturating_add(exponent);
+        power_of_ten = power_of_ten.saturating_add(exponent);
     } else {
         for _ in 0..exponent {
             digits = digits.saturating_mul(1024).min(i128::MAX / 1024 / 1024);
         }
     }
-    while ten > 0 && digits != 0 && digits < MAX {
+    while power_of_ten > 0 && digits != 0 && digits < MAX {
         digits *= 10;
-        ten -= 1;
+        power_of_ten -= 1;
     }
-    while ten < 0 && digits != 0 {
+    while power_of_ten < 0 && digits != 0 {
         inexact |= digits % 10 != 0;
         digits /= 10;
-        ten += 1;
+        power_of_ten += 1;
     }
     (digits + i128::from(inexact)).min(MAX)
 }
@@ -316,7 +321,7 @@ mod tests {
             assert_eq!(
                 super::canonical(canonical).unwrap(),
                 canonical,
-                "a fixed point"
+                "the canonical form is its own canonical form"
             );
         }
         for bad in [
@@ -328,10 +333,10 @@ mod tests {
 
     #[test]
     fn amounts_compare_and_add() {
-        let of = |text| Quantity::parse(text).unwrap();
-        assert_eq!(of("1"), of("1000m"));
-        assert!(of("1Gi") > of("1G"));
-        assert_eq!(of("100Mi").add(&of("924Mi")).canonical(), "1Gi");
-        assert_eq!(Quantity::ZERO.add(&of("1Ki")).canonical(), "1Ki");
+        let quantity = |text| Quantity::parse(text).unwrap();
+        assert_eq!(quantity("1"), quantity("1000m"));
+        assert!(quantity("1Gi") > quantity("1G"));
+        assert_eq!(quantity("100Mi").add(&quantity("924Mi")).canonical(), "1Gi");
+        assert_eq!(Quantity::ZERO.add(&quantity("1Ki")).canonical(), "1Ki");
     }
 }

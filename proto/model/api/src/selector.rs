@@ -82,7 +82,8 @@ impl fmt::Display for Requirement {
     }
 }
 
-/// All requirements together. The empty one selects everything; [`Selector::nothing`] selects nothing.
+/// A label selector, which matches if all its requirements do. The empty one selects everything,
+/// and [`Selector::nothing`] selects nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Selector {
     pub requirements: Vec<Requirement>,
@@ -107,7 +108,7 @@ impl Selector {
         let mut rest = text.trim();
         while !rest.is_empty() {
             let name = rest.trim_start_matches('!').trim_start();
-            if word(name).0.is_empty() && !rest.starts_with('!') {
+            if split_word(name).0.is_empty() && !rest.starts_with('!') {
                 let wanted = if requirements.is_empty() {
                     "!, identifier, or 'end of string'"
                 } else {
@@ -134,7 +135,8 @@ impl Selector {
         })
     }
 
-    /// Labels that must be equal: a Service's selector, a nodeSelector.
+    /// A selector that requires each of these labels, like a Service's selector or a
+    /// `nodeSelector`.
     pub fn from_map(labels: &BTreeMap<String, String>) -> Self {
         let equal = |(key, value): (&String, &String)| Requirement {
             key: key.clone(),
@@ -147,7 +149,7 @@ impl Selector {
         }
     }
 
-    /// The structured form. Empty selects everything; a missing one (`None`) nothing.
+    /// Converts a LabelSelector. An empty one selects everything, and `None` selects nothing.
     pub fn from_label_selector(selector: Option<&LabelSelector>) -> Result<Self, BadSelector> {
         let Some(selector) = selector else {
             return Ok(Self::nothing());
@@ -209,7 +211,7 @@ impl Selector {
                 .all(|requirement| requirement.matches(labels))
     }
 
-    /// Does it select everything?
+    /// Whether it selects everything.
     pub fn is_empty(&self) -> bool {
         !self.nothing && self.requirements.is_empty()
     }
@@ -229,9 +231,9 @@ impl fmt::Display for Selector {
 
 /// The error for an unexpected token at the start of `text`.
 fn unexpected(text: &str, wanted: &str) -> BadSelector {
-    let (name, _) = word(text);
-    let sign = text.chars().take_while(|c| "=!<>".contains(*c)).count();
-    let found = match (name.is_empty(), sign) {
+    let (name, _) = split_word(text);
+    let operator_length = text.chars().take_while(|c| "=!<>".contains(*c)).count();
+    let found = match (name.is_empty(), operator_length) {
         (false, _) => name,
         (true, 0) => {
             text.split_at(text.chars().next().map_or(0, char::len_utf8))
@@ -242,7 +244,8 @@ fn unexpected(text: &str, wanted: &str) -> BadSelector {
     BadSelector(format!("found '{found}', expected: {wanted}"))
 }
 
-fn word(text: &str) -> (&str, &str) {
+/// Splits off the identifier or value at the start of `text`, and returns it with the rest.
+fn split_word(text: &str) -> (&str, &str) {
     let text = text.trim_start();
     let end = text
         .find(|c: char| c.is_whitespace() || "=!(),<>".contains(c))
@@ -256,7 +259,7 @@ fn parse_one(text: &str) -> Result<(Requirement, &str), String> {
         Some(rest) => (true, rest),
         None => (false, text),
     };
-    let (key, rest) = word(text);
+    let (key, rest) = split_word(text);
     if key.is_empty() {
         return Err(format!(
             "found '{}', expected: identifier",
@@ -287,7 +290,7 @@ fn parse_one(text: &str) -> Result<(Requirement, &str), String> {
         let Some(tail) = rest.strip_prefix(sign) else {
             continue;
         };
-        let (value, rest) = word(tail);
+        let (value, rest) = split_word(tail);
         check_value(key, value)?;
         if matches!(operator, Operator::GreaterThan | Operator::LessThan)
             && value.parse::<i64>().is_err()
@@ -298,7 +301,7 @@ fn parse_one(text: &str) -> Result<(Requirement, &str), String> {
         }
         return Ok((make(operator, BTreeSet::from([value.to_owned()])), rest));
     }
-    let (operator_text, rest) = word(rest);
+    let (operator_text, rest) = split_word(rest);
     let operator = match operator_text {
         "in" => Operator::In,
         "notin" => Operator::NotIn,
@@ -338,7 +341,7 @@ fn check_value(key: &str, value: &str) -> Result<(), String> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FieldRequirement {
     pub path: String,
-    /// `=` and `==` are equal, `!=` is not.
+    /// True for `=` and `==`, and false for `!=`.
     pub equal: bool,
     pub value: String,
 }
@@ -350,19 +353,19 @@ pub fn parse_fields(text: &str) -> Result<Vec<FieldRequirement>, BadSelector> {
         if term.is_empty() {
             continue;
         }
-        let at = term.char_indices().scan(false, |escaped, (at, c)| {
-            let was = *escaped;
-            *escaped = c == '\\' && !was;
-            Some((at, c, was))
+        let characters = term.char_indices().scan(false, |escaped, (at, c)| {
+            let was_escaped = *escaped;
+            *escaped = c == '\\' && !was_escaped;
+            Some((at, c, was_escaped))
         });
-        let sign = at
+        let operator_offset = characters
             .filter(|(_, c, escaped)| !escaped && matches!(c, '=' | '!'))
             .map(|(at, ..)| at)
             .find(|at| {
                 let rest = &term[*at..];
                 rest.starts_with('=') || rest.starts_with("!=")
             });
-        let Some(at) = sign else {
+        let Some(at) = operator_offset else {
             return Err(BadSelector(format!(
                 "invalid selector: '{text}'; can't understand '{term}'"
             )));
@@ -442,7 +445,7 @@ mod tests {
 
     #[test]
     fn label_selectors_match_as_upstreams() {
-        for (selector, on, matches) in [
+        for (selector, object_labels, matches) in [
             ("", "a=1", true),
             ("a=1", "a=1 b=2", true),
             ("a==1,b!=2", "a=1 b=2", false),
@@ -460,7 +463,11 @@ mod tests {
             (" a = 1 , b ", "a=1 b=", true),
         ] {
             let parsed = Selector::parse(selector).unwrap();
-            assert_eq!(parsed.matches(&labels(on)), matches, "{selector} on {on}");
+            assert_eq!(
+                parsed.matches(&labels(object_labels)),
+                matches,
+                "{selector} on {object_labels}"
+            );
             assert_eq!(
                 Selector::parse(&parsed.to_string()).unwrap(),
                 parsed,
@@ -516,18 +523,22 @@ mod tests {
 
     #[test]
     fn field_selectors_are_read_as_upstreams() {
-        let of = |path: &str, equal, value: &str| FieldRequirement {
+        let requirement = |path: &str, equal, value: &str| FieldRequirement {
             path: path.to_owned(),
             equal,
             value: value.to_owned(),
         };
         assert_eq!(
             parse_fields("a.b=c,d!=e,f==").unwrap(),
-            [of("a.b", true, "c"), of("d", false, "e"), of("f", true, "")]
+            [
+                requirement("a.b", true, "c"),
+                requirement("d", false, "e"),
+                requirement("f", true, "")
+            ]
         );
         assert_eq!(
             parse_fields(r"a=x\,y\=z").unwrap(),
-            [of("a", true, "x,y=z")]
+            [requirement("a", true, "x,y=z")]
         );
         assert_eq!(parse_fields("").unwrap(), []);
         assert!(parse_fields("nonsense").is_err());

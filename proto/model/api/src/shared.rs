@@ -1,4 +1,5 @@
-//! An immutable collection that equal objects hold in common, such as the labels of a workload's pods.
+//! An immutable collection that several objects can share to save memory. For example, all pods of
+//! a workload have the same labels.
 
 use std::ops::Deref;
 use std::sync::Arc;

@@ -17,7 +17,8 @@ pub struct ApiError {
     pub reason: &'static str,
     pub message: String,
     pub details: Option<Box<StatusDetails>>,
-    /// For an expired continue token, a new one that resumes the list without consistency.
+    /// For an expired continue token, a new token that resumes the list at the current revision.
+    /// The pages are then no longer from one consistent snapshot.
     pub continue_at: Option<String>,
 }
 
@@ -32,11 +33,11 @@ impl ApiError {
         }
     }
 
-    fn about(mut self, group: &str, resource: &str, name: &str) -> Self {
+    fn with_object(mut self, group: &str, resource: &str, name: &str) -> Self {
         let details = self.details.get_or_insert_default();
-        details.group = some(group);
-        details.kind = some(resource);
-        details.name = some(name);
+        details.group = non_empty(group);
+        details.kind = non_empty(resource);
+        details.name = non_empty(name);
         self
     }
 
@@ -48,9 +49,9 @@ impl ApiError {
 
     fn cause(mut self, reason: &str, message: impl Into<String>, field: &str) -> Self {
         let cause = StatusCause {
-            reason: some(reason),
+            reason: non_empty(reason),
             message: Some(message.into()),
-            field: some(field),
+            field: non_empty(field),
         };
         self.details
             .get_or_insert_default()
@@ -71,10 +72,10 @@ impl ApiError {
             "NotFound",
             format!("{} {name:?} not found", qualified(group, plural)),
         )
-        .about(group, plural, name)
+        .with_object(group, plural, name)
     }
 
-    /// No such path or resource at all.
+    /// The 404 for an unknown path or resource type, as opposed to a missing object.
     pub fn no_such_resource() -> Self {
         Self::new(
             404,
@@ -94,7 +95,7 @@ impl ApiError {
             "AlreadyExists",
             format!("{} {name:?} already exists", resource_type.group_resource()),
         )
-        .about(&resource_type.group, &resource_type.plural, name)
+        .with_object(&resource_type.group, &resource_type.plural, name)
     }
 
     pub fn conflict(resource_type: &ResourceType, name: &str, why: impl std::fmt::Display) -> Self {
@@ -106,7 +107,7 @@ impl ApiError {
                 resource_type.group_resource()
             ),
         )
-        .about(&resource_type.group, &resource_type.plural, name)
+        .with_object(&resource_type.group, &resource_type.plural, name)
     }
 
     /// The conflict of a write whose resourceVersion is no longer the newest.
@@ -140,7 +141,7 @@ impl ApiError {
             qualified(group, kind),
             errors.message()
         );
-        let error = Self::new(422, "Invalid", message).about(group, kind, name);
+        let error = Self::new(422, "Invalid", message).with_object(group, kind, name);
         errors.iter().fold(error, |error, field| {
             error.cause(field.kind.cause(), field.body(), &field.path)
         })
@@ -161,7 +162,7 @@ impl ApiError {
         } else {
             format!("{resource_text} {name:?} is forbidden: {why}")
         };
-        Self::new(403, "Forbidden", message).about(group, resource, name)
+        Self::new(403, "Forbidden", message).with_object(group, resource, name)
     }
 
     /// An authorization denial. `resource` may include a subresource (`pods/log`). An empty
@@ -175,13 +176,13 @@ impl ApiError {
         name: &str,
         why: &str,
     ) -> Self {
-        let place = if namespace.is_empty() {
+        let scope = if namespace.is_empty() {
             "at the cluster scope".to_owned()
         } else {
             format!("in the namespace {namespace:?}")
         };
         let mut text = format!(
-            "User {user:?} cannot {verb} resource {resource:?} in API group {group:?} {place}"
+            "User {user:?} cannot {verb} resource {resource:?} in API group {group:?} {scope}"
         );
         if !why.is_empty() {
             text = format!("{text}: {why}");
@@ -218,7 +219,7 @@ impl ApiError {
         Self::gone(format!("too old resource version: {requested} ({oldest})"))
     }
 
-    /// A read at a revision ahead of this replica.
+    /// The error for a read at a revision that this server has not reached yet.
     pub fn too_new(requested: crate::Revision, current: crate::Revision) -> Self {
         Self::timeout(
             format!("Too large resource version: {requested}, current: {current}"),
@@ -279,7 +280,7 @@ impl ApiError {
                 resource_type.group_resource()
             ),
         )
-        .about(&resource_type.group, &resource_type.plural, "")
+        .with_object(&resource_type.group, &resource_type.plural, "")
     }
 
     /// An HTTP method that the path does not support.
@@ -306,7 +307,8 @@ impl ApiError {
         Self::new(503, "ServiceUnavailable", message).retry_after(1)
     }
 
-    /// A disk is full. Upstream passes etcd's "mvcc: database space exceeded" on as a 500; this says which disk and what to do.
+    /// A disk is full. Kubernetes returns etcd's "mvcc: database space exceeded" as a 500. Here,
+    /// `message` says which disk is full and what to do.
     pub fn insufficient_storage(message: impl Into<String>) -> Self {
         Self::new(507, "InsufficientStorage", message)
     }
@@ -344,7 +346,7 @@ impl ApiError {
                 continue_: self.continue_at.clone(),
                 ..ListMeta::default()
             },
-            reason: some(self.reason),
+            reason: non_empty(self.reason),
             status: Some("Failure".to_owned()),
         }
     }
@@ -355,7 +357,7 @@ impl ApiError {
     }
 }
 
-fn some(text: &str) -> Option<String> {
+fn non_empty(text: &str) -> Option<String> {
     Some(text)
         .filter(|text| !text.is_empty())
         .map(str::to_owned)

@@ -1,7 +1,8 @@
-//! The annotations and finalizers of PersistentVolumes, claims and StorageClasses, with accessors.
+//! The annotations and finalizers of PersistentVolumes, PersistentVolumeClaims and StorageClasses,
+//! with accessors. Also the settings of local-path, the built-in provisioner.
 //!
-//! Follows `k8s.io/component-helpers/storage/volume`. The controllers and the scheduler do the
-//! binding.
+//! Follows `k8s.io/component-helpers/storage/volume`. Binding itself is done by the controllers and
+//! the scheduler.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +25,7 @@ pub const OLD_PROVISIONER: &str = "volume.beta.kubernetes.io/storage-provisioner
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// The predecessor of `spec.storageClassName`, which still takes precedence.
 pub const OLD_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
-const DEFAULT: [&str; 2] = [
+const DEFAULT_CLASS_ANNOTATIONS: [&str; 2] = [
     "storageclass.kubernetes.io/is-default-class",
     "storageclass.beta.kubernetes.io/is-default-class",
 ];
@@ -32,23 +33,27 @@ const DEFAULT: [&str; 2] = [
 pub const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
 pub const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 
-/// The built-in provisioner, whose volumes are directories on nodes. The name is the one in k3s.
+/// The name of the built-in provisioner, whose volumes are directories on nodes. k3s uses the same
+/// name.
 pub const LOCAL_PATH: &str = "rancher.io/local-path";
 
 /// On a local-path volume: the `nodePath` of its class, if that had one.
 pub const NODE_PATH: &str = "caravel.io/node-path";
-/// On a local-path volume: `true` if it has a project quota, else `false`. Absent on volumes of earlier releases.
+/// On a local-path volume: `true` if a file system project quota limits its size, else `false`.
+/// Volumes that earlier releases created lack this annotation.
 pub const SIZE_ENFORCED: &str = "caravel.io/size-enforced";
 /// On a Node: its [`Disks`], as JSON.
 pub const FREE_SPACE: &str = "caravel.io/local-path-space";
 
-/// By `nodePath`, which is empty for the default directory. `None` if the node has no such writable directory.
+/// The file system of each directory for local-path volumes on a node. The key is the
+/// StorageClass's `nodePath`, or empty for the default directory. The value is `None` if the
+/// directory is missing or not writable.
 pub type Disks = BTreeMap<String, Option<Disk>>;
 
 /// The file system of a directory for local-path volumes. Sizes are in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Disk {
-    /// The same for all directories on that file system.
+    /// The device number, which is the same for all directories on one file system.
     pub device: u64,
     pub capacity: u64,
     pub available: u64,
@@ -57,8 +62,10 @@ pub struct Disk {
 /// The `parameters` of a StorageClass of the built-in provisioner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalPathParameters {
-    /// Without a trailing slash. Empty for the node's default directory.
+    /// The directory on the node that holds the volumes, without a trailing slash. Empty for the
+    /// node's default directory.
     pub node_path: String,
+    /// Whether a volume is created even if no node has enough space for its size.
     pub overcommit: bool,
 }
 
@@ -97,7 +104,7 @@ pub fn local_path_parameters(class: &StorageClass) -> Result<LocalPathParameters
     Ok(found)
 }
 
-/// Absolute, normalized, and not the root.
+/// Whether `path` is a valid `nodePath`: absolute, normalized, and not the root.
 pub fn is_node_path(path: &str) -> bool {
     let is_plain = |rest: &str| rest.split('/').all(|part| !matches!(part, "" | "." | ".."));
     path.len() <= 1024
@@ -126,10 +133,10 @@ pub fn annotation<'a>(meta: &'a ObjectMeta, name: &str) -> Option<&'a str> {
 
 /// The claim's StorageClass. Empty means that it binds only volumes without a class.
 pub fn claim_class(claim: &PersistentVolumeClaim) -> &str {
-    let named = claim.spec.as_ref();
-    let named = named.and_then(|spec| spec.storage_class_name.as_deref());
+    let from_spec = claim.spec.as_ref();
+    let from_spec = from_spec.and_then(|spec| spec.storage_class_name.as_deref());
     annotation(&claim.metadata, OLD_CLASS)
-        .or(named)
+        .or(from_spec)
         .unwrap_or_default()
 }
 
@@ -143,15 +150,15 @@ pub fn has_class(claim: &PersistentVolumeClaim) -> bool {
 }
 
 pub fn volume_class(volume: &PersistentVolume) -> &str {
-    let named = volume.spec.as_ref();
-    let named = named.and_then(|spec| spec.storage_class_name.as_deref());
+    let from_spec = volume.spec.as_ref();
+    let from_spec = from_spec.and_then(|spec| spec.storage_class_name.as_deref());
     annotation(&volume.metadata, OLD_CLASS)
-        .or(named)
+        .or(from_spec)
         .unwrap_or_default()
 }
 
 pub fn is_default(meta: &ObjectMeta) -> bool {
-    DEFAULT
+    DEFAULT_CLASS_ANNOTATIONS
         .iter()
         .any(|name| annotation(meta, name) == Some("true"))
 }
@@ -207,7 +214,7 @@ mod tests {
         let class = |name: &str, created: &str, default: &str| -> StorageClass {
             serde_json::from_value(
                 json!({"provisioner": "p", "metadata": {"name": name, "creationTimestamp": created,
-                "annotations": {DEFAULT[0]: default}}}),
+                "annotations": {DEFAULT_CLASS_ANNOTATIONS[0]: default}}}),
             )
             .unwrap()
         };
@@ -224,6 +231,7 @@ mod tests {
 
     #[test]
     fn parameters_of_the_built_in_provisioner() {
+        // The expected value is the node path and `overcommit`, or `None` for an error.
         for (parameters, expected) in [
             (json!({}), Some(("", true))),
             (json!({"nodePath": "/mnt/a b/"}), Some(("/mnt/a b", true))),
@@ -245,7 +253,7 @@ mod tests {
 
     #[test]
     fn a_claims_class() {
-        for (claim, class, said) in [
+        for (claim, class, is_specified) in [
             (json!({"spec": {}}), "", false),
             (json!({"spec": {"storageClassName": ""}}), "", true),
             (json!({"spec": {"storageClassName": "a"}}), "a", true),
@@ -256,7 +264,10 @@ mod tests {
             ),
         ] {
             let claim: PersistentVolumeClaim = serde_json::from_value(claim).unwrap();
-            assert_eq!((claim_class(&claim), has_class(&claim)), (class, said));
+            assert_eq!(
+                (claim_class(&claim), has_class(&claim)),
+                (class, is_specified)
+            );
         }
     }
 }

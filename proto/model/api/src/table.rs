@@ -10,7 +10,7 @@ use crate::kinds::ResourceType;
 pub use crate::printer::Column;
 use crate::printer::{AGE, CREATED_AT, NAME, Printer, age, created_at, name, number};
 
-/// What kinds without a printer of their own show.
+/// The printer for kinds that have none of their own.
 const DEFAULT: Printer = Printer {
     columns: &[NAME, CREATED_AT],
     cells: |object, _| vec![name(object), created_at(object)],
@@ -44,7 +44,7 @@ pub fn cells(resource_type: &ResourceType, object: &Value, now: Timestamp) -> Ve
     }
 }
 
-/// The columns and cells of a Scale, which is no kind of its own.
+/// The columns and cells of a Scale. It is only a subresource, so it has no `ResourceType`.
 pub fn of_scale(scale: &Value, now: Timestamp) -> (Vec<Value>, Vec<Value>) {
     let columns = [
         NAME,

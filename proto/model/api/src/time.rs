@@ -1,8 +1,9 @@
 //! Time as the API writes it: whole seconds (`metav1.Time`) or microseconds (`metav1.MicroTime`), always UTC.
 //!
-//! Pure functions take the time as an argument. Servers read [`now`], which may be corrected
-//! against the other servers' [`clock`]s. Nodes read [`local`] and [`now_micro`], even inside a
-//! server's process, because they compare the time with their shims' timestamps.
+//! Control plane code reads [`now`]. If a server finds that its machine's [`clock`] is wrong, that
+//! time is corrected to agree with the other servers. Node code reads the uncorrected [`local`] and
+//! [`now_micro`], even when it runs in a server's process. It compares them with timestamps from
+//! container shims, which are separate processes that read the machine's clock.
 
 use crate::clock;
 use jiff::{SignedDuration, Timestamp};
@@ -57,7 +58,7 @@ pub fn after(at: Timestamp, seconds: i64) -> Timestamp {
 pub fn human(seconds: i64) -> String {
     let (minutes, hours) = (seconds / 60, seconds / 3600);
     let days = hours / 24;
-    let with = |whole: i64, unit: &str, rest: i64, rest_unit: &str| {
+    let two_units = |whole: i64, unit: &str, rest: i64, rest_unit: &str| {
         if rest == 0 {
             format!("{whole}{unit}")
         } else {
@@ -68,13 +69,13 @@ pub fn human(seconds: i64) -> String {
         i64::MIN..=-2 => "<invalid>".to_owned(),
         -1 => "0s".to_owned(),
         0..=119 => format!("{seconds}s"),
-        _ if minutes < 10 => with(minutes, "m", seconds % 60, "s"),
+        _ if minutes < 10 => two_units(minutes, "m", seconds % 60, "s"),
         _ if minutes < 180 => format!("{minutes}m"),
-        _ if hours < 8 => with(hours, "h", minutes % 60, "m"),
+        _ if hours < 8 => two_units(hours, "h", minutes % 60, "m"),
         _ if hours < 48 => format!("{hours}h"),
-        _ if hours < 24 * 8 => with(days, "d", hours % 24, "h"),
+        _ if hours < 24 * 8 => two_units(days, "d", hours % 24, "h"),
         _ if hours < 24 * 365 * 2 => format!("{days}d"),
-        _ if hours < 24 * 365 * 8 => with(days / 365, "y", days % 365, "d"),
+        _ if hours < 24 * 365 * 8 => two_units(days / 365, "y", days % 365, "d"),
         _ => format!("{}y", days / 365),
     }
 }

@@ -1,5 +1,6 @@
-//! Converts built-in kinds between their served versions and the storage version. Conversion
-//! happens on the way in and out, so field ownership and the store see only one version.
+//! Converts built-in kinds between their served versions and the storage version. Requests are
+//! converted on arrival and responses just before they are sent, so managed fields and the store
+//! see only the storage version.
 //!
 //! Fields that a conversion does not mention pass through. `kinds/older.rs` lists the versions
 //! without a Rust type; `events.k8s.io/v1` has a type and its own validation. Follows upstream's
@@ -24,7 +25,7 @@ pub fn to_storage(resource_type: &ResourceType, object: &mut Value) -> Result<()
         return Ok(());
     };
     (conversion.to_storage)(members)?;
-    name(resource_type.storage_type(), members);
+    set_type_meta(resource_type.storage_type(), members);
     Ok(())
 }
 
@@ -32,7 +33,7 @@ pub fn to_storage(resource_type: &ResourceType, object: &mut Value) -> Result<()
 pub fn from_storage(resource_type: &ResourceType, object: &mut Value) {
     if let (Some(conversion), Value::Object(members)) = (conversion(resource_type), object) {
         (conversion.from_storage)(members);
-        name(resource_type, members);
+        set_type_meta(resource_type, members);
     }
 }
 
@@ -54,7 +55,8 @@ pub fn warning(resource_type: &ResourceType) -> Option<String> {
 
 fn conversion(resource_type: &ResourceType) -> Option<&'static Conversion> {
     match resource_type.conversion {
-        // Custom resources are converted elsewhere, which leaves only `events.k8s.io/v1`.
+        // Among the built-in types, only the Event of `events.k8s.io/v1` is stored in another
+        // version and yet has no `conversion`. Custom resources are not converted here.
         None if resource_type.is_stored()
             && !resource_type.is_storage_version()
             && resource_type.custom.is_none() =>
@@ -65,7 +67,7 @@ fn conversion(resource_type: &ResourceType) -> Option<&'static Conversion> {
     }
 }
 
-fn name(resource_type: &ResourceType, members: &mut Map<String, Value>) {
+fn set_type_meta(resource_type: &ResourceType, members: &mut Map<String, Value>) {
     members.insert(
         "apiVersion".to_owned(),
         Value::String(resource_type.api_version()),
@@ -83,7 +85,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn any_json_converts_without_a_panic_and_says_its_version() {
+    fn any_json_converts_without_a_panic_and_gets_its_api_version() {
         for resource_type in KINDS
             .iter()
             .filter(|resource_type| resource_type.is_stored())
@@ -97,8 +99,11 @@ mod tests {
                 let mut object = part;
                 to_storage(resource_type, &mut object).unwrap();
                 from_storage(resource_type, &mut object);
-                let named = !resource_type.is_storage_version();
-                assert_eq!(object["apiVersion"] == resource_type.api_version(), named);
+                let is_converted = !resource_type.is_storage_version();
+                assert_eq!(
+                    object["apiVersion"] == resource_type.api_version(),
+                    is_converted
+                );
             }
         }
     }

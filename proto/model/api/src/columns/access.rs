@@ -12,7 +12,7 @@ pub(crate) const PRINTERS: Printers = &[
     ("rbac.authorization.k8s.io", "ClusterRoleBinding", &BINDING),
 ];
 
-fn size(object: &Value, field: &str) -> usize {
+fn entry_count(object: &Value, field: &str) -> usize {
     object[field].as_object().map_or(0, serde_json::Map::len)
 }
 
@@ -25,7 +25,7 @@ const CONFIG_MAP: Printer = Printer {
     cells: |object, now| {
         vec![
             name(object),
-            (size(object, "data") + size(object, "binaryData")).into(),
+            (entry_count(object, "data") + entry_count(object, "binaryData")).into(),
             age(object, now),
         ]
     },
@@ -45,7 +45,7 @@ const SECRET: Printer = Printer {
         vec![
             name(object),
             text(object, "type").into(),
-            size(object, "data").into(),
+            entry_count(object, "data").into(),
             age(object, now),
         ]
     },

@@ -38,11 +38,11 @@ pub(crate) const PRINTERS: Printers = &[
         "ValidatingAdmissionPolicyBinding",
         &BINDING,
     ),
-    ("flowcontrol.apiserver.k8s.io", "FlowSchema", &SCHEMA),
+    ("flowcontrol.apiserver.k8s.io", "FlowSchema", &FLOW_SCHEMA),
     (
         "flowcontrol.apiserver.k8s.io",
         "PriorityLevelConfiguration",
-        &LEVEL,
+        &PRIORITY_LEVEL,
     ),
 ];
 
@@ -112,7 +112,7 @@ const BINDING: Printer = Printer {
     },
 };
 
-const SCHEMA: Printer = Printer {
+const FLOW_SCHEMA: Printer = Printer {
     columns: &[
         NAME,
         Column::text("PriorityLevel", "The priority level of matching requests."),
@@ -140,7 +140,7 @@ const SCHEMA: Printer = Printer {
     },
 };
 
-const LEVEL: Printer = Printer {
+const PRIORITY_LEVEL: Printer = Printer {
     columns: &[
         NAME,
         Column::text("Type", "Limited or Exempt."),
@@ -200,8 +200,8 @@ mod tests {
         crate::printer::assert_cells(&[
             (&VALIDATING, json!({"spec": {"validations": [{}], "paramKind": {"apiVersion": "v1", "kind": "ConfigMap"}}}), json!(["a", 1, "v1/ConfigMap", "60s"])),
             (&BINDING, json!({"spec": {"policyName": "p", "paramRef": {"name": "c"}}}), json!(["a", "p", "*/c", "60s"])),
-            (&SCHEMA, json!({"spec": {"priorityLevelConfiguration": {"name": "l"}, "matchingPrecedence": 5}}), json!(["a", "l", 5, "<none>", "60s", "?"])),
-            (&LEVEL, json!({"spec": {"type": "Limited", "limited": {"nominalConcurrencyShares": 5}}}), json!(["a", "Limited", 5, "<none>", "<none>", "<none>", "60s"])),
+            (&FLOW_SCHEMA, json!({"spec": {"priorityLevelConfiguration": {"name": "l"}, "matchingPrecedence": 5}}), json!(["a", "l", 5, "<none>", "60s", "?"])),
+            (&PRIORITY_LEVEL, json!({"spec": {"type": "Limited", "limited": {"nominalConcurrencyShares": 5}}}), json!(["a", "Limited", 5, "<none>", "<none>", "<none>", "60s"])),
         ]);
     }
 }

@@ -1,4 +1,5 @@
-//! Columns of HorizontalPodAutoscalers: `cpu: 12%/50%`, the first two metrics by name.
+//! The `kubectl get` columns of HorizontalPodAutoscalers. The Targets column shows the first two
+//! metrics as current value and target, such as `cpu: 12%/50%`.
 
 use serde_json::Value;
 
@@ -77,8 +78,9 @@ fn metric(spec: &Value, status: &Value) -> String {
         _ => return "<unknown type>".to_owned(),
     };
     let (target, current) = (&spec[source]["target"], &status[source]["current"]);
+    // This matches `resource` and `containerResource`.
     let is_resource = source.ends_with("esource");
-    let of = |field: &str| {
+    let current_and_target = |field: &str| {
         let amount = |value: &Value, missing: &str| match value {
             Value::String(text) => text.clone(),
             Value::Number(percent) => format!("{percent}%"),
@@ -93,15 +95,19 @@ fn metric(spec: &Value, status: &Value) -> String {
     };
     let average = !target["averageValue"].is_null();
     match (is_resource, average) {
-        (true, true) => format!("{}: {}", text(&spec[source], "name"), of("averageValue")),
+        (true, true) => format!(
+            "{}: {}",
+            text(&spec[source], "name"),
+            current_and_target("averageValue")
+        ),
         (true, false) => format!(
             "{}: {}",
             text(&spec[source], "name"),
-            of("averageUtilization")
+            current_and_target("averageUtilization")
         ),
-        (false, true) if source == "pods" => of("averageValue"),
-        (false, true) => format!("{} (avg)", of("averageValue")),
-        (false, false) => of("value"),
+        (false, true) if source == "pods" => current_and_target("averageValue"),
+        (false, true) => format!("{} (avg)", current_and_target("averageValue")),
+        (false, false) => current_and_target("value"),
     }
 }
 
@@ -117,18 +123,18 @@ mod tests {
         let pods = json!({"type": "Pods", "pods": {"target": {"averageValue": "1k"}}});
         let queue = json!({"type": "External", "external": {"target": {"averageValue": "30"}}});
         let route = json!({"type": "Object", "object": {"target": {"value": "10k"}}});
-        let now = json!([{"type": "Resource", "resource": {"name": "cpu", "current": {"averageUtilization": 12, "averageValue": "24m"}}}]);
+        let cpu_status = json!([{"type": "Resource", "resource": {"name": "cpu", "current": {"averageUtilization": 12, "averageValue": "24m"}}}]);
         for (specs, current, want) in [
             (json!([]), json!([]), "<none>"),
             (json!([cpu]), json!([]), "cpu: <unknown>/50%"),
             (
                 json!([cpu, memory]),
-                now.clone(),
+                cpu_status.clone(),
                 "cpu: 12%/50%, memory: <unknown>/200Mi",
             ),
             (
                 json!([cpu, memory, pods]),
-                now,
+                cpu_status,
                 "cpu: 12%/50%, memory: <unknown>/200Mi + 1 more...",
             ),
             (

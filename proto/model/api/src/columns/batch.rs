@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::workload::{CONTAINERS, IMAGES, pods};
+use super::workload::{CONTAINERS, IMAGES, template_cells};
 use crate::printer::{
     AGE, Column, NAME, Printer, Printers, age, at, list, name, number, or_none, since, text,
 };
@@ -39,26 +39,26 @@ const JOB: Printer = Printer {
             duration(object, now).into(),
             age(object, now),
         ];
-        cells.extend(pods(at(object, "spec")));
+        cells.extend(template_cells(at(object, "spec")));
         cells
     },
 };
 
 fn status(job: &Value) -> &'static str {
-    let is = |kind: &str| {
+    let has_condition = |kind: &str| {
         list(job, "status.conditions")
             .iter()
             .any(|condition| condition["type"] == kind && condition["status"] == "True")
     };
-    if is("Complete") {
+    if has_condition("Complete") {
         "Complete"
-    } else if is("Failed") {
+    } else if has_condition("Failed") {
         "Failed"
     } else if !at(job, "metadata.deletionTimestamp").is_null() {
         "Terminating"
-    } else if is("Suspended") {
+    } else if has_condition("Suspended") {
         "Suspended"
-    } else if is("FailureTarget") {
+    } else if has_condition("FailureTarget") {
         "FailureTarget"
     } else {
         "Running"
@@ -134,7 +134,7 @@ const CRON_JOB: Printer = Printer {
             last.into(),
             age(object, now),
         ];
-        cells.extend(pods(at(object, "spec.jobTemplate.spec")));
+        cells.extend(template_cells(at(object, "spec.jobTemplate.spec")));
         cells
     },
 };
@@ -150,34 +150,34 @@ mod tests {
 
     #[test]
     fn jobs_are_printed_as_upstream() {
-        let job = |spec: Value, status: Value| {
+        let status_completions_duration = |spec: Value, status: Value| {
             let object = json!({"metadata": {"name": "a", "creationTimestamp": "2026-01-01T00:00:00Z"}, "spec": spec, "status": status});
             let cells = cells(&JOB, &object);
             json!([cells[1], cells[2], cells[3]])
         };
-        let is = |kind: &str| json!([{"type": kind, "status": "True"}]);
+        let conditions = |kind: &str| json!([{"type": kind, "status": "True"}]);
         assert_eq!(
-            job(json!({"completions": 3, "parallelism": 1}), json!({})),
+            status_completions_duration(json!({"completions": 3, "parallelism": 1}), json!({})),
             json!(["Running", "0/3", ""])
         );
         assert_eq!(
-            job(
+            status_completions_duration(
                 json!({"parallelism": 2}),
                 json!({"succeeded": 1, "startTime": "2026-01-01T00:00:10Z"})
             ),
             json!(["Running", "1/1 of 2", "50s"])
         );
         assert_eq!(
-            job(
+            status_completions_duration(
                 json!({"completions": 1}),
-                json!({"succeeded": 1, "conditions": is("Complete"), "startTime": "2026-01-01T00:00:10Z", "completionTime": "2026-01-01T00:00:13Z"})
+                json!({"succeeded": 1, "conditions": conditions("Complete"), "startTime": "2026-01-01T00:00:10Z", "completionTime": "2026-01-01T00:00:13Z"})
             ),
             json!(["Complete", "1/1", "3s"])
         );
         assert_eq!(
-            job(
+            status_completions_duration(
                 json!({"completions": 1}),
-                json!({"conditions": is("Suspended")})
+                json!({"conditions": conditions("Suspended")})
             )[0],
             "Suspended"
         );

@@ -28,14 +28,14 @@ const SIGNING_REQUEST: Printer = Printer {
         Column::text("Condition", "The state of the request."),
     ],
     cells: |object, now| {
-        let has = |kind: &&str| !condition(object, "status.conditions", kind).is_null();
+        let has_condition = |kind: &&str| !condition(object, "status.conditions", kind).is_null();
         let mut state = vec![
             ["Denied", "Approved"]
                 .into_iter()
-                .find(has)
+                .find(has_condition)
                 .unwrap_or("Pending"),
         ];
-        state.extend(Some("Failed").filter(has));
+        state.extend(Some("Failed").filter(has_condition));
         state.extend((!text(object, "status.certificate").is_empty()).then_some("Issued"));
         let lifetime = at(object, "spec.expirationSeconds").as_i64();
         vec![

@@ -147,18 +147,18 @@ fn either<'a>(event: &'a Value, core: &str, events: &str) -> &'a Value {
 }
 
 fn event(event: &Value, now: Timestamp) -> Vec<Value> {
-    let when = |value: &Value| {
+    let age_of = |value: &Value| {
         value
             .as_str()
             .filter(|text| !text.is_empty())
             .map(|text| since(text, now))
     };
-    let first = when(either(event, "firstTimestamp", "deprecatedFirstTimestamp"))
-        .or_else(|| when(&event["eventTime"]))
+    let first = age_of(either(event, "firstTimestamp", "deprecatedFirstTimestamp"))
+        .or_else(|| age_of(&event["eventTime"]))
         .unwrap_or_else(|| "<unknown>".to_owned());
     let series = &event["series"];
-    let last = when(&series["lastObservedTime"])
-        .or_else(|| when(either(event, "lastTimestamp", "deprecatedLastTimestamp")))
+    let last = age_of(&series["lastObservedTime"])
+        .or_else(|| age_of(either(event, "lastTimestamp", "deprecatedLastTimestamp")))
         .unwrap_or_else(|| first.clone());
     let count = match (
         series["count"].as_i64(),
@@ -170,7 +170,7 @@ fn event(event: &Value, now: Timestamp) -> Vec<Value> {
         (None, 0) => 1,
         (None, count) => count,
     };
-    let about = either(event, "involvedObject", "regarding");
+    let involved = either(event, "involvedObject", "regarding");
     let source = either(event, "source", "deprecatedSource");
     let component = match text(source, "component") {
         "" => either(event, "reportingComponent", "reportingController")
@@ -193,11 +193,11 @@ fn event(event: &Value, now: Timestamp) -> Vec<Value> {
         text(event, "reason").into(),
         format!(
             "{}/{}",
-            text(about, "kind").to_lowercase(),
-            text(about, "name")
+            text(involved, "kind").to_lowercase(),
+            text(involved, "name")
         )
         .into(),
-        text(about, "fieldPath").into(),
+        text(involved, "fieldPath").into(),
         source.into(),
         either(event, "message", "note")
             .as_str()

@@ -3,14 +3,14 @@
 use crate::printer::{AGE, Column, NAME, Printer, Printers, age, at, list, name, since, text};
 
 pub(crate) const PRINTERS: Printers = &[
-    ("resource.k8s.io", "DeviceClass", &PLAIN),
+    ("resource.k8s.io", "DeviceClass", &NAME_AND_AGE),
     ("resource.k8s.io", "DeviceTaintRule", &TAINT),
     ("resource.k8s.io", "ResourceClaim", &CLAIM),
-    ("resource.k8s.io", "ResourceClaimTemplate", &PLAIN),
+    ("resource.k8s.io", "ResourceClaimTemplate", &NAME_AND_AGE),
     ("resource.k8s.io", "ResourceSlice", &SLICE),
 ];
 
-const PLAIN: Printer = Printer {
+const NAME_AND_AGE: Printer = Printer {
     columns: &[NAME, AGE],
     cells: |object, now| vec![name(object), age(object, now)],
 };
@@ -64,7 +64,7 @@ const CLAIM: Printer = Printer {
         ];
         let states: Vec<_> = states
             .into_iter()
-            .filter_map(|(holds, state)| holds.then_some(state))
+            .filter_map(|(applies, state)| applies.then_some(state))
             .collect();
         vec![name(object), states.join(",").into(), age(object, now)]
     },

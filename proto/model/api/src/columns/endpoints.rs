@@ -62,11 +62,11 @@ fn joined(values: &[Value]) -> String {
 }
 
 fn external_ip(service: &Value) -> String {
-    let own = joined(list(service, "spec.externalIPs"));
+    let external_ips = joined(list(service, "spec.externalIPs"));
     match text(service, "spec.type") {
         "ExternalName" => text(service, "spec.externalName").to_owned(),
         "LoadBalancer" => {
-            let given: Vec<&str> = list(service, "status.loadBalancer.ingress")
+            let addresses: Vec<&str> = list(service, "status.loadBalancer.ingress")
                 .iter()
                 .map(|ingress| {
                     if text(ingress, "ip").is_empty() {
@@ -81,14 +81,14 @@ fn external_ip(service: &Value) -> String {
                         .filter_map(Value::as_str),
                 )
                 .collect();
-            if given.is_empty() {
+            if addresses.is_empty() {
                 "<pending>".to_owned()
             } else {
-                given.join(",")
+                addresses.join(",")
             }
         }
-        _ if own.is_empty() => "<none>".to_owned(),
-        _ => own,
+        _ if external_ips.is_empty() => "<none>".to_owned(),
+        _ => external_ips,
     }
 }
 
@@ -105,10 +105,10 @@ fn ports(service: &Value) -> Value {
     or_none(&ports.join(","))
 }
 
-/// Joins the first few items and counts the rest. Returns `nothing` for an empty list.
-fn abridged(all: &[String], nothing: &str) -> Value {
+/// Joins the first few items and counts the rest. Returns `if_empty` for an empty list.
+fn abridged(all: &[String], if_empty: &str) -> Value {
     match all.len() {
-        0 => nothing.into(),
+        0 => if_empty.into(),
         count if count > SHOWN => {
             format!("{} + {} more...", all[..SHOWN].join(","), count - SHOWN).into()
         }

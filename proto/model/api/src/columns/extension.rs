@@ -31,18 +31,20 @@ const DEFINITION: Printer = Printer {
     cells: |definition, _| {
         let served = list(definition, "spec.versions")
             .iter()
-            .filter(|one| one["served"] == true);
+            .filter(|version| version["served"] == true);
         let versions: Vec<String> = served
-            .map(|one| match one["storage"] == true {
-                true => format!("{}(storage)", text(one, "name")),
-                false => text(one, "name").to_owned(),
+            .map(|version| match version["storage"] == true {
+                true => format!("{}(storage)", text(version, "name")),
+                false => text(version, "name").to_owned(),
             })
             .collect();
-        let short = list(definition, "spec.names.shortNames").iter();
-        let short: Vec<&str> = short.filter_map(|one| one.as_str()).collect();
+        let short_names = list(definition, "spec.names.shortNames").iter();
+        let short_names: Vec<&str> = short_names
+            .filter_map(|short_name| short_name.as_str())
+            .collect();
         let established = list(definition, "status.conditions")
             .iter()
-            .any(|one| one["type"] == "Established" && one["status"] == "True");
+            .any(|condition| condition["type"] == "Established" && condition["status"] == "True");
         vec![
             name(definition),
             text(definition, "spec.scope").into(),
@@ -50,7 +52,7 @@ const DEFINITION: Printer = Printer {
             created_at(definition),
             text(definition, "spec.group").into(),
             text(definition, "spec.names.kind").into(),
-            or_none(&short.join(",")),
+            or_none(&short_names.join(",")),
             established.to_string().into(),
         ]
     },
@@ -70,11 +72,15 @@ const API_SERVICE: Printer = Printer {
         };
         let available = match list(api, "status.conditions")
             .iter()
-            .find(|one| one["type"] == "Available")
+            .find(|condition| condition["type"] == "Available")
         {
             None => "Unknown".to_owned(),
-            Some(one) if one["status"] == "True" => "True".to_owned(),
-            Some(one) => format!("{} ({})", text(one, "status"), text(one, "reason")),
+            Some(condition) if condition["status"] == "True" => "True".to_owned(),
+            Some(condition) => format!(
+                "{} ({})",
+                text(condition, "status"),
+                text(condition, "reason")
+            ),
         };
         vec![name(api), service.into(), available.into(), age(api, now)]
     },

@@ -22,9 +22,9 @@ const INGRESS: Printer = Printer {
         AGE,
     ],
     cells: |ingress, now| {
-        let points = list(ingress, "status.loadBalancer.ingress").iter();
-        let mut addresses: Vec<&str> = points
-            .filter_map(|point| point["ip"].as_str().or(point["hostname"].as_str()))
+        let entries = list(ingress, "status.loadBalancer.ingress").iter();
+        let mut addresses: Vec<&str> = entries
+            .filter_map(|entry| entry["ip"].as_str().or(entry["hostname"].as_str()))
             .collect();
         addresses.sort_unstable();
         let ports = if list(ingress, "spec.tls").is_empty() {
@@ -49,7 +49,7 @@ fn hosts(ingress: &Value) -> String {
     match hosts.len() {
         0 => "*".to_owned(),
         1..=SHOWN => hosts.join(","),
-        all => format!("{} + {} more...", hosts[..SHOWN].join(","), all - SHOWN),
+        count => format!("{} + {} more...", hosts[..SHOWN].join(","), count - SHOWN),
     }
 }
 
@@ -64,11 +64,11 @@ const CLASS: Printer = Printer {
         AGE,
     ],
     cells: |class, now| {
-        let of = at(class, "spec.parameters");
-        let parameters = match (text(of, "kind"), text(of, "apiGroup")) {
+        let reference = at(class, "spec.parameters");
+        let parameters = match (text(reference, "kind"), text(reference, "apiGroup")) {
             ("", _) => String::new(),
-            (kind, "") => format!("{kind}/{}", text(of, "name")),
-            (kind, group) => format!("{kind}.{group}/{}", text(of, "name")),
+            (kind, "") => format!("{kind}/{}", text(reference, "name")),
+            (kind, group) => format!("{kind}.{group}/{}", text(reference, "name")),
         };
         vec![
             name(class),

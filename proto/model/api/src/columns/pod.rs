@@ -94,7 +94,7 @@ fn terminated(state: &Value) -> String {
 
 fn summary(pod: &Value) -> Summary {
     let phase = text(pod, "status.phase");
-    let own_reason = text(pod, "status.reason");
+    let pod_reason = text(pod, "status.reason");
     let gated = list(pod, "status.conditions").iter().any(|condition| {
         text(condition, "type") == "PodScheduled" && text(condition, "reason") == "SchedulingGated"
     });
@@ -105,7 +105,7 @@ fn summary(pod: &Value) -> Summary {
     let mut summary = Summary {
         ready: 0,
         total: list(pod, "spec.containers").len() + sidecars,
-        reason: match (gated, own_reason) {
+        reason: match (gated, pod_reason) {
             (true, _) => "SchedulingGated",
             (false, "") => phase,
             (false, reason) => reason,
@@ -114,6 +114,8 @@ fn summary(pod: &Value) -> Summary {
         restarts: 0,
         last_restart: None,
     };
+    // The restart count and the last restart time of the sidecars. Once the pod is initialized, the
+    // restarts of the other init containers are no longer shown.
     let mut of_sidecars = (0, None);
     let mut initializing = false;
     for (index, status) in list(pod, "status.initContainerStatuses").iter().enumerate() {
@@ -126,19 +128,19 @@ fn summary(pod: &Value) -> Summary {
                 of_sidecars.1.max(last_finished(status)),
             );
         }
-        let (ended, waiting) = (
+        let (termination, waiting) = (
             at(status, "state.terminated"),
             text(status, "state.waiting.reason"),
         );
-        if !ended.is_null() && number(ended, "exitCode") == 0 {
+        if !termination.is_null() && number(termination, "exitCode") == 0 {
             continue;
         }
         if sidecar && status["started"] == true {
             summary.ready += usize::from(status["ready"] == true);
             continue;
         }
-        summary.reason = if !ended.is_null() {
-            format!("Init:{}", terminated(ended))
+        summary.reason = if !termination.is_null() {
+            format!("Init:{}", terminated(termination))
         } else if !waiting.is_empty() && waiting != "PodInitializing" {
             format!("Init:{waiting}")
         } else {
@@ -153,14 +155,14 @@ fn summary(pod: &Value) -> Summary {
         for status in list(pod, "status.containerStatuses").iter().rev() {
             summary.restarts += number(status, "restartCount");
             summary.last_restart = summary.last_restart.max(last_finished(status));
-            let (ended, waiting) = (
+            let (termination, waiting) = (
                 at(status, "state.terminated"),
                 text(status, "state.waiting.reason"),
             );
             if !waiting.is_empty() {
                 summary.reason = waiting.to_owned();
-            } else if !ended.is_null() {
-                summary.reason = terminated(ended);
+            } else if !termination.is_null() {
+                summary.reason = terminated(termination);
             } else if status["ready"] == true && !at(status, "state.running").is_null() {
                 running = true;
                 summary.ready += 1;
@@ -176,7 +178,7 @@ fn summary(pod: &Value) -> Summary {
         }
     }
     if !at(pod, "metadata.deletionTimestamp").is_null() {
-        if own_reason == "NodeLost" {
+        if pod_reason == "NodeLost" {
             summary.reason = "Unknown".to_owned();
         } else if !matches!(phase, "Succeeded" | "Failed") {
             summary.reason = "Terminating".to_owned();
@@ -190,6 +192,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
+    /// The READY, STATUS and RESTARTS cells of a pod with this status.
     fn shown(status: Value, deleted: bool) -> String {
         let mut pod = json!({"metadata": {"name": "p", "creationTimestamp": "2026-01-01T00:00:00Z"},
             "spec": {"containers": [{"name": "a"}, {"name": "b"}], "initContainers": [{"name": "i"}, {"name": "j"}]}, "status": status});

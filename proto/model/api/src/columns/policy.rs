@@ -1,4 +1,5 @@
-//! Columns of quotas, budgets, network policies, runtimes and priorities.
+//! The `kubectl get` columns of ResourceQuotas, PodDisruptionBudgets, NetworkPolicies,
+//! RuntimeClasses and PriorityClasses.
 
 use serde_json::Value;
 
@@ -29,13 +30,15 @@ const QUOTA: Printer = Printer {
     },
 };
 
+/// Formats `name: used/hard` for the `limits.*` resources if `limits` is set, and otherwise for all
+/// other resources.
 fn usage(quota: &Value, limits: bool) -> Value {
     let hard = at(quota, "status.hard").as_object().into_iter().flatten();
     let shown = hard
         .filter(|(name, _)| name.starts_with("limits.") == limits)
-        .map(|(name, most)| {
+        .map(|(name, maximum)| {
             let used = at(quota, "status.used")[name].as_str().unwrap_or("0");
-            format!("{name}: {used}/{}", most.as_str().unwrap_or_default())
+            format!("{name}: {used}/{}", maximum.as_str().unwrap_or_default())
         });
     shown.collect::<Vec<_>>().join(", ").into()
 }
@@ -52,7 +55,7 @@ const BUDGET: Printer = Printer {
         let amount = |path| match at(budget, path) {
             Value::Null => "N/A".into(),
             Value::Number(count) => count.to_string().into(),
-            share => share.clone(),
+            percentage => percentage.clone(),
         };
         vec![
             name(budget),

@@ -147,26 +147,26 @@ fn claim(object: &Value, now: Timestamp) -> Vec<Value> {
 }
 
 fn class(object: &Value, now: Timestamp) -> Vec<Value> {
-    let mut named = text(object, "metadata.name").to_owned();
+    let mut shown_name = text(object, "metadata.name").to_owned();
     let default = ["storageclass", "storageclass.beta"].iter().any(|prefix| {
         let key = format!("{prefix}.kubernetes.io/is-default-class");
         at(object, "metadata.annotations")[key] == "true"
     });
     if default {
-        named.push_str(" (default)");
+        shown_name.push_str(" (default)");
     }
-    let or = |path: &str, otherwise: &'static str| match text(object, path) {
+    let text_or = |path: &str, otherwise: &'static str| match text(object, path) {
         "" => Value::from(otherwise),
         value => value.into(),
     };
     vec![
-        named.into(),
+        shown_name.into(),
         text(object, "provisioner").into(),
         at(object, "reclaimPolicy")
             .as_str()
             .unwrap_or("Delete")
             .into(),
-        or("volumeBindingMode", "Immediate"),
+        text_or("volumeBindingMode", "Immediate"),
         at(object, "allowVolumeExpansion")
             .as_bool()
             .unwrap_or(false)
@@ -191,7 +191,7 @@ fn size(amounts: &Value) -> Value {
     }
 }
 
-/// `RWO,ROX,RWX,RWOP`, in this order, each once.
+/// Abbreviates access modes, always in the order `RWO,ROX,RWX,RWOP`.
 fn modes(modes: &[Value]) -> Value {
     let short = [
         ("ReadWriteOnce", "RWO"),

@@ -55,7 +55,7 @@ const DEPLOYMENT: Printer = Printer {
             number(object, "status.updatedReplicas").into(),
             number(object, "status.availableReplicas").into(),
         ];
-        cells.extend(template(object, now));
+        cells.extend(trailing_cells(object, now));
         cells
     },
 };
@@ -107,7 +107,7 @@ fn replicas(object: &Value, now: Timestamp) -> Vec<Value> {
         number(object, "status.replicas").into(),
         number(object, "status.readyReplicas").into(),
     ];
-    cells.extend(template(object, now));
+    cells.extend(trailing_cells(object, now));
     cells
 }
 
@@ -155,7 +155,7 @@ const DAEMON_SET: Printer = Printer {
         let mut cells = vec![name(object)];
         cells.extend(counts.map(|count| Value::from(number(status, count))));
         cells.push(labels(at(object, "spec.template.spec.nodeSelector")).into());
-        cells.extend(template(object, now));
+        cells.extend(trailing_cells(object, now));
         cells
     },
 };
@@ -207,9 +207,9 @@ const POD_TEMPLATE: Printer = Printer {
         Column::text("Pod Labels", "The labels for the pod template."),
     ],
     cells: |object, _| {
-        let [containers, images, _] = pods(object);
-        let carried = labels(at(object, "template.metadata.labels"));
-        vec![name(object), containers, images, carried.into()]
+        let [containers, images, _] = template_cells(object);
+        let pod_labels = labels(at(object, "template.metadata.labels"));
+        vec![name(object), containers, images, pod_labels.into()]
     },
 };
 
@@ -222,7 +222,7 @@ const STATEFUL_SET: Printer = Printer {
         IMAGES,
     ],
     cells: |object, now| {
-        let [age, containers, images, _] = template(object, now);
+        let [age, containers, images, _] = trailing_cells(object, now);
         let (ready, wanted) = (
             number(object, "status.readyReplicas"),
             number(object, "spec.replicas"),
@@ -233,13 +233,13 @@ const STATEFUL_SET: Printer = Printer {
 };
 
 /// The Age, Containers, Images and Selector cells of a workload.
-fn template(object: &Value, now: Timestamp) -> [Value; 4] {
-    let [containers, images, selector] = pods(at(object, "spec"));
+fn trailing_cells(object: &Value, now: Timestamp) -> [Value; 4] {
+    let [containers, images, selector] = template_cells(at(object, "spec"));
     [age(object, now), containers, images, selector]
 }
 
-/// Containers, images and selector of a workload's specification.
-pub(super) fn pods(spec: &Value) -> [Value; 3] {
+/// The Containers, Images and Selector cells for a workload's `spec`.
+pub(super) fn template_cells(spec: &Value) -> [Value; 3] {
     let containers = list(spec, "template.spec.containers");
     let joined = |field: &str| {
         containers

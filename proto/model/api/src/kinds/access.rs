@@ -1,4 +1,9 @@
 //! Kinds for authentication, authorization, certificates and RBAC.
+//!
+//! Each block of `kinds!` is one API version. A `kind` gives its plural, singular, scope, short
+//! names, categories, verbs, the group and plural in its store keys, and its subresources. An `own`
+//! subresource has the object itself as its body. A `review` is a kind that can only be created and
+//! is never stored.
 
 use super::line::*;
 use super::*;
@@ -15,9 +20,9 @@ kinds! {
         review SubjectAccessReview "subjectaccessreviews" "subjectaccessreview" Cluster
     }
     certificates v1 "certificates.k8s.io" in "certificates.k8s.io" {
-        kind CertificateSigningRequest "certificatesigningrequests" "certificatesigningrequest" Cluster ["csr"] [] ALL stored("certificates.k8s.io", "certificatesigningrequests") { own "approval" GPU own "status" GPU }
+        kind CertificateSigningRequest "certificatesigningrequests" "certificatesigningrequest" Cluster ["csr"] [] ALL stored("certificates.k8s.io", "certificatesigningrequests") { own "approval" GET_PATCH_UPDATE own "status" GET_PATCH_UPDATE }
         kind ClusterTrustBundle "clustertrustbundles" "clustertrustbundle" Cluster [] [] ALL stored("certificates.k8s.io", "clustertrustbundles") {}
-        kind PodCertificateRequest "podcertificaterequests" "podcertificaterequest" Namespaced [] [] ALL stored("certificates.k8s.io", "podcertificaterequests") { own "status" GPU }
+        kind PodCertificateRequest "podcertificaterequests" "podcertificaterequest" Namespaced [] [] ALL stored("certificates.k8s.io", "podcertificaterequests") { own "status" GET_PATCH_UPDATE }
     }
     rbac v1 "rbac.authorization.k8s.io" in "rbac.authorization.k8s.io" {
         kind ClusterRoleBinding "clusterrolebindings" "clusterrolebinding" Cluster [] [] ALL stored("rbac.authorization.k8s.io", "clusterrolebindings") {}

@@ -1,4 +1,8 @@
 //! The kinds of the `autoscaling` group.
+//!
+//! Each block of `kinds!` is one API version. A `kind` gives its plural, singular, scope, short
+//! names, categories, verbs, the group and plural in its store keys, and its subresources. An `own`
+//! subresource has the object itself as its body.
 
 use super::line::*;
 use super::*;
@@ -6,7 +10,7 @@ use super::*;
 kinds! {
     autoscaling v2 "autoscaling" in "autoscaling" {
         kind HorizontalPodAutoscaler "horizontalpodautoscalers" "horizontalpodautoscaler" Namespaced ["hpa"] ["all"] ALL stored("autoscaling", "horizontalpodautoscalers") {
-            own "status" GPU
+            own "status" GET_PATCH_UPDATE
         }
     }
 }

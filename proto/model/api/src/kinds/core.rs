@@ -1,4 +1,9 @@
 //! Most kinds of the core group, plus Events, Leases and EndpointSlices.
+//!
+//! Each block of `kinds!` is one API version. A `kind` gives its plural, singular, scope, short
+//! names, categories, verbs, the group and plural in its store keys, and its subresources. An `own`
+//! subresource has the object itself as its body, and an `other` has the kind after its verbs. A
+//! `review` is a kind that can only be created and is never stored.
 
 use super::line::*;
 use super::*;
@@ -27,14 +32,14 @@ kinds! {
         kind Endpoints "endpoints" "endpoints" Namespaced ["ep"] [] ALL stored("core", "endpoints") {}
         kind Event "events" "event" Namespaced ["ev"] [] ALL stored("core", "events") {}
         kind Namespace "namespaces" "namespace" Cluster ["ns"] [] NO_COLLECTION stored("core", "namespaces") {
-            own "finalize" UPDATE own "status" GPU
+            own "finalize" UPDATE own "status" GET_PATCH_UPDATE
         }
         kind Node "nodes" "node" Cluster ["no"] [] ALL stored("core", "nodes") {
-            own "status" GPU
+            own "status" GET_PATCH_UPDATE
             other "proxy" PROXY ("", "v1", "NodeProxyOptions");
         }
         kind Pod "pods" "pod" Namespaced ["po"] ["all"] ALL stored("core", "pods") {
-            own "ephemeralcontainers" GPU own "log" GET own "resize" GPU own "status" GPU
+            own "ephemeralcontainers" GET_PATCH_UPDATE own "log" GET own "resize" GET_PATCH_UPDATE own "status" GET_PATCH_UPDATE
             other "attach" CONNECT ("", "v1", "PodAttachOptions");
             other "binding" CREATE ("", "v1", "Binding");
             other "eviction" CREATE ("policy", "v1", "Eviction");
@@ -44,15 +49,15 @@ kinds! {
         }
         kind PodTemplate "podtemplates" "podtemplate" Namespaced [] [] ALL stored("core", "podtemplates") {}
         kind ReplicationController "replicationcontrollers" "replicationcontroller" Namespaced ["rc"] ["all"] ALL stored("core", "replicationcontrollers") {
-            own "status" GPU
-            other "scale" GPU SCALE;
+            own "status" GET_PATCH_UPDATE
+            other "scale" GET_PATCH_UPDATE SCALE;
         }
         kind Secret "secrets" "secret" Namespaced [] [] ALL stored("core", "secrets") {}
         kind ServiceAccount "serviceaccounts" "serviceaccount" Namespaced ["sa"] [] ALL stored("core", "serviceaccounts") {
             other "token" CREATE ("authentication.k8s.io", "v1", "TokenRequest");
         }
         kind Service "services" "service" Namespaced ["svc"] ["all"] ALL stored("core", "services") {
-            own "status" GPU
+            own "status" GET_PATCH_UPDATE
             other "proxy" PROXY ("", "v1", "ServiceProxyOptions");
         }
         review Binding "bindings" "binding" Namespaced

@@ -20,7 +20,7 @@ pub(super) const RESOURCE_TYPES: &[ResourceType] = &[
         verbs: ALL,
         subresources: &[Subresource {
             name: "status",
-            verbs: GPU,
+            verbs: GET_PATCH_UPDATE,
             kind: None,
         }],
         storage: Storage::new("apiextensions.k8s.io", "customresourcedefinitions"),
@@ -42,7 +42,7 @@ pub(super) const RESOURCE_TYPES: &[ResourceType] = &[
         verbs: ALL,
         subresources: &[Subresource {
             name: "status",
-            verbs: GPU,
+            verbs: GET_PATCH_UPDATE,
             kind: None,
         }],
         storage: Storage::new("apiregistration.k8s.io", "apiservices"),
@@ -68,7 +68,7 @@ pub(super) const RESOURCE_TYPES: &[ResourceType] = &[
     },
 ];
 
-macro_rules! typed {
+macro_rules! impl_kind {
     ($($Type:ident)*) => {$(
         impl Kind for $Type {
             fn resource_type() -> &'static ResourceType {
@@ -80,4 +80,4 @@ macro_rules! typed {
     )*};
 }
 
-typed!(CustomResourceDefinition APIService PodPreset);
+impl_kind!(CustomResourceDefinition APIService PodPreset);

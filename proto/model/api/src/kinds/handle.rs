@@ -1,4 +1,5 @@
-//! An owned handle to a resource type, which can outlive the catalog that it came from.
+//! An owned handle to a resource type. It stays valid after the catalog of served types has been
+//! replaced, as happens when a CRD changes.
 
 use std::fmt;
 use std::ops::Deref;
@@ -6,15 +7,17 @@ use std::sync::Arc;
 
 use super::ResourceType;
 
-/// A built-in or custom (`Made`) resource type. Cheap to clone; derefs to [`ResourceType`].
+/// A built-in or custom resource type. Cheap to clone; derefs to [`ResourceType`].
 #[derive(Clone)]
 pub enum ResourceTypeRef {
     BuiltIn(&'static ResourceType),
+    /// A custom resource, built from a CRD at run time.
     Made(Arc<ResourceType>),
 }
 
 impl ResourceTypeRef {
-    /// Like [`ResourceType::typed_version`], but returns an owned handle.
+    /// The version of this kind that has a Rust type: the storage version for an older version that
+    /// is served by conversion, and otherwise `self`.
     pub fn typed(&self) -> ResourceTypeRef {
         match self {
             ResourceTypeRef::BuiltIn(resource_type) => {

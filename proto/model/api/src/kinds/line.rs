@@ -1,9 +1,17 @@
 //! The `kinds!` macro, which declares rows of the table of kinds, and the common sets of verbs.
 //!
 //! ```text
-//! kind Deployment "deployments" "deployment" Namespaced ["deploy"] ["all"] ALL
-//!     stored("apps", "deployments") { own "status" GPU other "scale" GPU SCALE; }
+//! apps v1 "apps" in "apps" {
+//!     kind Deployment "deployments" "deployment" Namespaced ["deploy"] ["all"] ALL
+//!         stored("apps", "deployments") {
+//!             own "status" GET_PATCH_UPDATE
+//!             other "scale" GET_PATCH_UPDATE SCALE;
+//!         }
+//! }
 //! ```
+//!
+//! A block starts with the module in `k8s_openapi::api`, the version and the API group. The name
+//! after `in` is not used.
 //!
 //! A `kind` gives its plural, singular, scope, short names, categories, verbs, storage and
 //! subresources. The body of an `own` subresource is the object itself, and that of an `other` is
@@ -19,18 +27,18 @@ pub(super) const ALL: &[&str] = &[
     "update",
     "watch",
 ];
-/// Upstream's namespaces cannot be deleted as a collection.
+/// All verbs but `deletecollection`, which Namespaces lack in Kubernetes.
 pub(super) const NO_COLLECTION: &[&str] = &[
     "create", "delete", "get", "list", "patch", "update", "watch",
 ];
 pub(super) const CREATE: &[&str] = &["create"];
 pub(super) const UPDATE: &[&str] = &["update"];
 pub(super) const GET: &[&str] = &["get"];
-/// Get, patch and update.
-pub(super) const GPU: &[&str] = &["get", "patch", "update"];
+pub(super) const GET_PATCH_UPDATE: &[&str] = &["get", "patch", "update"];
 pub(super) const CONNECT: &[&str] = &["create", "get"];
 pub(super) const PROXY: &[&str] = &["create", "delete", "get", "patch", "update"];
 
+/// The group, version and kind of the body of a `scale` subresource.
 pub(super) const SCALE: (&str, &str, &str) = ("autoscaling", "v1", "Scale");
 
 /// Defines a file's `RESOURCE_TYPES`, and implements [`Kind`] for each stored type.
@@ -83,7 +91,7 @@ macro_rules! kinds {
             fn resource_type() -> &'static ResourceType {
                 static RESOURCE_TYPE: std::sync::OnceLock<&'static ResourceType> = std::sync::OnceLock::new();
                 RESOURCE_TYPE.get_or_init(|| {
-                    by_kind($group, stringify!($version), stringify!($Kind)).expect("the same line of the table wrote the row")
+                    by_kind($group, stringify!($version), stringify!($Kind)).expect("this macro also added the kind to the table")
                 })
             }
         } )*)*

@@ -1,9 +1,12 @@
 //! Older API versions that are served by conversion and have no Rust type, newest first.
 //!
-//! Each line gives the group's module in the OpenAPI schema, the version, the group and the
-//! conversion (see `versions/`). The schemas are in `caravel_schema`'s `data/older.tsv`, unless
-//! `k8s-openapi` has them. Everything else is copied from the storage version's row. A kind's
-//! former groups, such as `extensions`, come last so that clients prefer the current one.
+//! Each block of `older!` names a kind and the file in `kinds/` that declares its storage version.
+//! Each line of the block gives the group's name in OpenAPI schema names, the older version, its
+//! API group and the conversion (see `versions/`). The plural, scope, verbs and so on are copied
+//! from the storage version. The schemas are in `caravel_schema`'s `data/older.tsv`, unless
+//! `k8s-openapi` has them.
+//!
+//! A kind's former groups, such as `extensions`, come last so that clients prefer the current one.
 
 use super::{NameList, ResourceType, Storage, Text};
 use crate::conversion::Conversion;
@@ -13,7 +16,7 @@ use crate::versions::{autoscaling as hpa, beta, ingress};
 macro_rules! older {
     ($( $stored:ident $kind:literal { $( $module:literal $version:literal $group:literal $conversion:path; )* } )*) => {
         pub(super) const RESOURCE_TYPES: &[ResourceType] = &[$($(
-            named(super::$stored::RESOURCE_TYPES, $kind).older(
+            find_kind(super::$stored::RESOURCE_TYPES, $kind).older(
                 $group,
                 $version,
                 concat!("io.k8s.api.", $module, ".", $version, ".", $kind),
@@ -93,7 +96,7 @@ impl ResourceType {
     ) -> ResourceType {
         // In a second group, short names would be ambiguous and categories would list objects
         // twice.
-        let (short_names, categories): (&[_], &[_]) = if same(group, self.group.fixed()) {
+        let (short_names, categories): (&[_], &[_]) = if str_eq(group, self.group.fixed()) {
             (self.short_names.fixed(), self.categories.fixed())
         } else {
             (&[], &[])
@@ -117,18 +120,18 @@ impl ResourceType {
     }
 }
 
-const fn named(resource_types: &'static [ResourceType], kind: &str) -> &'static ResourceType {
+const fn find_kind(resource_types: &'static [ResourceType], kind: &str) -> &'static ResourceType {
     let mut at = 0;
     while at < resource_types.len() {
-        if same(resource_types[at].kind.fixed(), kind) {
+        if str_eq(resource_types[at].kind.fixed(), kind) {
             return &resource_types[at];
         }
         at += 1;
     }
-    panic!("a line names a kind that its neighbourhood does not have")
+    panic!("the named file does not declare this kind")
 }
 
-const fn same(a: &str, b: &str) -> bool {
+const fn str_eq(a: &str, b: &str) -> bool {
     let (a, b) = (a.as_bytes(), b.as_bytes());
     if a.len() != b.len() {
         return false;

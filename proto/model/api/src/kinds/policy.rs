@@ -1,4 +1,8 @@
 //! Kinds for quotas, disruption budgets, priorities, runtimes, admission and flow control.
+//!
+//! Each block of `kinds!` is one API version. A `kind` gives its plural, singular, scope, short
+//! names, categories, verbs, the group and plural in its store keys, and its subresources. An `own`
+//! subresource has the object itself as its body.
 
 use super::line::*;
 use super::*;
@@ -6,10 +10,10 @@ use super::*;
 kinds! {
     core v1 "" in "core" {
         kind LimitRange "limitranges" "limitrange" Namespaced ["limits"] [] ALL stored("core", "limitranges") {}
-        kind ResourceQuota "resourcequotas" "resourcequota" Namespaced ["quota"] [] ALL stored("core", "resourcequotas") { own "status" GPU }
+        kind ResourceQuota "resourcequotas" "resourcequota" Namespaced ["quota"] [] ALL stored("core", "resourcequotas") { own "status" GET_PATCH_UPDATE }
     }
     policy v1 "policy" in "policy" {
-        kind PodDisruptionBudget "poddisruptionbudgets" "poddisruptionbudget" Namespaced ["pdb"] [] ALL stored("policy", "poddisruptionbudgets") { own "status" GPU }
+        kind PodDisruptionBudget "poddisruptionbudgets" "poddisruptionbudget" Namespaced ["pdb"] [] ALL stored("policy", "poddisruptionbudgets") { own "status" GET_PATCH_UPDATE }
     }
     node v1 "node.k8s.io" in "node.k8s.io" {
         kind RuntimeClass "runtimeclasses" "runtimeclass" Cluster [] [] ALL stored("node.k8s.io", "runtimeclasses") {}
@@ -21,12 +25,12 @@ kinds! {
         kind MutatingAdmissionPolicy "mutatingadmissionpolicies" "mutatingadmissionpolicy" Cluster [] ["api-extensions"] ALL stored("admissionregistration.k8s.io", "mutatingadmissionpolicies") {}
         kind MutatingAdmissionPolicyBinding "mutatingadmissionpolicybindings" "mutatingadmissionpolicybinding" Cluster [] ["api-extensions"] ALL stored("admissionregistration.k8s.io", "mutatingadmissionpolicybindings") {}
         kind MutatingWebhookConfiguration "mutatingwebhookconfigurations" "mutatingwebhookconfiguration" Cluster [] ["api-extensions"] ALL stored("admissionregistration.k8s.io", "mutatingwebhookconfigurations") {}
-        kind ValidatingAdmissionPolicy "validatingadmissionpolicies" "validatingadmissionpolicy" Cluster [] ["api-extensions"] ALL stored("admissionregistration.k8s.io", "validatingadmissionpolicies") { own "status" GPU }
+        kind ValidatingAdmissionPolicy "validatingadmissionpolicies" "validatingadmissionpolicy" Cluster [] ["api-extensions"] ALL stored("admissionregistration.k8s.io", "validatingadmissionpolicies") { own "status" GET_PATCH_UPDATE }
         kind ValidatingAdmissionPolicyBinding "validatingadmissionpolicybindings" "validatingadmissionpolicybinding" Cluster [] ["api-extensions"] ALL stored("admissionregistration.k8s.io", "validatingadmissionpolicybindings") {}
         kind ValidatingWebhookConfiguration "validatingwebhookconfigurations" "validatingwebhookconfiguration" Cluster [] ["api-extensions"] ALL stored("admissionregistration.k8s.io", "validatingwebhookconfigurations") {}
     }
     flowcontrol v1 "flowcontrol.apiserver.k8s.io" in "flowcontrol.apiserver.k8s.io" {
-        kind FlowSchema "flowschemas" "flowschema" Cluster [] [] ALL stored("flowcontrol.apiserver.k8s.io", "flowschemas") { own "status" GPU }
-        kind PriorityLevelConfiguration "prioritylevelconfigurations" "prioritylevelconfiguration" Cluster [] [] ALL stored("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations") { own "status" GPU }
+        kind FlowSchema "flowschemas" "flowschema" Cluster [] [] ALL stored("flowcontrol.apiserver.k8s.io", "flowschemas") { own "status" GET_PATCH_UPDATE }
+        kind PriorityLevelConfiguration "prioritylevelconfigurations" "prioritylevelconfiguration" Cluster [] [] ALL stored("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations") { own "status" GET_PATCH_UPDATE }
     }
 }

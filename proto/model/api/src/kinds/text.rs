@@ -19,11 +19,12 @@ impl Text {
         &self.0
     }
 
-    /// The static string, for building the table at compile time. Panics if it is owned.
+    /// The static string, for building the table of built-in kinds at compile time. Panics if the
+    /// string is owned.
     pub(super) const fn fixed(&self) -> &'static str {
         match &self.0 {
             Cow::Borrowed(text) => text,
-            Cow::Owned(_) => panic!("a word that was made at run time"),
+            Cow::Owned(_) => panic!("the string is not static"),
         }
     }
 }
@@ -90,24 +91,29 @@ compares_with!(str &str String);
 /// A list of names: short names or categories.
 #[derive(Debug)]
 pub enum NameList {
+    /// The names of a built-in kind.
     Fixed(&'static [&'static str]),
+    /// The names from a CRD.
     Made(Vec<String>),
 }
 
 impl NameList {
     pub fn iter(&self) -> impl Iterator<Item = &str> {
-        let (fixed, made) = match self {
-            NameList::Fixed(words) => (*words, &[][..]),
-            NameList::Made(words) => (&[][..], words.as_slice()),
+        let (fixed, owned) = match self {
+            NameList::Fixed(names) => (*names, &[][..]),
+            NameList::Made(names) => (&[][..], names.as_slice()),
         };
-        fixed.iter().copied().chain(made.iter().map(String::as_str))
+        fixed
+            .iter()
+            .copied()
+            .chain(owned.iter().map(String::as_str))
     }
 
-    /// As [`Text::fixed`].
+    /// The static names, for building the table at compile time. Panics if they are owned.
     pub(super) const fn fixed(&self) -> &'static [&'static str] {
         match self {
-            NameList::Fixed(words) => words,
-            NameList::Made(_) => panic!("words that were made at run time"),
+            NameList::Fixed(names) => names,
+            NameList::Made(_) => panic!("the names are not static"),
         }
     }
 
@@ -115,8 +121,8 @@ impl NameList {
         self.iter().next().is_none()
     }
 
-    pub fn contains(&self, word: &str) -> bool {
-        self.iter().any(|one| one == word)
+    pub fn contains(&self, name: &str) -> bool {
+        self.iter().any(|listed| listed == name)
     }
 }
 

@@ -1,4 +1,4 @@
-//! HorizontalPodAutoscalers of the versions before `autoscaling/v2`.
+//! Converts HorizontalPodAutoscalers between `autoscaling/v2` and the older versions.
 //!
 //! v1 and v2beta1 have flat metric fields, such as `targetAverageValue` for `target.averageValue`.
 //! v1 has fields only for CPU utilization and keeps the rest in upstream's annotations, so a round
@@ -32,10 +32,12 @@ const CURRENT_METRICS: &str = "autoscaling.alpha.kubernetes.io/current-metrics";
 const CONDITIONS: &str = "autoscaling.alpha.kubernetes.io/conditions";
 const BEHAVIOR: &str = "autoscaling.alpha.kubernetes.io/behavior";
 
-/// The annotations that carry fields which older versions lack. As upstream, they are never stored.
+/// The annotations that stand in for the fields which older versions lack. As in Kubernetes, they
+/// are never stored.
 pub const STAND_INS: [&str; 4] = [METRICS, CURRENT_METRICS, CONDITIONS, BEHAVIOR];
 
-/// For each metric source, pairs of a field's path in v2 and its name in the older versions.
+/// For each metric source, such as `pods`, the fields that move in a conversion. Each is a pair of
+/// its path in v2 and its name in the older versions.
 type Moves = &'static [(&'static str, &'static [(&'static str, &'static str)])];
 
 const SPEC: Moves = &[
@@ -117,11 +119,11 @@ fn v1_to_storage(hpa: &mut Members) -> Result<(), ConversionError> {
     );
     nest_metrics(metrics.as_array_mut(), SPEC);
     nest_metrics(current.as_mut().and_then(Value::as_array_mut), STATUS);
-    let utilization = |hpa: &mut Members, part: &str, name: &str| {
+    let take_utilization = |hpa: &mut Members, part: &str, name: &str| {
         let percent = hpa.get_mut(part)?.as_object_mut()?.remove(name)?;
         (!percent.is_null()).then_some(percent)
     };
-    if let Some(percent) = utilization(hpa, "spec", "targetCPUUtilizationPercentage") {
+    if let Some(percent) = take_utilization(hpa, "spec", "targetCPUUtilizationPercentage") {
         let target = json!({"type": "Utilization", "averageUtilization": percent});
         let cpu = json!({"type": "Resource", "resource": {"name": "cpu", "target": target}});
         match &mut metrics {
@@ -130,7 +132,7 @@ fn v1_to_storage(hpa: &mut Members) -> Result<(), ConversionError> {
         }
     }
     set(hpa, "spec", "metrics", Some(metrics));
-    let percent = utilization(hpa, "status", "currentCPUUtilizationPercentage");
+    let percent = take_utilization(hpa, "status", "currentCPUUtilizationPercentage");
     let current = current.or_else(|| {
         let current = json!({"averageUtilization": percent?});
         Some(json!([{"type": "Resource", "resource": {"name": "cpu", "current": current}}]))
@@ -138,11 +140,11 @@ fn v1_to_storage(hpa: &mut Members) -> Result<(), ConversionError> {
     set(hpa, "status", "currentMetrics", current);
     let conditions = take_annotation(hpa, CONDITIONS)?;
     set(hpa, "status", "conditions", conditions);
-    read_behavior(hpa)
+    behavior_from_annotation(hpa)
 }
 
 fn v1_from_storage(hpa: &mut Members) {
-    keep_behavior(hpa);
+    behavior_to_annotation(hpa);
     let mut metrics = take_list(hpa, "spec", "metrics");
     let is_cpu =
         |metric: &Value| metric["type"] == "Resource" && metric["resource"]["name"] == "cpu";
@@ -153,7 +155,7 @@ fn v1_from_storage(hpa: &mut Members) {
     let cpu = cpu.map(|at| percent(&metrics.remove(at)));
     set(hpa, "spec", "targetCPUUtilizationPercentage", cpu);
     flatten_metrics(&mut metrics, SPEC);
-    keep(hpa, METRICS, metrics);
+    annotate_list(hpa, METRICS, metrics);
 
     let mut current = take_list(hpa, "status", "currentMetrics");
     let percent = current
@@ -162,19 +164,19 @@ fn v1_from_storage(hpa: &mut Members) {
         .map(|metric| metric["resource"]["current"]["averageUtilization"].clone());
     set(hpa, "status", "currentCPUUtilizationPercentage", percent);
     flatten_metrics(&mut current, STATUS);
-    keep(hpa, CURRENT_METRICS, current);
+    annotate_list(hpa, CURRENT_METRICS, current);
     let conditions = take_list(hpa, "status", "conditions");
-    keep(hpa, CONDITIONS, conditions);
+    annotate_list(hpa, CONDITIONS, conditions);
 }
 
 fn v2beta1_to_storage(hpa: &mut Members) -> Result<(), ConversionError> {
     nest_metrics(list(hpa, "spec", "metrics"), SPEC);
     nest_metrics(list(hpa, "status", "currentMetrics"), STATUS);
-    read_behavior(hpa)
+    behavior_from_annotation(hpa)
 }
 
 fn v2beta1_from_storage(hpa: &mut Members) {
-    keep_behavior(hpa);
+    behavior_to_annotation(hpa);
     for (part, name, moves) in [
         ("spec", "metrics", SPEC),
         ("status", "currentMetrics", STATUS),
@@ -228,7 +230,7 @@ fn take_annotation(hpa: &mut Members, annotation: &str) -> Result<Option<Value>,
 }
 
 /// Stores a list in an annotation, unless it is empty.
-fn keep(hpa: &mut Members, annotation: &str, items: Vec<Value>) {
+fn annotate_list(hpa: &mut Members, annotation: &str, items: Vec<Value>) {
     if !items.is_empty() {
         annotate(hpa, annotation, &Value::Array(items));
     }
@@ -245,7 +247,7 @@ fn annotate(hpa: &mut Members, annotation: &str, value: &Value) {
 
 /// Moves the behavior annotation into the spec. Upstream writes its keys capitalized, as in its
 /// internal type, and accepts either case.
-fn read_behavior(hpa: &mut Members) -> Result<(), ConversionError> {
+fn behavior_from_annotation(hpa: &mut Members) -> Result<(), ConversionError> {
     let mut behavior = take_annotation(hpa, BEHAVIOR)?;
     if let Some(behavior) = &mut behavior {
         recase(behavior, char::to_ascii_lowercase);
@@ -254,7 +256,7 @@ fn read_behavior(hpa: &mut Members) -> Result<(), ConversionError> {
     Ok(())
 }
 
-fn keep_behavior(hpa: &mut Members) {
+fn behavior_to_annotation(hpa: &mut Members) {
     let spec = hpa.get_mut("spec").and_then(Value::as_object_mut);
     if let Some(mut behavior) = spec.and_then(|spec| spec.remove("behavior")) {
         recase(&mut behavior, char::to_ascii_uppercase);
@@ -262,6 +264,7 @@ fn keep_behavior(hpa: &mut Members) {
     }
 }
 
+/// Applies `case` to the first letter of every key, recursively, and drops null fields.
 fn recase(value: &mut Value, case: fn(&char) -> char) {
     match value {
         Value::Object(members) => {
@@ -299,13 +302,13 @@ fn nest_metrics(metrics: Option<&mut Vec<Value>>, moves: Moves) {
             }
         }
         if let Some(Value::Object(target)) = source.get_mut("target") {
-            name_target(name, target);
+            set_target_type(name, target);
         }
     }
 }
 
 /// Sets a target's `type`, which older versions imply by the fields that are present.
-fn name_target(source: &str, target: &mut Members) {
+fn set_target_type(source: &str, target: &mut Members) {
     let has = |name: &str| target.get(name).is_some_and(|value| !value.is_null());
     let kind = match source {
         "resource" | "containerResource" if has("averageUtilization") => "Utilization",
@@ -313,7 +316,8 @@ fn name_target(source: &str, target: &mut Members) {
         "external" if has("value") => "Value",
         _ => "AverageValue",
     };
-    // The older object source always has a `value`, which is zero if the average is the target.
+    // In the older versions, an `object` metric always has a target value. It is a placeholder of
+    // zero if the target is the average.
     if source == "object" && kind == "AverageValue" {
         target.remove("value");
     }
@@ -340,6 +344,7 @@ fn flatten_metrics(metrics: &mut [Value], moves: Moves) {
     }
 }
 
+/// Yields the name, the moved fields and the JSON object of each metric's source.
 fn sources<'a>(
     metrics: impl Iterator<Item = &'a mut Value>,
     moves: Moves,
@@ -374,7 +379,7 @@ mod tests {
         object
     }
 
-    fn all() -> Value {
+    fn full_v2_object() -> Value {
         json!({
             "apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "a", "annotations": {"mine": "1"}},
             "spec": {
@@ -400,16 +405,16 @@ mod tests {
     #[test]
     fn a_round_trip_loses_nothing() {
         for version in ["v1", "v2beta1", "v2beta2"] {
-            let mut object = all();
+            let mut object = full_v2_object();
             from_storage(resource_type(version), &mut object);
             assert_eq!(object["apiVersion"], format!("autoscaling/{version}"));
-            assert_eq!(stored(version, object), all(), "{version}");
+            assert_eq!(stored(version, object), full_v2_object(), "{version}");
         }
     }
 
     #[test]
     fn v1_has_cpu_fields_and_keeps_the_rest_in_annotations() {
-        let mut object = all();
+        let mut object = full_v2_object();
         from_storage(resource_type("v1"), &mut object);
         let spec = json!({"scaleTargetRef": {"kind": "Deployment", "name": "a"}, "maxReplicas": 3, "targetCPUUtilizationPercentage": 50});
         assert_eq!(object["spec"], spec);
@@ -438,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn v2beta1_leaves_a_targets_type_to_its_members() {
+    fn the_type_of_a_v2beta1_target_is_inferred_from_its_fields() {
         let metric = |source: &str, value: Value| {
             stored("v2beta1", json!({"spec": {"metrics": [{source: value}]}}))["spec"]["metrics"][0]
                 [source]["target"]

@@ -1,4 +1,4 @@
-//! Events of `events.k8s.io/v1`, which are stored as the core group's.
+//! Converts Events between `events.k8s.io/v1` and `core/v1`, in which they are stored.
 
 use serde_json::{Map, Value};
 
@@ -6,14 +6,14 @@ use crate::conversion::Conversion;
 
 pub(super) const V1: Conversion = Conversion {
     to_storage: |event| {
-        for (core, own) in FIELDS {
-            rename(event, own, core);
+        for (core_name, events_name) in FIELDS {
+            rename(event, events_name, core_name);
         }
         Ok(())
     },
     from_storage: |event| {
-        for (core, own) in FIELDS {
-            rename(event, core, own);
+        for (core_name, events_name) in FIELDS {
+            rename(event, core_name, events_name);
         }
     },
     ended: None,

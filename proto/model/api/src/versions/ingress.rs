@@ -1,4 +1,5 @@
-//! Ingresses of `extensions/v1beta1` and `networking.k8s.io/v1beta1`, which spell backends differently and need no `pathType`.
+//! Converts the Ingresses of `extensions/v1beta1` and `networking.k8s.io/v1beta1`. Their backends
+//! have the flat fields `serviceName` and `servicePort`, and `pathType` is optional.
 
 use serde_json::{Map, Value, json};
 
@@ -7,7 +8,7 @@ use crate::conversion::Conversion;
 pub const V1BETA1: Conversion = Conversion {
     to_storage: |object| {
         rename(object, "backend", "defaultBackend");
-        backends(object, nest);
+        for_each_backend(object, nest);
         paths(object).for_each(|path| {
             path.entry("pathType")
                 .or_insert("ImplementationSpecific".into());
@@ -15,7 +16,7 @@ pub const V1BETA1: Conversion = Conversion {
         Ok(())
     },
     from_storage: |object| {
-        backends(object, flatten);
+        for_each_backend(object, flatten);
         rename(object, "defaultBackend", "backend");
     },
     ended: Some(("1.19", "1.22")),
@@ -44,7 +45,7 @@ fn paths(object: &mut Members) -> impl Iterator<Item = &mut Members> {
     paths.flatten().filter_map(Value::as_object_mut)
 }
 
-fn backends(object: &mut Members, change: fn(&mut Members)) {
+fn for_each_backend(object: &mut Members, change: fn(&mut Members)) {
     let default = spec(object).and_then(|spec| spec.get_mut("defaultBackend")?.as_object_mut());
     default.into_iter().for_each(change);
     paths(object)
@@ -83,11 +84,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backends_go_there_and_back() {
+    fn backends_survive_a_round_trip() {
         let ingress = |default: &str, first: Value, second: Value| {
             let path = json!({"pathType": "Exact", "backend": second});
-            let whole = json!({"spec": {default: first, "rules": [{"http": {"paths": [path]}}]}});
-            whole.as_object().unwrap().clone()
+            let object = json!({"spec": {default: first, "rules": [{"http": {"paths": [path]}}]}});
+            object.as_object().unwrap().clone()
         };
         let old = ingress(
             "backend",
