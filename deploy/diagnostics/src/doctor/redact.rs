@@ -41,9 +41,10 @@ fn redact_line(line: &str) -> String {
     while at < line.len() {
         let rest = &lower[at..];
         if let Some(word) = SECRET_PREFIXES.iter().find(|word| rest.starts_with(**word)) {
-            out.push_str(&line[at..at + word.len()]);
-            at += word.len();
-            let value = value_length(&line[at..]);
+            let after = &line[at + word.len()..];
+            let (quote, value) = quoted_value(after).unwrap_or_else(|| (0, value_length(after)));
+            out.push_str(&line[at..at + word.len() + quote]);
+            at += word.len() + quote;
             if value > 0 {
                 out.push_str(REDACTED);
             }
@@ -51,8 +52,7 @@ fn redact_line(line: &str) -> String {
             continue;
         }
         let begins = at == 0 || !line.as_bytes()[at - 1].is_ascii_alphanumeric();
-        let length = value_length(&line[at..]);
-        if begins && is_token(&line[at..at + length]) {
+        if begins && let Some(length) = token_length(&line[at..]) {
             out.push_str(REDACTED);
             at += length;
             continue;
@@ -71,10 +71,20 @@ fn value_length(text: &str) -> usize {
     text.find(ends).unwrap_or(text.len())
 }
 
-/// Whether `word` looks like a JWT or a join token.
-fn is_token(word: &str) -> bool {
-    (word.starts_with("eyJ") && word.matches('.').count() == 2)
-        || (word.starts_with("K10") && word.contains("::"))
+/// If `text` starts with a quoted value, returns the lengths of its opening quote and of the value.
+/// Inside a JSON string, the quotes are escaped.
+fn quoted_value(text: &str) -> Option<(usize, usize)> {
+    ["\\\"", "\"", "'"]
+        .into_iter()
+        .find_map(|quote| Some((quote.len(), text.strip_prefix(quote)?.find(quote)?)))
+}
+
+/// If `text` starts with what looks like a JWT or a join token, returns the length of that.
+fn token_length(text: &str) -> Option<usize> {
+    let word = || &text[..value_length(text)];
+    let is_token = (text.starts_with("eyJ") && word().matches('.').count() == 2)
+        || (text.starts_with("K10") && word().contains("::"));
+    is_token.then(|| word().len())
 }
 
 #[cfg(test)]
@@ -96,6 +106,11 @@ mod tests {
             ),
             ("\"x\":\"eyJhbGci.eyJzdWIi.c2ln\",", "\"x\":\"<redacted>\","),
             ("PASSWORD=hunter2 next", "PASSWORD=<redacted> next"),
+            ("password: \"a b\" c", "password: \"<redacted>\" c"),
+            (
+                "token='a' secret=\\\"b\\\"",
+                "token='<redacted>' secret=\\\"<redacted>\\\"",
+            ),
             ("größe token=ü x", "größe token=<redacted> x"),
             (
                 "a\n-----BEGIN EC PRIVATE KEY-----\nMHcC\n-----END EC PRIVATE KEY-----\nb\n",
