@@ -9,7 +9,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 use std::fs;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -107,6 +107,10 @@ fn pack(file: &Path, files: &[(String, String)]) -> std::io::Result<()> {
         .write(true)
         .mode(0o600)
         .open(file)?;
+    // The mode above applies only to a new file. A device such as /dev/stdout keeps its own.
+    if out.metadata()?.is_file() {
+        out.set_permissions(fs::Permissions::from_mode(0o600))?;
+    }
     let mut archive = tar::Builder::new(GzEncoder::new(out, Compression::default()));
     let now = caravel_host::clock::machine_now().as_second();
     for (name, text) in files {
@@ -244,5 +248,14 @@ mod tests {
                 "a token=<redacted> b\n".to_owned()
             )]
         );
+    }
+
+    #[test]
+    fn a_bundle_that_replaces_a_readable_file_is_private() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).unwrap();
+        pack(file.path(), &[]).unwrap();
+        let mode = fs::metadata(&file).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
     }
 }
