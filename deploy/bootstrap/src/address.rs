@@ -1,4 +1,5 @@
-//! Detects the machine's address, and notices when it loses one that was detected, as after a new DHCP lease.
+//! Detects this machine's IP address if no flag sets it, and notices when the detected address
+//! changes, as after a new DHCP lease.
 
 use anyhow::Context as _;
 use caravel_network::Monitor;
@@ -8,12 +9,14 @@ use std::os::unix::process::CommandExt as _;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
+/// The longest time between two checks of the address. A link change starts a check sooner.
 const PERIOD: Duration = Duration::from_secs(30);
-/// The delay after a link change. A network service that restarts removes the address and adds it
-/// again.
+/// How long a check waits after a link change. A network service that restarts removes the address
+/// and adds it again, which must not count as a change.
 const SETTLE: Duration = Duration::from_secs(2);
 
-/// The environment variable that carries the process's first address across a server's restart.
+/// The environment variable with the address that a server detected when it first started. It is
+/// passed on when the server re-executes itself, so that it can return to that address.
 const FIRST_ADDRESS: &str = "CARAVEL_FIRST_ADDRESS";
 
 /// Returns the source address for traffic to `towards`, or that of the default route. Sends no
@@ -21,8 +24,8 @@ const FIRST_ADDRESS: &str = "CARAVEL_FIRST_ADDRESS";
 pub fn own_address(towards: Option<SocketAddr>) -> anyhow::Result<IpAddr> {
     let Some(towards) = towards else {
         // These addresses are reserved for documentation. Only the route to them matters.
-        let four = own_address(Some(([198, 51, 100, 1], 9).into()));
-        return four.or_else(|error| {
+        let ipv4 = own_address(Some(([198, 51, 100, 1], 9).into()));
+        return ipv4.or_else(|error| {
             own_address(Some(([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1], 9).into())).map_err(|_| error)
         });
     };
@@ -73,8 +76,8 @@ pub async fn detect(
     Ok(lasting(source, true).await.unwrap_or(source))
 }
 
-/// Returns a stable address of the link that has `address`: of the same IP family (possibly
-/// `address` itself), or of the other.
+/// Returns a stable address of the link that has `address`. With `same_family`, the result has the
+/// IP family of `address`, and may be `address` itself. Without, it has the other family.
 ///
 /// The source address that the kernel picks may be temporary: an IPv6 privacy address, or the API's
 /// virtual IP while this server holds it.
@@ -89,9 +92,13 @@ pub async fn lasting(address: IpAddr, same_family: bool) -> Option<IpAddr> {
     of_family.min_by_key(|ip| (*ip != address, ip.is_ipv6().then_some(*ip)))
 }
 
-/// Waits until `current` is removed and another address has a route `towards` the cluster, and
-/// returns that address. A new default route alone changes nothing, except that a machine that fell
-/// back to a second interface returns to its `first` address.
+/// Waits until the machine's address changes, and returns the new one. `first` is the address that
+/// the daemon started with. The address changes in two cases:
+///
+/// - `current` was removed from the machine, and another address is detected.
+/// - The machine had fallen back to another address, and `first` is detected again.
+///
+/// A new default route alone is not a change.
 pub async fn moved(
     current: IpAddr,
     first: IpAddr,
@@ -100,7 +107,8 @@ pub async fn moved(
 ) -> IpAddr {
     let monitor = Monitor::links().ok();
     loop {
-        let round = caravel_supervisor::busy();
+        // The supervisor reports a stall if this guard is held for too long.
+        let busy = caravel_supervisor::busy();
         let gone = is_gone(current).await;
         let detected = async {
             match interface {
@@ -116,7 +124,7 @@ pub async fn moved(
             tracing::warn!(%current, %new, "the machine's address has changed");
             return new;
         }
-        drop(round);
+        drop(busy);
         match &monitor {
             Some(monitor) => drop(tokio::time::timeout(PERIOD, monitor.changed()).await),
             None => tokio::time::sleep(PERIOD).await,
@@ -125,12 +133,13 @@ pub async fn moved(
     }
 }
 
-/// Waits until the link of `address` has lost `current`, its address of the other IP family, and
-/// has a new one. Without a `current`, any address of that family counts as new.
+/// For a dual-stack machine, waits until its second address changes. `address` is the primary
+/// address, and `current` is the address of the other IP family on the same link. If `current` is
+/// `None`, any address of that family is a change.
 pub async fn second_moved(address: IpAddr, current: Option<IpAddr>) {
     loop {
         tokio::time::sleep(2 * SETTLE).await;
-        let _round = caravel_supervisor::busy();
+        let _busy = caravel_supervisor::busy();
         let is_lost = match current {
             Some(current) => lasting(current, true).await != Some(current),
             None => true,
@@ -185,7 +194,9 @@ pub async fn restart_on_move(
     Err(error).context("restart with the new address")
 }
 
-/// Runs `server`, and shuts it down if `moved` completes. Returns whether it must be restarted.
+/// Runs `server`, and shuts it down if `moved` completes, which means that the address has changed.
+/// Returns whether the server must be restarted. That is never so once `terminated` has completed,
+/// which means that a shutdown signal has arrived.
 async fn run_until_moved(
     mut server: impl Future<Output = anyhow::Result<()>> + Unpin,
     shutdown: &CancellationToken,
@@ -213,9 +224,10 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_that_moves_starts_again_unless_it_is_terminated() {
+    async fn a_server_restarts_after_an_address_change_unless_it_is_terminated() {
         let after = |seconds| tokio::time::sleep(Duration::from_secs(seconds));
-        // The address changes at second 10, and the server has stopped at second 15.
+        // The address changes at second 10, and the server has stopped at second 15. `signal` is
+        // the second at which the shutdown signal arrives.
         for (signal, restarts) in [(5, false), (12, false), (60, true)] {
             let shutdown = CancellationToken::new();
             let server = Box::pin(async {

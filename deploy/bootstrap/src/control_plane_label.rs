@@ -18,7 +18,8 @@ const RETRY: Duration = Duration::from_millis(100);
 const PERIOD: Duration = Duration::from_secs(30);
 
 /// Keeps the label on `node`, through this machine's server at the URL `server`. It first waits for
-/// the file `identity`: until the node has joined, a Node of that name may be another machine's.
+/// the file `identity`, which the node writes when it has joined. Until then, a Node of that name
+/// may belong to another machine.
 pub async fn run(kubeconfig: &Path, server: &str, node: &str, identity: &Path) -> Infallible {
     while !identity.exists() {
         tokio::time::sleep(RETRY).await;
@@ -26,9 +27,10 @@ pub async fn run(kubeconfig: &Path, server: &str, node: &str, identity: &Path) -
     let mut backoff = Backoff::new(RETRY, PERIOD);
     let mut retry = backoff.next_delay();
     loop {
-        let round = caravel_supervisor::busy_for(PERIOD * 2);
+        // The supervisor reports a stall if this guard is held for longer than its limit.
+        let busy = caravel_supervisor::busy_for(PERIOD * 2);
         let labelled = tokio::time::timeout(PERIOD, label(kubeconfig, server, node)).await;
-        drop(round);
+        drop(busy);
         match labelled.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(()) => retry = PERIOD,
             Err(error) if retry == PERIOD => {
@@ -41,7 +43,7 @@ pub async fn run(kubeconfig: &Path, server: &str, node: &str, identity: &Path) -
     }
 }
 
-/// Sets the label unless it exists with any value. k3s also uses "true"; kubeadm's value is empty.
+/// Sets the label to "true", as k3s does. An existing value is kept, such as kubeadm's empty one.
 async fn label(kubeconfig: &Path, server: &str, name: &str) -> anyhow::Result<()> {
     let kubeconfig = Kubeconfig::parse(&std::fs::read_to_string(kubeconfig)?)?;
     let nodes = Api::<Node>::all(connect::connect(&kubeconfig.at(server).config()).await?);

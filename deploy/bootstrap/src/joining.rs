@@ -1,4 +1,5 @@
-//! Loads a node's identity from its data directory, or at the first start requests one from a server with the join token.
+//! Loads a node's identity (its certificates and the cluster's settings) from its data directory.
+//! At the first start, it requests the identity from a server with the join token.
 
 use crate::pinned_cluster;
 use crate::service_credentials::{Keys, ServiceCredentials};
@@ -31,7 +32,8 @@ pub struct Identity {
     pub service_cidr: String,
     pub dns_ip: String,
     pub domain: String,
-    /// The network settings that the node inherits, as `NAME=VALUE` with spaces between them.
+    /// The network settings that the node inherits from the servers, as `NAME=VALUE` pairs
+    /// separated by spaces.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub network: String,
     pub servers: Vec<String>,
@@ -39,7 +41,8 @@ pub struct Identity {
     /// runs a release that supports them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub services: Option<ServiceCredentials>,
-    /// The release that joined. Up to 0.5.0, none was recorded.
+    /// The Caravel version that the node ran when it joined. Versions up to 0.5.0 did not record
+    /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created_by: Option<String>,
 }
@@ -57,6 +60,7 @@ pub fn identity_file(node_data_dir: &Path) -> PathBuf {
     directory(node_data_dir).join(FILE)
 }
 
+/// Returns the directory of the identity file.
 pub fn directory(node_data_dir: &Path) -> PathBuf {
     node_data_dir.join("tls")
 }
@@ -87,6 +91,7 @@ pub async fn identity(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identi
     Ok(identity)
 }
 
+/// Writes `identity` to its file in `dir`, readable only by its owner.
 pub fn keep(dir: &Path, identity: &Identity) -> anyhow::Result<()> {
     let file = dir.join(FILE);
     fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
@@ -111,6 +116,7 @@ async fn first_join(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identity
     );
     let mut token = joining.token.context("this node has not joined yet: pass the --token that `caravel token create` prints on a server")?;
     let mut logged: Option<Instant> = None;
+    // A token that is only a shared secret has no CA hash, so the hash is requested from a server.
     while token.ca_hash.is_empty() {
         match caravel_client::join::ca_hash(joining.servers, &token.secret).await {
             Ok(hash) => token.ca_hash = hash,
@@ -178,7 +184,8 @@ async fn first_join(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identity
     })
 }
 
-/// Waits after a temporary `error`, and returns any other. `logged` is when an error was last logged.
+/// If `error` is temporary, waits for the next attempt. Otherwise returns the error. `logged` is
+/// the time at which an error was last logged.
 async fn wait_to_retry(error: JoinError, logged: &mut Option<Instant>) -> anyhow::Result<()> {
     if !error.is_temporary() {
         return Err(error).context("join the cluster");
@@ -204,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_identities_open_with_and_without_service_credentials() {
+    fn stored_identities_parse_with_and_without_service_credentials() {
         let stored = include_str!("../../../tests/upgrade/node-identity/identity.json");
         let mut json: serde_json::Value = serde_json::from_str(stored).unwrap();
         let identity: Identity = serde_json::from_str(stored).unwrap();

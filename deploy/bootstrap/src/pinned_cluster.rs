@@ -1,9 +1,11 @@
 //! Stores the cluster ID and generation that a node belongs to, so that they survive a reboot (ADR
 //! 52).
 //!
-//! A restore or a reset gives a cluster a new *generation*. The node's load balancer holds the
-//! newest one that it has seen in a [`Fence`], and refuses servers of an older one. The load
-//! balancer is unprivileged, so it reports changes, and the daemon writes the file.
+//! A *generation* is a number that rises when a cluster is restored from a snapshot or reset. The
+//! node reaches the servers through a local API load balancer, which is a separate process. That
+//! keeps the newest generation that it has seen in a [`Fence`], and refuses servers of an older
+//! one. The load balancer is unprivileged and cannot write `cluster.json`. It writes a `Report`
+//! to a status file instead, and the node daemon reads that and updates `cluster.json`.
 
 use caravel_auth::certificate;
 use caravel_client::fence::{Cluster, Fence};
@@ -25,36 +27,39 @@ const PERIOD: Duration = Duration::from_secs(1);
 struct PinnedCluster {
     #[serde(flatten)]
     cluster: Cluster,
-    /// The CA's hash. The record does not apply after the machine has joined an unrelated cluster.
+    /// The hash of the cluster's CA. A record with another CA is ignored, because it is from before
+    /// the machine joined an unrelated cluster.
     ca: String,
 }
 
 impl PinnedCluster {
-    fn under(self, ca_hashes: &[String]) -> Option<Cluster> {
+    /// Returns the cluster if its CA is one of `ca_hashes`.
+    fn for_cas(self, ca_hashes: &[String]) -> Option<Cluster> {
         ca_hashes.contains(&self.ca).then_some(self.cluster)
     }
 }
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Report {
-    /// The load balancer's cluster. It is reported only while it differs from the file, so that a
-    /// deleted file is not recreated with its old content.
+    /// The cluster that the load balancer accepts. It is reported only while it differs from
+    /// `cluster.json`, so that a deleted file is not recreated with its old content.
     own: Option<PinnedCluster>,
+    /// The addresses of the servers that the load balancer refuses for their older generation.
     refused: Vec<String>,
 }
 
 /// The stored cluster, if it belongs to one of the CAs in `ca` (PEM).
 pub fn load(file: &Path, ca: &str) -> Option<Cluster> {
-    load_under(file, &certificate::hashes(ca))
+    load_for_cas(file, &certificate::hashes(ca))
 }
 
-fn load_under(file: &Path, ca_hashes: &[String]) -> Option<Cluster> {
-    read::<PinnedCluster>(file)?.under(ca_hashes)
+fn load_for_cas(file: &Path, ca_hashes: &[String]) -> Option<Cluster> {
+    read::<PinnedCluster>(file)?.for_cas(ca_hashes)
 }
 
 /// Creates a fence from the cluster stored in `dir`, for a join or a renewal.
 pub(crate) fn fence(dir: &Path, ca_hashes: &[String]) -> watch::Sender<Fence> {
-    watch::Sender::new(Fence::new(load_under(&dir.join(FILE), ca_hashes)))
+    watch::Sender::new(Fence::new(load_for_cas(&dir.join(FILE), ca_hashes)))
 }
 
 /// Stores the cluster that a node has just joined, so that its load balancer never starts with an older one.
@@ -76,14 +81,15 @@ pub async fn report(
     ca: watch::Receiver<String>,
 ) {
     let mut was_stored = false;
-    let mut had_news = true;
+    let mut was_nonempty = true;
     loop {
         let ca = ca.borrow().clone();
-        // Read once: a deletion between two reads would be reported as a change to store.
+        // The file is read only once. If it were deleted between two reads, the old cluster would
+        // be reported as a change, and the daemon would write the file again.
         let pinned: Option<PinnedCluster> = read(file);
         let stored = pinned
             .clone()
-            .and_then(|record| record.under(&certificate::hashes(&ca)));
+            .and_then(|record| record.for_cas(&certificate::hashes(&ca)));
         let is_deleted = std::mem::replace(&mut was_stored, stored.is_some()) && stored.is_none();
         let generation =
             |cluster: &Option<Cluster>| cluster.as_ref().map(|cluster| cluster.generation);
@@ -97,9 +103,9 @@ pub async fn report(
             .map(|(cluster, ca)| PinnedCluster { cluster, ca })
             .filter(|own| pinned.as_ref() != Some(own));
         let report = Report { own, refused };
-        let has_news = report != Report::default();
+        let is_nonempty = report != Report::default();
         // An empty report is sent once, to clear the daemon's warning.
-        if (std::mem::replace(&mut had_news, has_news) || has_news)
+        if (std::mem::replace(&mut was_nonempty, is_nonempty) || is_nonempty)
             && let Err(error) = send(status, &report)
         {
             tracing::debug!(%error, "the cluster's ID was not reported");

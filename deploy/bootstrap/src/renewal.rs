@@ -1,5 +1,10 @@
-//! Renews a node's certificates: well before they expire or at any time after, when the node's address has changed, and when the
-//! CA or the cluster's settings change. The join token is used only if the servers refuse the old certificate.
+//! Renews a node's certificates. That happens well before they expire (or at any time after), when
+//! the node's address has changed, and when the CA or the cluster's settings change. The join token
+//! is used only if the servers refuse the old certificate.
+//!
+//! A renewal returns a new [`Identity`]: the certificates, the CA and the cluster's settings. In
+//! this file, the node's *services* are its DNS server and its Ingress proxy, whose credentials are
+//! signed in the same request.
 
 mod clock;
 mod due;
@@ -25,14 +30,15 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// In a CA rotation, a node waits this long for `kube-root-ca.crt` to be updated, plus a jitter of
-/// up to the same time.
+/// In a CA rotation, a node waits this long before it renews, so that the ConfigMap
+/// `kube-root-ca.crt` is updated first. A jitter of up to the same time is added.
 const ROTATION_SPREAD: Duration = Duration::from_secs(2);
 const LONGEST_ROTATION_WAIT: Duration = Duration::from_secs(30);
 /// How long each server has to sign the credentials of the DNS server and the Ingress proxy.
 const SERVICES_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longer than a replaced DNS server or proxy takes to drain, because new credentials replace the
-/// process again.
+/// The interval between requests for the services' credentials. New credentials cause the DNS
+/// server and the proxy to be replaced, so this is longer than an earlier replacement takes to
+/// drain.
 const SERVICES_RETRY: Duration = Duration::from_secs(300);
 
 pub struct Renewal<'a> {
@@ -116,7 +122,8 @@ impl Renewal<'_> {
             .ok()
     }
 
-    /// Waits until the daemon must reload, and returns the identity for that. `balancer` is the port of the node's API load balancer.
+    /// Waits until the node daemon must reload, and returns the identity to reload with, which may
+    /// be unchanged. `balancer` is the port of the node's API load balancer.
     pub async fn when_outdated(&self, old: &Identity, balancer: u16) -> Identity {
         let config = Config {
             servers: vec![format!("https://127.0.0.1:{balancer}")],
@@ -143,6 +150,7 @@ impl Renewal<'_> {
         };
         tokio::select! {
             never = Box::pin(report) => never,
+            // The service account token key was rotated. The reload renews the pods' tokens.
             () = Box::pin(compare) => old.clone(),
             new = Box::pin(self.with_other_ca(old, signal)) => new,
             new = Box::pin(self.with_other_settings(old, client.clone())) => new,
@@ -151,6 +159,7 @@ impl Renewal<'_> {
         }
     }
 
+    /// Waits until `outdated` says that the cluster has a new CA, and renews with that CA.
     async fn with_other_ca(&self, old: &Identity, mut outdated: watch::Receiver<bool>) -> Identity {
         let mut backoff = Backoff::new(spread(old), LONGEST_ROTATION_WAIT);
         loop {
@@ -240,6 +249,8 @@ impl Renewal<'_> {
     }
 }
 
+/// Renews with the node's old client certificate. The outer error means that the stored CA is
+/// unreadable, and the inner one that the request failed.
 async fn by_certificate(
     target: &JoinTarget,
     old: &Identity,
@@ -272,7 +283,7 @@ async fn by_token(
     request.token_id.clone_from(&token.id);
     request.token_secret.clone_from(&token.secret);
     let mut response = None;
-    for ca_hash in trusted_with(token, &old.ca) {
+    for ca_hash in trusted_ca_hashes(token, &old.ca) {
         let target = JoinTarget {
             ca_hash,
             ..target.clone()
@@ -291,9 +302,12 @@ async fn by_token(
     Ok(response)
 }
 
-/// The hashes of the CAs whose servers may get the token. A chosen secret does not replace the node's own `ca`: other
-/// nodes know that secret too, and could pose as a server with it.
-fn trusted_with(token: &JoinToken, ca: &str) -> Vec<String> {
+/// Returns the hashes of the CAs that a server may present before the node sends it `token`.
+///
+/// A full token names its CA. A *chosen secret* is a token that the administrator made up, and
+/// names none. With such a secret the node trusts only its stored `ca`, because other nodes know
+/// the secret too and could use it to pose as a server.
+fn trusted_ca_hashes(token: &JoinToken, ca: &str) -> Vec<String> {
     if token.is_chosen() {
         certificate::hashes(ca)
     } else {
@@ -301,6 +315,8 @@ fn trusted_with(token: &JoinToken, ca: &str) -> Vec<String> {
     }
 }
 
+/// Returns `ROTATION_SPREAD` plus a jitter that is derived from the node's key, so that the nodes
+/// do not all renew at once.
 fn spread(identity: &Identity) -> Duration {
     let jitter = identity.client_key.bytes().fold(0, u8::wrapping_add);
     ROTATION_SPREAD + ROTATION_SPREAD * u32::from(jitter) / 255
@@ -319,11 +335,11 @@ mod tests {
     fn a_chosen_secret_is_sent_only_to_the_nodes_own_cluster() {
         let authority = caravel_auth::Authority::create("issuer").unwrap();
         let (ca, own) = (authority.ca_pem(), authority.ca_hash());
-        let named = "ab".repeat(32);
-        let full = format!("K10{named}::id:secret");
-        for (setting, expected) in [("secret", own), (full.as_str(), named)] {
+        let token_ca_hash = "ab".repeat(32);
+        let full = format!("K10{token_ca_hash}::id:secret");
+        for (setting, expected) in [("secret", own), (full.as_str(), token_ca_hash)] {
             let token = JoinToken::from_setting(setting).unwrap();
-            assert_eq!(trusted_with(&token, &ca), [expected]);
+            assert_eq!(trusted_ca_hashes(&token, &ca), [expected]);
         }
     }
 }

@@ -9,7 +9,7 @@
 //!
 //! ```text
 //! Replace    dns.pid is renamed to dns.old, and a new process starts
-//! Ask        the new process has run for 2 s and taken over: SIGTERM to the old one
+//! Terminate  the new process has run for 2 s and taken over: SIGTERM to the old one
 //! Kill       the old one is still running after its grace period: SIGKILL
 //! ```
 
@@ -38,6 +38,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+/// A command-line flag that is added to the arguments of every resident process.
 static INHERITED: std::sync::OnceLock<String> = std::sync::OnceLock::new();
 
 /// Passes a flag of this daemon on to every process that it starts. Only the first call counts.
@@ -70,7 +71,7 @@ pub struct Resident {
     pub reloads_ca: bool,
     /// How long a predecessor may take to exit after SIGTERM.
     pub grace: Duration,
-    /// State shared with the agent, where a crash loop of the process is reported.
+    /// State shared with the node agent. A crash loop of the process is reported there.
     pub residents: Residents,
 }
 
@@ -80,18 +81,18 @@ struct Observed {
     newest: Newest,
     /// `Some` if a predecessor is running. The inner value is the time since it was sent SIGTERM.
     predecessor: Option<Option<Duration>>,
-    /// Whether `newest` does the predecessor's work by now.
+    /// Whether the newest process is already doing the predecessor's work.
     has_taken_over: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Newest {
     /// No process is running.
-    Ended,
+    Exited,
     /// The process has a different binary or different settings.
-    Another,
+    Outdated,
     /// The process has the desired binary and settings, and has run for this long.
-    Ours(Duration),
+    Current(Duration),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,7 +102,7 @@ enum Transition {
     /// The newest process becomes the predecessor, and a new one starts.
     Replace,
     /// Sends SIGTERM to the predecessor.
-    Ask,
+    Terminate,
     /// Sends SIGKILL to the predecessor: its grace period is over, or another replacement is due.
     Kill,
 }
@@ -110,14 +111,16 @@ enum Transition {
 /// taken over.
 fn plan(seen: Observed, grace: Duration) -> Transition {
     match (seen.newest, seen.predecessor) {
-        (Newest::Ended, _) => Transition::Start,
-        (Newest::Another, None) => Transition::Replace,
-        (Newest::Another, Some(_)) => Transition::Kill,
-        (Newest::Ours(lives), Some(None)) if lives >= OVERLAP && seen.has_taken_over => {
-            Transition::Ask
+        (Newest::Exited, _) => Transition::Start,
+        (Newest::Outdated, None) => Transition::Replace,
+        (Newest::Outdated, Some(_)) => Transition::Kill,
+        (Newest::Current(age), Some(None)) if age >= OVERLAP && seen.has_taken_over => {
+            Transition::Terminate
         }
-        (Newest::Ours(_), Some(Some(terminated_at))) if terminated_at >= grace => Transition::Kill,
-        (Newest::Ours(_), _) => Transition::Nothing,
+        (Newest::Current(_), Some(Some(since_sigterm))) if since_sigterm >= grace => {
+            Transition::Kill
+        }
+        (Newest::Current(_), _) => Transition::Nothing,
     }
 }
 
@@ -154,7 +157,7 @@ impl Resident {
             });
             let is_needed = needed();
             if !is_needed
-                || matches!(self.newest(), Ok(Newest::Ours(lives)) if lives >= failures::SETTLED)
+                || matches!(self.newest(), Ok(Newest::Current(age)) if age >= failures::SETTLED)
             {
                 failures.clear();
             }
@@ -170,9 +173,9 @@ impl Resident {
                 tracing::warn!("the files of `caravel {}`: {error}", self.command);
             }
             is_serving = has_taken_over();
-            let runs = matches!(self.newest(), Ok(Newest::Ours(lives)) if lives >= OVERLAP);
+            let runs = matches!(self.newest(), Ok(Newest::Current(age)) if age >= OVERLAP);
             caravel_upgrade::readiness::service_runs(self.command, runs || !is_needed);
-            self.report(failures.lasting(), &mut warning);
+            self.report(failures.crash_loop_error(), &mut warning);
             tokio::time::sleep(PERIOD).await;
         }
     }
@@ -199,6 +202,7 @@ impl Resident {
         }
     }
 
+    /// Copies the process's input files into its working directory, and moves its status file out.
     fn exchange_files(&self) -> std::io::Result<()> {
         if !self.file("d").exists() {
             return Ok(());
@@ -256,16 +260,18 @@ impl Resident {
                 children.push(caravel_host::blocking(|| self.start())?);
             }
             (Transition::Start, _) => children.push(caravel_host::blocking(|| self.start())?),
-            (Transition::Ask, Some(old)) => {
+            (Transition::Terminate, Some(old)) => {
                 *terminated_at = Some(Instant::now());
                 old.send(Signal::SIGTERM)?;
             }
             (Transition::Kill, Some(old)) => old.send(Signal::SIGKILL)?,
-            (Transition::Ask | Transition::Kill, None) | (Transition::Nothing, _) => {}
+            (Transition::Terminate | Transition::Kill, None) | (Transition::Nothing, _) => {}
         }
         Ok(())
     }
 
+    /// Returns the path `COMMAND.KIND` in the run directory. `COMMAND.d` is the process's working
+    /// directory, and `COMMAND.args` holds the fingerprint with which it was started.
     fn file(&self, kind: &str) -> PathBuf {
         self.run_dir.join(format!("{}.{kind}", self.command))
     }
@@ -273,16 +279,16 @@ impl Resident {
     fn newest(&self) -> anyhow::Result<Newest> {
         let file = self.file(NEWEST);
         if Process::load(&file).is_none() {
-            return Ok(Newest::Ended);
+            return Ok(Newest::Exited);
         }
         let started_with = std::fs::read_to_string(self.file("args")).unwrap_or_default();
         if started_with != self.fingerprint()? {
-            return Ok(Newest::Another);
+            return Ok(Newest::Outdated);
         }
         let begun = std::fs::metadata(&file).and_then(|file| file.modified())?;
         // If the clock was set back, the process counts as old enough.
         let age = caravel_host::clock::kernel().duration_since(begun);
-        Ok(Newest::Ours(age.unwrap_or(OVERLAP)))
+        Ok(Newest::Current(age.unwrap_or(OVERLAP)))
     }
 
     fn arguments(&self) -> Vec<String> {
@@ -309,7 +315,8 @@ impl Resident {
         let ca = if self.reloads_ca { "" } else { ca };
         format!("{:?}", (servers, ca, credential)).hash(&mut hasher);
         let built = std::fs::metadata(&self.program)
-            // The path is not used, because an upgrade renames the binary after its trial.
+            // The binary is identified by its inode and not by its path, because an upgrade first
+            // runs it under a temporary name and then renames it.
             .and_then(|file| Ok((file.ino(), file.modified()?)))
             .with_context(|| format!("inspect {}", self.program.display()))?;
         Ok(format!(
@@ -424,16 +431,18 @@ mod tests {
     #[test]
     fn a_process_that_cannot_be_recorded_is_killed() {
         let dir = tempfile::tempdir().unwrap();
-        // The shell's first argument is a script, and names the files of the resident, too.
+        // The program is /bin/sh, and `command` is its first argument, so `command` is set to the
+        // path of a script. The resident's files are then named after that path too.
         let script = dir.path().join("sleeper");
         std::fs::write(&script, "exec sleep 60").unwrap();
         let resident = resident(dir.path(), script.to_string_lossy().into_owned().leak());
-        let in_the_way = resident.file("args");
-        std::fs::create_dir(&in_the_way).unwrap();
+        let args_file = resident.file("args");
+        // A directory in the file's place makes the recording fail.
+        std::fs::create_dir(&args_file).unwrap();
         assert!(resident.start().is_err());
         assert!(resident.file("pid").exists());
         assert!(Process::load(&resident.file("pid")).is_none());
-        std::fs::remove_dir(in_the_way).unwrap();
+        std::fs::remove_dir(args_file).unwrap();
         let mut child = resident.start().unwrap();
         assert!(Process::load(&resident.file("pid")).is_some());
         child.kill().unwrap();
@@ -442,19 +451,27 @@ mod tests {
 
     #[test]
     fn a_predecessor_is_terminated_once_its_successor_runs() {
-        use Newest::{Another, Ended, Ours};
+        use Newest::{Current, Exited, Outdated};
         let seconds = Duration::from_secs;
-        let (young, grown) = (seconds(1), OVERLAP);
+        let (young, old_enough) = (seconds(1), OVERLAP);
         for (newest, predecessor, expected) in [
-            (Ended, None, Transition::Start),
-            (Ours(grown), None, Transition::Nothing),
-            (Another, None, Transition::Replace),
-            (Ours(young), Some(None), Transition::Nothing),
-            (Ended, Some(None), Transition::Start),
-            (Ours(grown), Some(None), Transition::Ask),
-            (Ours(grown), Some(Some(seconds(1))), Transition::Nothing),
-            (Ours(grown), Some(Some(seconds(5))), Transition::Kill),
-            (Another, Some(None), Transition::Kill),
+            (Exited, None, Transition::Start),
+            (Current(old_enough), None, Transition::Nothing),
+            (Outdated, None, Transition::Replace),
+            (Current(young), Some(None), Transition::Nothing),
+            (Exited, Some(None), Transition::Start),
+            (Current(old_enough), Some(None), Transition::Terminate),
+            (
+                Current(old_enough),
+                Some(Some(seconds(1))),
+                Transition::Nothing,
+            ),
+            (
+                Current(old_enough),
+                Some(Some(seconds(5))),
+                Transition::Kill,
+            ),
+            (Outdated, Some(None), Transition::Kill),
         ] {
             let seen = Observed {
                 newest,
@@ -466,7 +483,7 @@ mod tests {
                 has_taken_over: false,
                 ..seen
             };
-            assert_ne!(plan(early, seconds(5)), Transition::Ask, "{early:?}");
+            assert_ne!(plan(early, seconds(5)), Transition::Terminate, "{early:?}");
         }
     }
 }

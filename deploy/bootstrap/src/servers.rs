@@ -1,4 +1,5 @@
-//! A node's list of API servers. The daemon keeps it up to date in a file that the load balancer reads.
+//! A node's list of API servers. The node daemon keeps it up to date in a file that the node's
+//! local API load balancer reads.
 //!
 //! The list follows the endpoints of `default/kubernetes`, as k3s's agent load balancer does, so
 //! servers can be added and removed without reconfiguring nodes. A server that has just joined or
@@ -21,8 +22,8 @@ use tokio::sync::watch;
 
 /// The list's file name, in the directory of the node's certificates.
 const FILE: &str = "servers.json";
-/// The limit for keeping former servers. Those that stopped being endpoints longest ago are dropped
-/// first.
+/// Servers that are no longer endpoints are kept only while the list is shorter than this. Those
+/// that stopped being endpoints longest ago are dropped first.
 const MAX_SERVERS: usize = 16;
 
 #[derive(Clone)]
@@ -68,13 +69,19 @@ impl Servers {
         }
     }
 
-    /// The file with the node's cluster ID and generation.
+    /// The file with the ID of the node's cluster, and its generation, which a restore or reset
+    /// raises.
     pub fn cluster_file(&self) -> PathBuf {
         self.file.with_file_name(pinned_cluster::FILE)
     }
 
-    /// The components that update both files, and that offer these servers tunnels to the node's API at `port`. The file `status`
-    /// has the load balancer's report. Running pods need none of them.
+    /// Returns three supervised tasks. Running pods depend on none of them.
+    ///
+    /// - `pinned-cluster` updates [`Self::cluster_file`] from the load balancer's report in the
+    ///   file `status`.
+    /// - `server-list` updates the list of servers.
+    /// - `tunnel-offers` offers each server a reverse connection to the node's API at `port`, for
+    ///   the case that the server cannot reach the node directly.
     pub fn components(self, config: &Config, port: u16, status: PathBuf) -> [Component; 3] {
         let listed = watch::Sender::new(self.urls.clone());
         let refused = watch::Sender::default();
@@ -108,7 +115,8 @@ impl Servers {
         .map(Component::auxiliary)
     }
 
-    /// Follows the endpoints of the API and the servers' `public` URLs, and publishes the list as `listed`.
+    /// Adds the API's endpoints and the servers' `public` URLs to the list whenever they change,
+    /// and sends each new list to `listed`.
     async fn follow(
         mut self,
         config: Config,
@@ -119,9 +127,9 @@ impl Servers {
         let url = config.servers.first().ok_or(ConnectError::NoServers)?;
         let client = connect::client(&config, url)?;
         let slices: Api<EndpointSlice> = Api::namespaced(client, "default");
-        let only = watcher::Config::default().fields("metadata.name=kubernetes");
+        let selector = watcher::Config::default().fields("metadata.name=kubernetes");
         let mut changes = slices
-            .watcher(only)
+            .watcher(selector)
             .default_backoff()
             .applied_objects()
             .into_stream()

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_shutdown_of_the_machine_terminates_a_daemon_too() {
+    async fn each_shutdown_signal_is_received() {
         for sent in [Signal::SIGTERM, Signal::SIGINT, Signal::SIGPWR] {
             let mut received = std::pin::pin!(received());
             assert!(futures::poll!(&mut received).is_pending());

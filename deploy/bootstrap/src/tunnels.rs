@@ -29,7 +29,7 @@ const LAST_RETRY: Duration = Duration::from_secs(3);
 /// The retry delay for a server that does not accept tunnels, such as one of an older release.
 const UNSUPPORTED_RETRY: Duration = Duration::from_secs(30);
 
-struct Open {
+struct OpenTunnel {
     server: String,
     id: u64,
     tunnel: Tunnel,
@@ -37,9 +37,9 @@ struct Open {
 
 pub(crate) struct Tunnels<'a> {
     config: &'a Config,
-    /// The node's own API.
+    /// The address of the node's own kubelet API, to which the tunnels are connected.
     api: SocketAddr,
-    open: Mutex<Vec<Open>>,
+    open: Mutex<Vec<OpenTunnel>>,
     /// The servers' public URLs, as last reported by one of them.
     public: watch::Sender<Vec<String>>,
 }
@@ -55,7 +55,8 @@ impl<'a> Tunnels<'a> {
     }
 
     /// Offers tunnels until the sender of `servers` is dropped. `refused` has the addresses of the
-    /// servers from before a restore or reset, which get none (ADR 52).
+    /// servers that still run the cluster as it was before a restore or reset. They get no tunnel
+    /// (ADR 52).
     pub async fn run(
         &self,
         mut servers: watch::Receiver<Vec<String>>,
@@ -64,7 +65,7 @@ impl<'a> Tunnels<'a> {
         let mut loops = FuturesUnordered::new();
         let mut guards = BTreeMap::new();
         loop {
-            let urls = admitted(&servers.borrow_and_update(), &refused.borrow_and_update());
+            let urls = without_refused(&servers.borrow_and_update(), &refused.borrow_and_update());
             guards.retain(|url, _| urls.contains(url));
             self.open.lock().retain(|open| urls.contains(&open.server));
             for url in urls {
@@ -87,8 +88,8 @@ impl<'a> Tunnels<'a> {
         let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
         let mut reported = String::new();
         loop {
-            // Wait until the node's API listens. A cloned machine never gets that far, so it cannot
-            // take over the original's tunnels.
+            // Wait until the node's API listens. A machine whose disk was cloned from another node
+            // never starts its API, so it cannot take over the original's tunnels.
             while caravel_host::net::connect(self.api).await.is_err() {
                 sleep(FIRST_RETRY).await;
             }
@@ -108,7 +109,8 @@ impl<'a> Tunnels<'a> {
                         retry = backoff.next_delay();
                     }
                 }
-                // The first failures are usually those of a server that restarts.
+                // Warn only once the back-off is at its maximum, because the first failures usually
+                // mean that the server is restarting.
                 Err(error) if retry == LAST_RETRY && reported != describe(&error) => {
                     reported = describe(&error);
                     tracing::warn!(server, "cannot offer a tunnel: {reported}");
@@ -142,7 +144,7 @@ impl<'a> Tunnels<'a> {
                 tracing::info!(server, "opened a tunnel: the server cannot reach this node");
                 tunnels = vec![tunnel.closed().clone()];
                 let server = server.to_owned();
-                self.open.lock().push(Open { server, id, tunnel });
+                self.open.lock().push(OpenTunnel { server, id, tunnel });
                 advice
             }
             Outcome::NotNeeded(advice) => advice,
@@ -157,7 +159,7 @@ impl<'a> Tunnels<'a> {
     }
 }
 
-fn admitted(urls: &[String], refused: &[String]) -> Vec<String> {
+fn without_refused(urls: &[String], refused: &[String]) -> Vec<String> {
     let is_refused =
         |url: &str| connect::authority(url).is_ok_and(|authority| refused.contains(&authority));
     urls.iter()
@@ -173,8 +175,14 @@ mod tests {
     #[test]
     fn a_server_of_a_replaced_cluster_gets_no_tunnel() {
         let urls = ["https://192.0.2.1:6443", "https://[2001:db8::1]:6443"].map(String::from);
-        assert_eq!(admitted(&urls, &[]), urls);
-        assert_eq!(admitted(&urls, &["192.0.2.1:6443".into()]), urls[1..]);
-        assert_eq!(admitted(&urls, &["[2001:db8::1]:6443".into()]), urls[..1]);
+        assert_eq!(without_refused(&urls, &[]), urls);
+        assert_eq!(
+            without_refused(&urls, &["192.0.2.1:6443".into()]),
+            urls[1..]
+        );
+        assert_eq!(
+            without_refused(&urls, &["[2001:db8::1]:6443".into()]),
+            urls[..1]
+        );
     }
 }

@@ -8,16 +8,17 @@ use std::time::{Duration, Instant, SystemTime};
 
 const DEADLINE: Duration = Duration::from_secs(10);
 const TICK: Duration = Duration::from_secs(1);
-/// How long servers whose clocks were set together with this machine's need to agree on the new
-/// time.
+/// How long to wait after this machine's clock has jumped. The servers' clocks may have been set at
+/// the same moment, and the servers need this long to agree on the new time.
 const SETTLE: Duration = Duration::from_secs(4);
-/// The clock jump that matters: the minimum lifetime of a service account token.
+/// A clock jump is ignored unless it exceeds this, the minimum lifetime of a service account token.
 const STEP: Duration = Duration::from_secs(caravel_auth::token::MIN_TTL);
 
+/// A simultaneous reading of the server's clock, this machine's clock and the monotonic clock.
 #[derive(Clone, Copy)]
 pub(super) struct Sample {
     pub server: SystemTime,
-    /// The server refused the node's certificate.
+    /// Whether the server refused the node's certificate.
     pub unauthorized: bool,
     local: SystemTime,
     at: Instant,
@@ -40,8 +41,9 @@ impl Sample {
     /// Whether a clock has jumped since `earlier`, so that the pods' tokens would be renewed too
     /// late.
     ///
-    /// A forward jump of only this machine's clock does not count. It renews the tokens early, and
-    /// new connections might then reject the servers' certificates.
+    /// A forward jump of only this machine's clock does not count. It only makes the tokens be
+    /// renewed early. Reloading for it would also do harm, because new connections might reject the
+    /// servers' certificates as expired.
     pub fn stepped(&self, earlier: &Self) -> bool {
         let elapsed = self.at - earlier.at;
         distance(self.server, earlier.server + elapsed) > STEP
@@ -51,13 +53,13 @@ impl Sample {
 
 /// Sleeps for `period`, or until shortly after this machine's clock jumps relative to `before`.
 pub(super) async fn sleep_unless_set(period: Duration, before: Reading) {
-    let set = async {
+    let jumped = async {
         while distance(before.now(), caravel_host::clock::machine()) <= STEP {
             tokio::time::sleep(TICK).await;
         }
         tokio::time::sleep(SETTLE).await;
     };
-    let _ = tokio::time::timeout(period, set).await;
+    let _ = tokio::time::timeout(period, jumped).await;
 }
 
 #[cfg(test)]
@@ -73,6 +75,8 @@ mod tests {
             at: start + Duration::from_secs(elapsed),
             unauthorized: false,
         };
+        // The first three columns are the monotonic, the server's and the local clock, in seconds.
+        // They are compared with an earlier sample of 0, 9000 and 0.
         for (elapsed, server, local, stepped) in [
             (30, 9031, 30, false),
             (5000, 14_000, 5000, false),

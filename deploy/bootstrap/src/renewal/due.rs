@@ -15,7 +15,8 @@ const PERIOD: Duration = Duration::from_secs(30);
 /// The check interval while no server responds or the node's certificates are unusable.
 const RETRY: Duration = Duration::from_secs(5);
 const LOG_PERIOD: Duration = Duration::from_secs(60);
-/// New certificates restart the agent, so they are accepted only if they last this much longer.
+/// Storing new certificates restarts the node agent, so they are accepted only if they expire at
+/// least this much later than the old ones.
 const MIN_GAIN: Duration = Duration::from_secs(86_400);
 
 impl Renewal<'_> {
@@ -23,10 +24,12 @@ impl Renewal<'_> {
     /// addresses.
     pub(super) fn is_due(&self, identity: &Identity, now: SystemTime) -> bool {
         let is_due = |pem| Validity::of_pem(pem).is_none_or(|validity| validity.is_due(now));
-        is_due(&identity.client_cert) || is_due(&identity.server_cert) || self.has_moved(identity)
+        is_due(&identity.client_cert)
+            || is_due(&identity.server_cert)
+            || self.has_new_address(identity)
     }
 
-    fn has_moved(&self, identity: &Identity) -> bool {
+    fn has_new_address(&self, identity: &Identity) -> bool {
         self.missing_address(&identity.server_cert).is_some()
     }
 
@@ -40,16 +43,16 @@ impl Renewal<'_> {
     ) -> Identity {
         let mut previous = None;
         let mut logged: Option<Instant> = None;
-        let mut reached = Instant::now();
+        let mut last_response = Instant::now();
         loop {
             let began = Reading::new(caravel_host::clock::machine());
             let sampled = Sample::take(client).await;
-            let cut_off = match &sampled {
+            let outage = match &sampled {
                 Ok(_) => {
-                    reached = Instant::now();
+                    last_response = Instant::now();
                     None
                 }
-                Err(error) if reached.elapsed() > PERIOD => {
+                Err(error) if last_response.elapsed() > PERIOD => {
                     let servers = self.known_servers(old).join(", ");
                     Some(format!(
                         "no server responds ({servers}): {}",
@@ -67,7 +70,8 @@ impl Renewal<'_> {
                     sample.map_or_else(caravel_host::clock::machine, |sample| sample.server),
                 )
             {
-                // Try the load balancer first, because it leads to the server whose clock was read.
+                // Try the node's API load balancer first, because it routes to the server whose
+                // clock was just read.
                 let mut servers = Vec::from_iter(sample.map(|_| balancer.to_owned()));
                 servers.extend(self.known_servers(old));
                 match Box::pin(self.extend(servers, old)).await {
@@ -84,24 +88,25 @@ impl Renewal<'_> {
                 );
                 return old.clone();
             }
-            let _warning = problem(failure, cut_off).map(|(message, remedy)| {
+            let _warning = problem(failure, outage).map(|(message, remedy)| {
                 if logged.is_none_or(|at| at.elapsed() > LOG_PERIOD) {
                     logged = Some(Instant::now());
                     tracing::warn!("{message}: {remedy}");
                 }
                 Warning::problem(message, remedy)
             });
-            let is_urgent = sample.is_none() || unauthorized || self.has_moved(old);
+            let is_urgent = sample.is_none() || unauthorized || self.has_new_address(old);
             sleep_unless_set(if is_urgent { RETRY } else { PERIOD }, began).await;
         }
     }
 
+    /// Requests new certificates, and stores them unless they are no better than the old ones.
     async fn extend(&self, servers: Vec<String>, old: &Identity) -> anyhow::Result<Identity> {
         let new = self
             .request_from(servers, old, old.services.is_some())
             .await?;
         anyhow::ensure!(
-            self.has_moved(old)
+            self.has_new_address(old)
                 || new.ca != old.ca
                 || machine_uid(&new) != machine_uid(old)
                 || outlasts(&new.client_cert, &old.client_cert)
@@ -112,12 +117,13 @@ impl Renewal<'_> {
     }
 }
 
-/// The message and its remedy, if a renewal has failed or no server has responded for a while.
+/// Returns a warning's message and remedy. `failure` is the error of a renewal, and `outage` is the
+/// message that no server has responded for a while.
 fn problem(
     failure: Option<anyhow::Error>,
-    cut_off: Option<String>,
+    outage: Option<String>,
 ) -> Option<(String, &'static str)> {
-    let remedy = if cut_off.is_some() {
+    let remedy = if outage.is_some() {
         "check that a majority of the servers runs, and that this machine reaches their port. If all have moved, correct `server` in its config.yaml and restart it"
     } else {
         "remove the cause; the node retries by itself"
@@ -129,7 +135,7 @@ fn problem(
             describe(&error)
         )
     });
-    let message = failure.or(cut_off)?;
+    let message = failure.or(outage)?;
     Some((message, remedy))
 }
 
@@ -139,6 +145,7 @@ fn machine_uid(identity: &Identity) -> Option<String> {
     Some(certificate_user(chain.first()?).ok()?.uid)
 }
 
+/// Whether the certificate `new` expires much later than `old`, or becomes valid earlier.
 fn outlasts(new: &str, old: &str) -> bool {
     match (Validity::of_pem(new), Validity::of_pem(old)) {
         (Some(new), Some(old)) => {
@@ -154,9 +161,9 @@ mod tests {
     use anyhow::anyhow;
 
     #[test]
-    fn each_lasting_failure_has_its_remedy() {
+    fn each_persistent_failure_has_its_remedy() {
         let expired = anyhow!(rustls::Error::from(rustls::CertificateError::Expired));
-        for (failure, cut_off, expected) in [
+        for (failure, outage, expected) in [
             (None, Some("no server responds"), "majority"),
             (
                 Some(anyhow!("cannot be reached")),
@@ -166,7 +173,7 @@ mod tests {
             (Some(expired), Some("no server responds"), "clock"),
             (Some(anyhow!("disk full")), None, "remove the cause"),
         ] {
-            let found = problem(failure, cut_off.map(str::to_owned));
+            let found = problem(failure, outage.map(str::to_owned));
             assert!(found.unwrap().1.contains(expected), "{expected}");
         }
         assert_eq!(problem(None, None), None);

@@ -1,7 +1,8 @@
 //! Replaces a placeholder in the node's certificate with the real address (ADR 64).
 //!
-//! A server signs a *placeholder* instead of a requested address that another machine already has.
-//! The node repeats its request until that address is free.
+//! If a node requests a certificate for an address that another machine already has, the server
+//! puts a *placeholder* in the certificate instead: an unroutable IPv6 address derived from the
+//! requested one. The node repeats its request until the real address is free.
 
 use super::Renewal;
 use crate::joining::Identity;
@@ -18,9 +19,12 @@ impl Renewal<'_> {
         let addresses = Vec::from_iter(self.addresses());
         let request = || Box::pin(self.request(old));
         loop {
-            let new = improved(&addresses, &old.server_cert, request, |identity| {
-                &identity.server_cert
-            })
+            let new = request_until_fewer_placeholders(
+                &addresses,
+                &old.server_cert,
+                request,
+                |identity| &identity.server_cert,
+            )
             .await;
             match self.store(new) {
                 Ok(new) => return new,
@@ -32,7 +36,7 @@ impl Renewal<'_> {
 
 /// Repeats `request` until its certificate has fewer placeholders than `old`. Other results are
 /// discarded, because they would restart the agent for nothing.
-async fn improved<T, F: Future<Output = anyhow::Result<T>>>(
+async fn request_until_fewer_placeholders<T, F: Future<Output = anyhow::Result<T>>>(
     addresses: &[IpAddr],
     old: &str,
     request: impl Fn() -> F,
@@ -72,21 +76,23 @@ mod tests {
         let authority = Authority::create("https://x").unwrap();
         let (_, csr) = signing_request("a").unwrap();
         let own = [IpAddr::from([10, 0, 0, 2])];
-        let [real, replaced] = [own[0], caravel_tunnel::placeholder(own[0])].map(|address| {
-            let signed = authority.sign_node_server("a", &csr, &[address], NotBefore::Epoch);
-            signed.unwrap()
-        });
+        let [real, with_placeholder] =
+            [own[0], caravel_tunnel::placeholder(own[0])].map(|address| {
+                let signed = authority.sign_node_server("a", &csr, &[address], NotBefore::Epoch);
+                signed.unwrap()
+            });
         let responses = Mutex::new(vec![
             Ok(real.clone()),
             Err(anyhow::anyhow!("no server")),
-            Ok(replaced.clone()),
+            Ok(with_placeholder.clone()),
         ]);
         let request = || std::future::ready(responses.lock().pop().unwrap());
-        let unneeded = improved(&own, &real, request, String::as_str);
+        let unneeded = request_until_fewer_placeholders(&own, &real, request, String::as_str);
         assert!(tokio::time::timeout(9 * PERIOD, unneeded).await.is_err());
         assert_eq!(responses.lock().len(), 3);
         assert_eq!(
-            improved(&own, &replaced, request, String::as_str).await,
+            request_until_fewer_placeholders(&own, &with_placeholder, request, String::as_str)
+                .await,
             real
         );
     }

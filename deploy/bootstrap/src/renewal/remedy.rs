@@ -5,7 +5,8 @@ use rustls::CertificateError::{
     BadSignature, Expired, ExpiredContext, NotValidYet, NotValidYetContext, UnknownIssuer,
 };
 
-/// The context of a failed renewal by token: the error of the renewal by certificate that came before it.
+/// A node renews first with its certificate and, if that is refused, with its join token. If both
+/// fail, this holds the first error, and is attached to the second as its context.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}; with its token")]
 pub(super) struct FirstAttempt(pub JoinError);

@@ -1,6 +1,8 @@
 //! Refreshes a node's copy of the cluster's address ranges, DNS domain and network settings (ADR 70).
 //!
-//! The annotations of the default ServiceCIDR are only a signal. The node takes the values from the response to a renewal.
+//! The servers publish these settings in annotations of the default ServiceCIDR. The node uses the
+//! annotations only to notice a change. It then renews its certificates, and takes the values from
+//! the server's response.
 
 use super::{Renewal, spread};
 use crate::joining::Identity;
@@ -81,8 +83,10 @@ impl Renewal<'_> {
     }
 }
 
-/// Applies the settings in a renewal's response to `old`, if they are authoritative. A server of an
-/// earlier release responds with its own flags, which may be wrong.
+/// Applies the settings in a renewal's response to `old`. The address ranges and the domain are
+/// applied only if the server marks them as `authoritative`, which means that they are the
+/// cluster's stored values. A server of an earlier release responds with its own flags, which may
+/// be wrong.
 pub(super) fn refreshed(old: &Identity, cluster: Option<ClusterConfig>) -> Identity {
     let network = cluster.as_ref().and_then(|cluster| cluster.network.clone());
     let old = Identity {
@@ -94,7 +98,9 @@ pub(super) fn refreshed(old: &Identity, cluster: Option<ClusterConfig>) -> Ident
             cluster_cidr: cluster.cluster_cidr,
             service_cidr: cluster.service_cidr,
             dns_ip: cluster.dns_ip,
-            // A server that knows no domain sends the default, as after the restore of an older release's snapshot.
+            // A server also sends the default domain if the cluster has stored none, as after the
+            // restore of an older release's snapshot. The node therefore keeps its own domain in
+            // that case.
             domain: if cluster.domain == "cluster.local" {
                 old.domain.clone()
             } else {
@@ -106,7 +112,8 @@ pub(super) fn refreshed(old: &Identity, cluster: Option<ClusterConfig>) -> Ident
     }
 }
 
-/// The published settings without the IP families in which a node has no pod range. A renewal would not give it those.
+/// Removes from the `published` settings the ranges of each IP family in which the node has no pod
+/// range. A renewal would not return those ranges, so they must not count as a change.
 fn usable(published: &str, pod_ranges: Option<Cidrs>) -> String {
     let narrow = |setting: &str| {
         let (name, value) = setting.split_once('=')?;
@@ -123,6 +130,7 @@ fn usable(published: &str, pod_ranges: Option<Cidrs>) -> String {
     Vec::from_iter(settings).join(" ")
 }
 
+/// Formats the node's current ranges and domain in the same way as the published annotation.
 fn summary(identity: &Identity) -> String {
     node_settings(
         &identity.cluster_cidr,

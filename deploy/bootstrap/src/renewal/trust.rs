@@ -1,7 +1,8 @@
 //! A node's side of a CA rotation: it notices that the cluster publishes different CAs, and reports
 //! which CAs it trusts.
 //!
-//! The published bundle is only a signal. The node takes its CAs from the response to a renewal, never from an API object.
+//! The node uses the published ClusterTrustBundles only to notice a change. It takes its CAs from
+//! the response to a certificate renewal, never from an API object.
 
 use crate::joining::Identity;
 use caravel_auth::certificate::{
@@ -24,12 +25,15 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 const RETRY: Duration = Duration::from_secs(1);
-/// How often the report is repeated during a rotation, and otherwise. It is repeated because the
-/// Node may have been deleted and registered again.
+/// How often the Node is annotated again during a CA rotation. That is repeated because the Node
+/// may have been deleted and registered again.
 const REPEAT: Duration = Duration::from_secs(30);
+/// The same interval outside a rotation.
 const REPEAT_RARELY: Duration = Duration::from_secs(900);
 
-/// Keeps `outdated` true while the cluster publishes bundles and none of them equals the node's. Returns when the token key changes.
+/// Keeps `outdated` true while the cluster publishes bundles and none of them has exactly the
+/// node's CAs. Returns when a bundle's annotation shows that the key that signs service account
+/// tokens has been rotated.
 pub async fn compare(client: kube::Client, identity: &Identity, outdated: &watch::Sender<bool>) {
     let own = hashes(&identity.ca);
     let events = Api::<ClusterTrustBundle>::all(client).watcher(watcher::Config::default());
@@ -74,6 +78,7 @@ pub async fn report(client: kube::Client, identity: &Identity, address: IpAddr) 
     let expiry =
         Validity::of_pem(&identity.client_cert).map(|validity| validity.expiry().to_string());
     let mut annotations = json!({CERTIFICATE_EXPIRY: expiry});
+    // The certificate comes with a chain only if the CA was ever replaced.
     if parse_pem(&identity.client_cert).len() > 1 {
         annotations[TRUSTED_CAS] = trusted.join(",").into();
     }
@@ -124,9 +129,10 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    const OWN: &str = "192.0.2.1";
+    const OWN_ADDRESS: &str = "192.0.2.1";
 
-    /// How often a node patches a Node that has `address`, in a little over two rare periods.
+    /// Counts the patches that a node at `OWN_ADDRESS` sends to a Node that has `address`, in a
+    /// little over twice `REPEAT_RARELY`.
     async fn patches(address: &'static str) -> u32 {
         let count = Arc::new(AtomicU32::new(0));
         let counted = count.clone();
@@ -147,14 +153,14 @@ mod tests {
             ..serde_json::from_str(stored).unwrap()
         };
         let client = kube::Client::new(api, "default");
-        let reporting = Box::pin(report(client, &identity, OWN.parse().unwrap()));
+        let reporting = Box::pin(report(client, &identity, OWN_ADDRESS.parse().unwrap()));
         let _ = tokio::time::timeout(REPEAT_RARELY * 2 + REPEAT, reporting).await;
         count.load(Ordering::Relaxed)
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_expiry_is_reported_again_but_never_by_a_clone() {
-        assert_eq!(patches(OWN).await, 3);
+        assert_eq!(patches(OWN_ADDRESS).await, 3);
         assert_eq!(patches("192.0.2.2").await, 0);
     }
 }

@@ -1,5 +1,6 @@
-//! The user, cgroup and files that a resident process is confined to. The process confines itself
-//! before it reads from the network.
+//! The user, cgroup and files that a *resident* process is confined to. That is a helper process
+//! that outlives the node daemon, such as the DNS server. The process confines itself before it
+//! reads from the network.
 
 use caravel_privileges::Service;
 use std::ffi::OsString;
@@ -28,7 +29,9 @@ pub struct Confinement {
     /// The root-owned files that the process needs, each with the name of its copy in the working
     /// directory.
     pub inputs: Vec<(PathBuf, &'static str)>,
-    /// The files that the process creates in `out`, and that are linked into the run directory.
+    /// The names of the files that the process creates in `out`, the only directory that it can
+    /// write to. Each gets a symlink in the node's run directory, where other processes look for
+    /// it.
     pub shared: &'static [&'static str],
 }
 

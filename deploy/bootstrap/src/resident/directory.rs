@@ -1,8 +1,9 @@
-//! The working directory of a resident process, which is all that its user can reach of the node's files (ADR 45).
+//! The working directory of a *resident* process: an unprivileged helper of the node daemon, such
+//! as the DNS server. The process's user can reach no other file of the node (ADR 45).
 //!
-//! `COMMAND.d` holds the files that the daemon gives the process, and only root can write there.
-//! `COMMAND.d/out` belongs to the process. The daemon trusts nothing in it, and never writes
-//! through it.
+//! The directory is `COMMAND.d` in the node's run directory, such as `dns.d`. It holds the files
+//! that the daemon gives the process, and only root can write there. `COMMAND.d/out` belongs to the
+//! process. The daemon trusts nothing in `out`, and never follows a symlink there.
 
 use caravel_host::files::Replacement;
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
@@ -11,9 +12,9 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, chown, lchown, symlink};
 use std::path::{Path, PathBuf};
 
-/// Relative to a resident process's working directory.
+/// The subdirectory of the working directory that the process can write to.
 pub(super) const OUT: &str = "out";
-/// The size limit for a file read from `out`. It fits WireGuard's status for 5,000 nodes.
+/// The size limit in bytes for a file read from `out`. It fits WireGuard's status for 5,000 nodes.
 const MAX_OUTPUT: u64 = 2 << 20;
 
 pub(super) struct Directory {
@@ -23,8 +24,9 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    /// Creates the directory, and next to it a symlink into `out` for each of `shared`. A real file
-    /// in a link's place, left by a process that ran as root, is moved into `out`.
+    /// Creates the directory. For each name in `shared`, it also creates a symlink in the run
+    /// directory that points into `out`. A process of an earlier release, which ran as root, may
+    /// have left a real file in the symlink's place. That file is moved into `out`.
     pub fn create(&self, shared: &[&str]) -> io::Result<()> {
         let out = self.path.join(OUT);
         fs::create_dir_all(&out)?;
@@ -38,7 +40,7 @@ impl Directory {
                 Ok(found) if found.is_symlink() => continue,
                 Ok(_) => {
                     lchown(&link, self.user, self.user)?;
-                    // After a rollback, `out` may still have an older copy.
+                    // After the rollback of an upgrade, `out` may still have an older copy.
                     drop(fs::remove_dir_all(out.join(name)));
                     caravel_host::files::rename(&link, out.join(name))?;
                 }
@@ -70,7 +72,8 @@ impl Directory {
     /// Removes and returns a file that the process has written.
     pub fn take(&self, name: &str) -> Option<Vec<u8>> {
         let out = self.path.join(OUT);
-        // Renamed first, so that a newer one is not removed unread.
+        // The file is renamed first. Otherwise the process could replace it between the read and
+        // the removal, and the new content would be lost.
         let taken = out.join("taken");
         caravel_host::files::rename(out.join(name), &taken).ok()?;
         let file = OpenOptions::new()
@@ -112,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_predecessors_lock_stays_the_same_file() {
+    fn a_lock_file_that_an_older_process_holds_stays_locked_when_it_is_moved() {
         let run = tempfile::tempdir().unwrap();
         let directory = directory(run.path());
         let held = fs::File::create(run.path().join("lock")).unwrap();
@@ -143,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_follows_its_source() {
+    fn a_copy_is_updated_and_removed_with_its_source() {
         let run = tempfile::tempdir().unwrap();
         let (directory, source) = (directory(run.path()), run.path().join("source"));
         directory.create(&[]).unwrap();

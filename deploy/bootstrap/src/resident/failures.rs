@@ -1,4 +1,5 @@
-//! Detects a crash loop of a resident process, and passes its last error to the supervising daemon.
+//! Detects a crash loop of a *resident* process (a helper of the node daemon, such as the DNS
+//! server), and passes its last error to that daemon.
 
 use super::directory::OUT;
 use std::fs::File;
@@ -6,14 +7,15 @@ use std::io::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
-/// Set in a resident process's environment.
+/// The environment variable by which a process knows that it is a resident process.
 pub(super) const SUPERVISED: &str = "CARAVEL_SUPERVISED";
-/// The file in `out` that holds the process's last error.
+/// The file that holds the process's last error. It is in `out`, the process's writable directory.
 pub(super) const ERROR: &str = "error";
 /// A process that has run this long counts as started successfully.
 pub const SETTLED: Duration = Duration::from_secs(5);
 /// The number of consecutive early failures that counts as a crash loop.
 const CRASH_LOOP_THRESHOLD: u32 = 4;
+/// The maximum length of a recorded error, in characters.
 const MAX_ERROR: usize = 500;
 
 /// Records the error with which this process exits, if it is a resident process.
@@ -43,7 +45,8 @@ impl Failures {
         self.in_a_row = 0;
     }
 
-    pub fn lasting(&self) -> Option<&String> {
+    /// Returns the last error if the process is in a crash loop.
+    pub fn crash_loop_error(&self) -> Option<&String> {
         (self.in_a_row >= CRASH_LOOP_THRESHOLD).then_some(&self.last)
     }
 }

@@ -1,12 +1,18 @@
-//! Where a resident process finds its files.
+//! Locates the files of a *resident* process: a helper of the node daemon, such as the DNS server,
+//! that runs as `caravel COMMAND`.
+//!
+//! The daemon keeps `COMMAND.pid` and `COMMAND.old` in the node's run directory. They identify the
+//! newest process and the predecessor that it is replacing. The process cannot read them there, so
+//! the daemon copies them to the process's working directory, next to its kubeconfig. The process
+//! can write only to the subdirectory `out`.
 
 use super::directory::OUT;
 use caravel_lab::process::Process;
 use std::path::{Path, PathBuf};
 
-/// The names of the copies of `COMMAND.pid` and `COMMAND.old`, which identify the newest process
-/// and its predecessor.
+/// The name of the copy of `COMMAND.pid`.
 pub(super) const NEWEST: &str = "pid";
+/// The name of the copy of `COMMAND.old`.
 pub(super) const PREDECESSOR: &str = "old";
 /// The process's status file, which the daemon moves from `out` to `COMMAND.status`.
 pub(super) const STATUS: &str = "status";
