@@ -1,8 +1,8 @@
-//! Serves the lab's API on a loopback port of this machine, balanced over the ready servers
-//! ([`caravel_client::balance`]).
+//! Serves the API of a lab (a test cluster on one machine) on a loopback port, balanced over the
+//! ready servers ([`caravel_client::balance`]).
 //!
-//! This runs as a separate process, `caravel lab balance`, which also serves the hosts' DNS
-//! ([`crate::resolver`]).
+//! This runs as a separate process, `caravel lab balance`, which is also the DNS server of the
+//! lab's simulated hosts ([`crate::resolver`]).
 
 use crate::layout::Layout;
 use crate::record::Record;

@@ -1,5 +1,6 @@
-//! Manages a lab's cgroups: one subtree per host in every hierarchy. They also serve to find and
-//! kill the lab's processes.
+//! Manages the cgroups of a lab, which is a test cluster of simulated hosts on one machine. Each
+//! host has a subtree in every hierarchy. The cgroups also serve to find and kill the lab's
+//! processes.
 //!
 //! A host's daemon starts in `<host>/system`, and every process that it starts stays below
 //! `<host>`.
@@ -76,7 +77,7 @@ fn inherit_cpuset(parent: &Path, child: &Path) {
 
 /// Returns the `cgroup.procs` file of `path` in every hierarchy. A process joins by writing "0" to
 /// each.
-pub fn entrances(path: &str) -> Vec<PathBuf> {
+pub fn procs_files(path: &str) -> Vec<PathBuf> {
     hierarchies()
         .into_iter()
         .map(|root| root.join(path.trim_start_matches('/')).join("cgroup.procs"))
@@ -141,7 +142,8 @@ pub fn remove(path: &str) -> anyhow::Result<()> {
         loop {
             let mut dirs = Vec::new();
             visit(&top, &mut |dir| dirs.push(dir.to_owned()));
-            // Deepest first; the kernel may need a moment after the last process.
+            // Children are removed before their parents. The kernel may refuse for a moment after
+            // the last process has exited, so a failure is retried.
             let refused = dirs
                 .iter()
                 .rev()

@@ -1,9 +1,10 @@
-//! Sets up a lab whose pod network is a CNI plugin. With `bridge`, the lab does what a network
-//! add-on would: it writes the configuration, adds routes to each node's pod ranges, and
-//! masquerades traffic that leaves the cluster.
+//! Sets up a lab (a test cluster of simulated hosts on one machine) whose pod network is a CNI
+//! plugin. With `--cni bridge`, the lab does what a network add-on would: it writes the
+//! configuration, adds routes to each node's pod ranges, and masquerades traffic that leaves the
+//! cluster.
 
 use crate::layout::Layout;
-use crate::links::feed;
+use crate::links::run_with_input;
 use crate::record::{Host, Record, ipv6};
 use anyhow::Context as _;
 use caravel_net::node::pod_ranges;
@@ -15,7 +16,7 @@ use std::process::Command;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cni {
-    /// The reference plugins.
+    /// The CNI project's reference plugins: bridge, host-local, portmap and bandwidth.
     Bridge,
     /// The nodes stay NotReady until the user installs a plugin.
     None,
@@ -29,7 +30,7 @@ pub(crate) fn is_selected_by(line: &str) -> bool {
 
 /// The directories in which Debian and Fedora install the reference plugins.
 const PLUGIN_DIRS: [&str; 2] = ["/usr/lib/cni", "/usr/libexec/cni"];
-const LIST: &str = r#"{
+const CONFLIST: &str = r#"{
   "cniVersion": "1.0.0",
   "name": "lab",
   "plugins": [
@@ -55,7 +56,7 @@ pub(crate) fn configure(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     let path = layout
         .host_file(&host.name, "/etc/cni/net.d/10-lab.conflist")
         .context("the host's CNI configuration")?;
-    fs::write(&path, LIST).with_context(|| format!("write {}", path.display()))
+    fs::write(&path, CONFLIST).with_context(|| format!("write {}", path.display()))
 }
 
 /// Adds the routes and the masquerading rules for pods. Every node must already have its pod
@@ -109,7 +110,7 @@ pub(crate) fn restore(layout: &Layout, host: &Host) -> anyhow::Result<()> {
         if let Ok(text) = fs::read_to_string(script(layout, host, program)) {
             let mut command = Command::new("nsenter");
             command.arg(format!("--net={}", layout.pin(&host.name, "net").display()));
-            feed(command.args([program, option, "-"]), &text)
+            run_with_input(command.args([program, option, "-"]), &text)
                 .with_context(|| format!("connect the pods of {}", host.name))?;
         }
     }
@@ -121,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_of_either_distribution_selects_a_plugin() {
+    fn the_caravel_setting_and_the_k3s_setting_both_select_a_plugin() {
         for (line, expected) in [
             ("pod-network: cni", true),
             ("flannel-backend: 'none'", true),

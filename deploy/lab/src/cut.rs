@@ -1,9 +1,9 @@
-//! Simulates network partitions between a lab's hosts.
+//! Simulates network partitions between the hosts of a lab, which is a test cluster on one machine.
 //!
 //! A *cut* drops the packets from one host to another, in one direction. It is an element of an
 //! nftables set in the receiver's network namespace, matched before any other rule, so it also
 //! affects open connections. That set is the only record of the cut, and disappears with the
-//! namespace. Pod traffic between two hosts of one segment has other IP addresses, so it is matched
+//! namespace. Pod traffic between two hosts on one bridge has the pods' addresses, so it is matched
 //! by the sender's MAC address.
 //!
 //! ```text
@@ -73,11 +73,12 @@ pub fn cuts(layout: &Layout, record: &Record) -> anyhow::Result<Vec<Cut>> {
         let listed = nft(layout, &to.name, &["-j", "list", "ruleset", "inet"], "")?;
         let listed: Value =
             serde_json::from_slice(&listed).context("read the packet rules of a host")?;
-        let silenced = silenced(&listed);
-        // A NAT router has the same source address as its node.
-        let is_own_source = |host: &&Host| host.nat != Some(host.address);
-        for from in record.hosts.iter().filter(is_own_source) {
-            if let Some((_, dropped)) = silenced.iter().find(|(a, _)| *a == from.source()) {
+        let blocked = blocked_sources(&listed);
+        // A NAT router has the same source address as the node behind it. The router is skipped, so
+        // that the cut is listed only once.
+        let is_not_nat_router = |host: &&Host| host.nat != Some(host.address);
+        for from in record.hosts.iter().filter(is_not_nat_router) {
+            if let Some((_, dropped)) = blocked.iter().find(|(a, _)| *a == from.source()) {
                 all.push(Cut {
                     from: from.name.clone(),
                     to: to.name.clone(),
@@ -113,7 +114,7 @@ fn drop_rules(from: Ipv4Addr) -> String {
 }
 
 /// Extracts from nft's JSON output each blocked address and its number of dropped packets.
-fn silenced(listed: &Value) -> Vec<(Ipv4Addr, u64)> {
+fn blocked_sources(listed: &Value) -> Vec<(Ipv4Addr, u64)> {
     let objects = listed["nftables"].as_array().into_iter().flatten();
     let sets = objects
         .filter_map(|object| object.get("set"))
@@ -172,7 +173,7 @@ mod tests {
             {"set": {"table": TABLE, "name": SET, "elem": [element("10.0.0.1", 7), element("10.0.0.2", 0)]}},
         ]});
         let expected = [("10.0.0.1", 7), ("10.0.0.2", 0)].map(|(a, n)| (a.parse().unwrap(), n));
-        assert_eq!(silenced(&listed), expected);
-        assert_eq!(silenced(&json!({"nftables": []})), []);
+        assert_eq!(blocked_sources(&listed), expected);
+        assert_eq!(blocked_sources(&json!({"nftables": []})), []);
     }
 }

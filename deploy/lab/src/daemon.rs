@@ -1,5 +1,5 @@
-//! Configures, starts and stops the daemon of a lab host. None of this affects the host's
-//! containers.
+//! Configures, starts and stops the daemon of a simulated host in a lab, which is a test cluster on
+//! one machine. None of this affects the host's containers.
 
 use crate::layout::Layout;
 use crate::process::Process;
@@ -109,6 +109,7 @@ pub fn start(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     if running(layout, host).is_some() || host.role == Role::Router {
         return Ok(());
     }
+    // This file exists only once `caravel upgrade apply` has given the host a binary of its own.
     let upgraded = layout.host_program(&host.name);
     if let Some(directory) = upgraded.parent() {
         fs::create_dir_all(directory)?;
@@ -119,8 +120,13 @@ pub fn start(layout: &Layout, host: &Host) -> anyhow::Result<()> {
         program()?
     };
     let mut command = enter::command(layout, &host.name, program.as_os_str())?;
-    let is_both = host.role == Role::Server && Record::load(layout)?.has_nat();
-    command.arg(if is_both { "up" } else { host.role.command() });
+    // In a lab with NAT, the servers also run a node, which `caravel up` does in one process.
+    let also_runs_node = host.role == Role::Server && Record::load(layout)?.has_nat();
+    command.arg(if also_runs_node {
+        "up"
+    } else {
+        host.role.command()
+    });
     command.env(caravel_upgrade::installer::INSTALL_PATH, upgraded);
     spawn(layout, &host.name, command)
 }

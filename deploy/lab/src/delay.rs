@@ -1,4 +1,5 @@
-//! Simulates latency, jitter and packet loss between two hosts of a lab.
+//! Simulates latency, jitter and packet loss between two hosts of a lab, which is a test cluster on
+//! one machine.
 //!
 //! Not every kernel has netem. Instead, nftables diverts the frames for the other host into a TAP
 //! device, and a *relay* process writes each frame back after the delay. A reboot of the host
@@ -28,11 +29,13 @@ const QUEUE: usize = 16_384;
 const RELAYED: u32 = 0xde1a;
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// In place of a receiver's name, this selects all frames that a host sends, also to this machine.
+/// As the value of [`Delay::to`], this delays all frames that a host sends, including those to the
+/// machine that runs the lab.
 pub const ALL: &str = "all";
 
-/// The delay of one direction of a link, which adds half of the round trip and of the jitter. A
-/// delay to [`ALL`] has no other direction, so it adds the whole.
+/// The delay of one direction of a link. It adds half of the round-trip time and half of the
+/// jitter, and the opposite direction adds the rest. A delay to [`ALL`] has no opposite direction,
+/// so it adds all of both.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Delay {
@@ -101,7 +104,9 @@ pub fn remove(layout: &Layout, from: &Host, to: &str) -> anyhow::Result<()> {
     if !file.exists() {
         return Ok(());
     }
-    // A chaos test would blame the application for the frames that are lost with the relay.
+    // Stop diverting frames, and let the relay send those that it holds before it is killed.
+    // Otherwise they would be lost, and `lab chaos` would blame the application under test for
+    // that.
     if to == ALL
         && let Ok(delay) = load(layout, &from.name, to)
         && cut::nft(
@@ -141,7 +146,8 @@ pub fn all(layout: &Layout, record: &Record) -> Vec<Delay> {
         .collect()
 }
 
-/// The relay process, on host `from`. It keeps the order of frames, and returns only with an error.
+/// Runs the relay process on host `from`. It keeps the order of frames, and returns only with an
+/// error.
 pub fn relay(layout: &Layout, from: &str, to: &str) -> anyhow::Result<()> {
     let (record, delay) = (Record::load(layout)?, load(layout, from, to)?);
     let (link, directions) = match to {
@@ -157,7 +163,8 @@ pub fn relay(layout: &Layout, from: &str, to: &str) -> anyhow::Result<()> {
             .build_sync()
             .context("create a TAP device")?,
     );
-    // Without an address, the device sends nothing of its own. A kernel without IPv6 lacks the file.
+    // Disable IPv6, so that the device has no address and sends no packets of its own. A kernel
+    // without IPv6 lacks the file.
     let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{link}/disable_ipv6"), "1");
     links::ip(
         &format!("link set {link} txqueuelen {QUEUE} up\n"),

@@ -1,10 +1,11 @@
-//! Gives a host a disk of its own, and fills it.
+//! Gives a simulated host of a lab (a test cluster on one machine) its own disk, and fills that
+//! disk to simulate a lack of space.
 //!
-//! The disk is an ext4 file system in a sparse file. Filling it only reserves its blocks, so that
-//! takes no space on this machine. Nothing is ever filled in a lab without such disks.
+//! The disk is an ext4 file system in a sparse file. Filling it only reserves its blocks, which
+//! takes no space on the real disk. A host without its own disk cannot be filled.
 
 use crate::layout::Layout;
-use crate::links::feed;
+use crate::links::run_with_input;
 use crate::record::{Host, Record};
 use anyhow::Context as _;
 use nix::errno::Errno;
@@ -35,13 +36,14 @@ pub(crate) fn create(layout: &Layout, host: &Host, bytes: u64) -> anyhow::Result
     let image = home.join("disk.img");
     fs::create_dir_all(&point)?;
     fs::File::create(&image)?.set_len(bytes)?;
-    // No blocks are kept for root, and no table is written before it is used.
+    // No blocks are reserved for root. The inode tables and the journal are initialized lazily, so
+    // that the image stays sparse.
     let mut format = Command::new("mkfs.ext4");
     format.args(["-q", "-m", "0", "-E", "lazy_itable_init,lazy_journal_init"]);
-    feed(format.arg(&image), "").context("--disk-size needs e2fsprogs")?;
+    run_with_input(format.arg(&image), "").context("--disk-size needs e2fsprogs")?;
     let mut mount = Command::new("mount");
     mount.args(["-o", "loop,noinit_itable"]);
-    feed(mount.arg(&image).arg(&point), "").context("--disk-size needs loop devices")?;
+    run_with_input(mount.arg(&image).arg(&point), "").context("--disk-size needs loop devices")?;
     for name in ON_DISK {
         fs::create_dir(point.join(name))?;
         std::os::unix::fs::symlink(point.join(name), home.join(name))?;
@@ -49,7 +51,7 @@ pub(crate) fn create(layout: &Layout, host: &Host, bytes: u64) -> anyhow::Result
     Ok(())
 }
 
-/// Takes all free space of the host's disk. Another call takes what was freed since.
+/// Allocates all free space of the host's disk. A later call allocates what was freed in between.
 pub fn fill(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
     let device = |path: PathBuf| fs::metadata(path).ok().map(|metadata| metadata.dev());
     let is_mounted = device(mount_point(layout, host)) != device(layout.host(&host.name));
@@ -71,7 +73,7 @@ pub fn fill(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()>
     }
 }
 
-/// Returns the space that [`fill`] took. Idempotent.
+/// Frees the space that [`fill`] allocated. Idempotent.
 pub fn release(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     let path = filler(layout, host);
     match fs::remove_file(&path) {

@@ -1,5 +1,5 @@
-//! Removes a lab completely. It needs only the lab's directory, works in any state, and is
-//! idempotent.
+//! Removes a lab (a test cluster on one machine) completely. It needs only the lab's directory,
+//! works in any state, and is idempotent.
 
 use crate::layout::Layout;
 use crate::record::Record;
@@ -26,7 +26,7 @@ pub fn down(layout: &Layout) -> anyhow::Result<()> {
         layout.dir().display()
     );
     remove_all(layout)?;
-    if record.is_some_and(|r| r.forwarding_was_off) && !other_labs()? {
+    if record.is_some_and(|r| r.forwarding_was_off) && !other_labs_exist()? {
         let _ = fs::write(FORWARDING, "0");
     }
     match caravel_tree::remove(layout.dir()) {
@@ -37,14 +37,15 @@ pub fn down(layout: &Layout) -> anyhow::Result<()> {
     }
 }
 
-/// Removes everything except the lab's directory and its record. Processes are killed first,
-/// because they could create more.
+/// Removes everything except the lab's directory and its description, `lab.json`. Processes are
+/// killed first, because they could create more mounts, links and cgroups.
 pub fn remove_all(layout: &Layout) -> anyhow::Result<()> {
     let begun = Instant::now();
     let step = |what: &str| tracing::debug!(after = ?begun.elapsed(), "{what}");
     cgroups::kill_all(&layout.cgroup(), KILL_TIMEOUT)?;
     step("stopped the processes");
-    // Unmounting the pins releases the hosts' namespaces, and all mounts in them.
+    // Bind mounts in the lab's directory keep the namespaces of its hosts alive. Unmounting them
+    // releases those namespaces, and all mounts in them.
     mounts::detach_below(layout.dir())?;
     step("unpinned the namespaces");
     links::remove(layout)?;
@@ -63,7 +64,8 @@ pub fn remove_all(layout: &Layout) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn other_labs() -> anyhow::Result<bool> {
+/// Whether this machine still has a lab's network link. Their names all begin with `cvl`.
+fn other_labs_exist() -> anyhow::Result<bool> {
     Ok(fs::read_dir("/sys/class/net")?
         .flatten()
         .any(|e| e.file_name().to_string_lossy().starts_with("cvl")))

@@ -1,4 +1,6 @@
-//! Starts a program on a lab host: in the host's namespaces and cgroup.
+//! Starts a program on a simulated host of a lab (a test cluster on one machine), which means in
+//! that host's namespaces and cgroup. A *pin* is the bind mount that keeps one of those namespaces
+//! alive.
 #![allow(unsafe_code)]
 
 use crate::cgroups;
@@ -12,7 +14,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
 /// A host's namespaces, in the order in which they are entered. The mount namespace is last,
-/// because the other pins are outside it.
+/// because the pins of the other namespaces are not visible inside it.
 pub const NAMESPACES: [(&str, CloneFlags); 3] = [
     ("net", CloneFlags::CLONE_NEWNET),
     ("uts", CloneFlags::CLONE_NEWUTS),
@@ -30,7 +32,7 @@ pub fn command(layout: &Layout, host: &str, program: &std::ffi::OsStr) -> anyhow
                 .with_context(|| format!("open {}: is the lab up?", pin.display()))
         })
         .collect::<anyhow::Result<Vec<_>>>()?;
-    prepared(
+    command_in(
         &format!("{}/{}", layout.host_cgroup(host), cgroups::SYSTEM),
         pins,
         program,
@@ -55,15 +57,16 @@ pub fn in_network<T: Send>(
 pub fn machine_command(layout: &Layout, program: &std::ffi::OsStr) -> anyhow::Result<Command> {
     let cgroup = format!("{}/{}", layout.cgroup(), cgroups::SYSTEM);
     cgroups::create(&cgroup)?;
-    prepared(&cgroup, vec![], program)
+    command_in(&cgroup, vec![], program)
 }
 
-fn prepared(
+/// Returns a command that joins `cgroup` and enters the namespaces of `pins` before it executes.
+fn command_in(
     cgroup: &str,
     pins: Vec<(File, CloneFlags)>,
     program: &std::ffi::OsStr,
 ) -> anyhow::Result<Command> {
-    let procs_files = cgroups::entrances(cgroup)
+    let procs_files = cgroups::procs_files(cgroup)
         .into_iter()
         .map(|procs_file| {
             OpenOptions::new()
@@ -77,8 +80,8 @@ fn prepared(
     unsafe {
         command.pre_exec(move || {
             for mut procs_file in &procs_files {
-                // A hierarchy may refuse the process, as v2 does alongside v1. The others suffice
-                // to find it.
+                // A hierarchy may refuse the process, as cgroup v2 does when v1 is mounted too. The
+                // other hierarchies suffice to find the process later.
                 let _ = procs_file.write_all(b"0");
             }
             if !pins.is_empty() {

@@ -1,5 +1,6 @@
-//! `lab env`: shell exports for `kubectl`, and for test suites that run commands on nodes or stop
-//! them.
+//! `lab env`: prints the shell exports with which `kubectl` reaches a lab, which is a test cluster
+//! on one machine. The `ACC_*` variables are for acceptance test suites that run commands on nodes
+//! or stop them.
 
 use crate::daemon;
 use crate::layout::Layout;

@@ -1,4 +1,5 @@
-//! Turns a lab's optional network features into lines for its hosts' config.yaml.
+//! Turns the optional network features of a lab (a test cluster on one machine) into lines for its
+//! hosts' config.yaml. The *first segment* is the /24 network that the lab's servers are on.
 
 use crate::record::{Host, Record, Role, ipv6, nth};
 use std::net::IpAddr;
@@ -8,7 +9,8 @@ pub enum Families {
     #[default]
     Ipv4,
     Dual,
-    /// The hosts keep their IPv4 addresses, by which the lab reaches them and the nodes join.
+    /// The cluster uses only IPv6. The hosts also keep their IPv4 addresses, through which the lab
+    /// reaches them and the nodes join.
     Ipv6,
 }
 
@@ -30,11 +32,12 @@ impl Features {
         }
     }
 
+    /// Returns the lines for a host with this `role`. Only servers get any.
     pub fn lines(self, record: &Record, role: Role) -> Vec<String> {
-        let by_family = |four: String, six: String| match self.families {
-            Families::Ipv4 => four,
-            Families::Dual => format!("{four},{six}"),
-            Families::Ipv6 => six,
+        let by_family = |for_ipv4: String, for_ipv6: String| match self.families {
+            Families::Ipv4 => for_ipv4,
+            Families::Dual => format!("{for_ipv4},{for_ipv6}"),
+            Families::Ipv6 => for_ipv6,
         };
         let (at, mut lines) = (|n| nth(record.subnet, n), Vec::new());
         if self.families != Families::Ipv4 {
@@ -48,11 +51,14 @@ impl Features {
             ));
         }
         if self.load_balancer_pool {
-            let (four, six) = (
+            let (for_ipv4, for_ipv6) = (
                 format!("{}-{}", at(200), at(249)),
                 format!("{}-{}", ipv6(at(200)), ipv6(at(249))),
             );
-            lines.push(format!("load-balancer-pool: {}", by_family(four, six)));
+            lines.push(format!(
+                "load-balancer-pool: {}",
+                by_family(for_ipv4, for_ipv6)
+            ));
         }
         lines.extend(self.api_address.then(|| match self.families {
             Families::Ipv6 => format!("api-address: {}", ipv6(at(10))),

@@ -1,5 +1,6 @@
-//! Creates a lab host: a network, a UTS and a mount namespace, each pinned by a bind mount so that
-//! it exists without any process.
+//! Creates a simulated *host* of a lab, which is a test cluster on one machine. A host is a
+//! network, a UTS and a mount namespace. Each is *pinned* by a bind mount, so that it exists
+//! without any process.
 //!
 //! Hosts share the machine's PID namespace, because daemons re-adopt containers by PID. A host's
 //! private directories are stored in the lab's directory, and are bind-mounted only inside the

@@ -1,4 +1,5 @@
-//! Gives every node of a lab the image archives that it imports at its start.
+//! Gives every node of a lab (a test cluster on one machine) the image archives that it imports at
+//! its start.
 //!
 //! The archives are copied once for the lab, and hard-linked into each node that has no disk of its
 //! own. A change to a file in the lab therefore never affects the original.
@@ -25,7 +26,7 @@ pub fn or_default(given: Vec<PathBuf>) -> Vec<PathBuf> {
 
 /// Puts the `given` archives, and those in the `given` directories, into every node's images
 /// directory.
-pub fn stock(layout: &Layout, record: &Record, given: &[PathBuf]) -> anyhow::Result<()> {
+pub fn distribute(layout: &Layout, record: &Record, given: &[PathBuf]) -> anyhow::Result<()> {
     let shared = layout.dir().join("images");
     let copies = copy(given, &shared)?;
     for node in record.workers() {

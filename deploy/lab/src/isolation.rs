@@ -1,7 +1,9 @@
-//! Takes a host off the network, from the other hosts and from this machine alike.
+//! Takes a simulated host of a lab (a test cluster on one machine) off the network, so that neither
+//! the other hosts nor the real machine can reach it.
 //!
-//! Its links move to a bridge that is down. They keep their carrier, so the host gets no notice, and
-//! nothing in it answers, not even ARP. A host without power is connected in the same way.
+//! The host's links are moved to the *dead end*, a bridge that is always down. They keep their
+//! carrier, so the host does not notice, and nothing in it responds, not even to ARP. The links of
+//! a host that is powered off are attached to the dead end too.
 
 use crate::layout::Layout;
 use crate::links;
@@ -18,7 +20,7 @@ pub fn isolate(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<
     links::ip(&String::from_iter(commands), Command::new("ip"))
 }
 
-/// Ends the isolation of `host`, if there is one. A host without power stays silent.
+/// Ends the isolation of `host`, if it is isolated. A host that is powered off stays unreachable.
 pub fn reconnect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
     if is_isolated(layout, record, host) {
         attach(layout, record, host)?;
@@ -26,7 +28,7 @@ pub fn reconnect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Resul
     Ok(())
 }
 
-/// Connects `host` if it has no power. Its daemon is not started.
+/// If `host` is powered off, reconnects its links and marks it as on. Its daemon is not started.
 pub(crate) fn power_on(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     if !is_off(layout, host) {
         return Ok(());
@@ -44,7 +46,7 @@ pub fn is_off(layout: &Layout, host: &Host) -> bool {
     layout.off_marker(&host.name).exists()
 }
 
-/// Whether `host` has power but no network.
+/// Whether `host` is powered on but cut off from the network.
 pub fn is_isolated(layout: &Layout, record: &Record, host: &Host) -> bool {
     let is_at_dead_end = |veth: &str| {
         std::fs::read_link(format!("/sys/class/net/{veth}/master"))

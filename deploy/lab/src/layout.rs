@@ -1,5 +1,6 @@
 //! The paths of a lab's files, and the names of its links, nftables tables and cgroups. All are
-//! derived from the lab's directory.
+//! derived from the lab's directory. A *lab* is a test cluster on one machine, and each of its
+//! *hosts* is a set of namespaces that simulates a server, a node or a router.
 
 use sha2::{Digest as _, Sha256};
 use std::path::{Path, PathBuf};
@@ -61,7 +62,7 @@ impl Layout {
         self.dir.join("logs").join(format!("{name}.log"))
     }
 
-    /// A private tmpfs that pins namespaces.
+    /// The directory of the *pins*: the bind mounts that keep the hosts' namespaces alive.
     pub fn pins(&self) -> PathBuf {
         self.dir.join("ns")
     }
@@ -96,8 +97,8 @@ impl Layout {
         self.host(host).join("off")
     }
 
-    /// The host's own binary. It exists only after `caravel upgrade apply`; until then the host
-    /// runs the binary that starts it.
+    /// The host's own binary. It exists only after `caravel upgrade apply`. Until then, the host
+    /// runs the same binary as the `caravel lab` command that starts it.
     pub fn host_program(&self, host: &str) -> PathBuf {
         self.host(host).join("bin").join("caravel")
     }
@@ -116,7 +117,7 @@ impl Layout {
         format!("cvl{}", self.id)
     }
 
-    /// The bridge of a segment, counted from 0.
+    /// The bridge of a segment (a simulated /24 network). `index` counts from 0.
     pub fn segment(&self, index: usize) -> String {
         match index {
             0 => self.bridge(),

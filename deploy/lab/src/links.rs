@@ -1,5 +1,6 @@
-//! Builds a lab's network: a bridge on this machine for each segment, a veth pair per host, and the
-//! firewall rules between the lab and the outside.
+//! Builds the network of a lab, which is a test cluster of simulated hosts on one machine. Each
+//! *segment* (a /24 network) is a bridge on this machine, and each host is attached to one with a
+//! veth pair. Firewall rules connect the lab to the outside, or cut it off.
 //!
 //! It runs `ip -batch` and `nft -f`, one process per step, because they are installed wherever a
 //! lab runs and their errors are readable.
@@ -105,7 +106,8 @@ fn rules(layout: &Layout, record: &Record) -> String {
     rules
 }
 
-/// A host's links: the name on this machine, the bridge, and the host's address there. A router has one on each of its networks.
+/// Returns a host's links. Each is the name of the veth on this machine, the name of its bridge,
+/// and the host's address on that bridge. A router has one link on each of its networks.
 pub(crate) fn links_of(
     layout: &Layout,
     record: &Record,
@@ -138,7 +140,8 @@ pub(crate) fn links_of(
     }
 }
 
-/// Creates [the dead end](Layout::dead_end) unless it exists, and returns its name.
+/// Creates [the dead end](Layout::dead_end) unless it exists, and returns its name. That is a
+/// bridge that is always down, and so drops all frames of its links.
 pub(crate) fn dead_end(layout: &Layout) -> anyhow::Result<String> {
     let name = layout.dead_end();
     let created = ip(
@@ -151,8 +154,8 @@ pub(crate) fn dead_end(layout: &Layout) -> anyhow::Result<String> {
     Ok(name)
 }
 
-/// Connects a host to its bridges with veth pairs, or to the dead end while it has no power. Inside
-/// the host, the first link is `eth0`.
+/// Connects a host to its bridges with veth pairs, or to the dead end while it is powered off.
+/// Inside the host, the first link is `eth0`.
 pub fn connect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
     let pin = layout.pin(&host.name, "net");
     let enter = |program: &str| {
@@ -170,7 +173,7 @@ pub fn connect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<
         .iter()
         .filter_map(|setting| setting.split_once(' '))
     {
-        feed(enter("tee").arg(format!("/proc/sys/net/{name}")), value)?;
+        run_with_input(enter("tee").arg(format!("/proc/sys/net/{name}")), value)?;
     }
     let mut inside = "link set lo up\n".to_owned();
     for (number, (veth, bridge, address)) in links_of(layout, record, host).into_iter().enumerate()
@@ -195,7 +198,7 @@ pub fn connect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<
         inside += &addresses(record, address, &link);
     }
     if host.role == Role::Router && host.nat.is_some() {
-        feed(enter("nft").args(["-f", "-"]), nat::RULES).context("configure NAT")?;
+        run_with_input(enter("nft").args(["-f", "-"]), nat::RULES).context("configure NAT")?;
     }
     ip(&(inside + &routes(record, host)), enter("ip"))
 }
@@ -237,7 +240,7 @@ fn routes(record: &Record, host: &Host) -> String {
     routes
 }
 
-/// Removes the host's links; one that does not exist is no error.
+/// Removes the host's links. Missing ones are not an error.
 pub fn disconnect(layout: &Layout, record: &Record, host: &Host) {
     for (veth, ..) in links_of(layout, record, host) {
         let _ = ip(&format!("link delete {veth}\n"), Command::new("ip"));
@@ -274,14 +277,15 @@ pub(crate) fn mac_address(address: Ipv4Addr) -> String {
 
 pub(crate) fn ip(batch: &str, command: Command) -> anyhow::Result<()> {
     let mut command = command;
-    feed(command.args(["-batch", "-"]), batch).context("configure the lab's links")
+    run_with_input(command.args(["-batch", "-"]), batch).context("configure the lab's links")
 }
 
 pub(crate) fn nft(rules: &str) -> anyhow::Result<()> {
-    feed(Command::new("nft").args(["-f", "-"]), rules).context("configure the lab's packet rules")
+    run_with_input(Command::new("nft").args(["-f", "-"]), rules)
+        .context("configure the lab's packet rules")
 }
 
-pub(crate) fn feed(command: &mut Command, input: &str) -> anyhow::Result<()> {
+pub(crate) fn run_with_input(command: &mut Command, input: &str) -> anyhow::Result<()> {
     let name = command.get_program().to_string_lossy().into_owned();
     let mut child = command
         .stdin(Stdio::piped())

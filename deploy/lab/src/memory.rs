@@ -1,12 +1,13 @@
-//! Leaves a host short of memory, as if another program had taken the rest. It allocates nothing.
+//! Simulates memory pressure on a host of a lab (a test cluster on one machine), as if another
+//! program had used up its memory. No memory is allocated for that.
 //!
 //! The host's cgroup is capped just above its working set, so the kernel reclaims and kills within
-//! that host only. A node reads `/proc/meminfo`, which knows no cgroups, so the host gets its own
+//! that host only. A node reads `/proc/meminfo`, which ignores cgroups, so the host gets its own
 //! copy, whose free memory is what remains below the cap.
 
 use crate::cgroups;
 use crate::layout::Layout;
-use crate::links::feed;
+use crate::links::run_with_input;
 use crate::record::Host;
 use anyhow::Context as _;
 use std::fs;
@@ -15,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The bytes that the host may still allocate. By default, a node evicts pods below 100 MiB.
-const LEFT: u64 = 32 << 20;
+const HEADROOM: u64 = 32 << 20;
 const MEMINFO: &str = "/proc/meminfo";
 
 /// The names that one version of cgroups has for a memory controller's files and values.
@@ -102,9 +103,10 @@ impl Controller {
         Ok(limit.saturating_sub(self.working_set()?))
     }
 
-    /// Swap is denied too, because the host would otherwise move to this machine's.
+    /// Limits memory to the working set plus `HEADROOM`. Swap is denied too, because the host's
+    /// pages would otherwise be moved to the real machine's swap.
     fn cap(&self) -> anyhow::Result<()> {
-        let limit = (self.working_set()? + LEFT).to_string();
+        let limit = (self.working_set()? + HEADROOM).to_string();
         self.write(self.version.limit, &limit)?;
         if self.version.swap_limit_includes_memory {
             self.limit_swap(&limit)
@@ -113,7 +115,8 @@ impl Controller {
         }
     }
 
-    /// On cgroup v1, the limit of memory must not exceed that of memory and swap.
+    /// Removes the limits. The swap limit is lifted first, because on cgroup v1 the memory limit
+    /// must not exceed the combined limit of memory and swap.
     fn uncap(&self) -> anyhow::Result<()> {
         self.limit_swap(self.version.unlimited)?;
         self.write(self.version.limit, self.version.unlimited)
@@ -125,7 +128,7 @@ fn own_meminfo(layout: &Layout, host: &Host) -> PathBuf {
 }
 
 /// Returns a command in the host's mount namespace, but outside its capped cgroup.
-fn among_mounts(layout: &Layout, host: &Host, program: &str) -> Command {
+fn in_mount_namespace(layout: &Layout, host: &Host, program: &str) -> Command {
     let pin = layout.pin(&host.name, "mnt");
     let mut command = Command::new("nsenter");
     command.arg(format!("--mount={}", pin.display()));
@@ -136,9 +139,9 @@ fn among_mounts(layout: &Layout, host: &Host, program: &str) -> Command {
 /// Caps the host's memory. Call [`refresh`] every second from then on.
 pub fn cap(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     let (controller, path) = (Controller::of(layout, host)?, own_meminfo(layout, host));
-    write_meminfo(&path, LEFT)?;
-    let mut mount = among_mounts(layout, host, "mount");
-    feed(mount.arg("--bind").arg(&path).arg(MEMINFO), "")?;
+    write_meminfo(&path, HEADROOM)?;
+    let mut mount = in_mount_namespace(layout, host, "mount");
+    run_with_input(mount.arg("--bind").arg(&path).arg(MEMINFO), "")?;
     controller.cap()
 }
 
@@ -155,9 +158,9 @@ pub fn release(layout: &Layout, host: &Host) -> anyhow::Result<()> {
         return Ok(());
     }
     Controller::of(layout, host)?.uncap()?;
-    // It is not mounted if the host has rebooted since.
-    let mut unmount = among_mounts(layout, host, "umount");
-    let _ = feed(unmount.args(["--lazy", MEMINFO]), "");
+    // The file is no longer mounted if the host has rebooted since it was capped.
+    let mut unmount = in_mount_namespace(layout, host, "umount");
+    let _ = run_with_input(unmount.args(["--lazy", MEMINFO]), "");
     fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))
 }
 
@@ -199,7 +202,10 @@ mod tests {
 
     #[test]
     fn the_cap_is_just_above_the_working_set_on_both_cgroup_versions() {
-        let cap = (700 + LEFT).to_string();
+        let cap = (700 + HEADROOM).to_string();
+        // The rows are cgroup v1 and v2. `files` are the usage, the memory limit and the swap
+        // limit.
+        // `capped` and `uncapped` are the expected contents of the two limits.
         for (files, stat, capped, uncapped) in [
             (
                 [
@@ -229,7 +235,7 @@ mod tests {
             controller.cap().unwrap();
             assert_eq!(limits(), capped);
             controller.write(files[0], "1200").unwrap();
-            assert_eq!(controller.available().unwrap(), LEFT - 200);
+            assert_eq!(controller.available().unwrap(), HEADROOM - 200);
             controller.uncap().unwrap();
             assert_eq!(limits(), [uncapped; 2]);
         }

@@ -9,12 +9,12 @@ pub fn detach_below(dir: &Path) -> anyhow::Result<()> {
     detach_below_but(dir, |_| false)
 }
 
-/// Like [`detach_below`], but keeps the mount points for which `stays` returns true.
-pub fn detach_below_but(dir: &Path, stays: impl Fn(&Path) -> bool) -> anyhow::Result<()> {
+/// Like [`detach_below`], but keeps the mount points for which `keep` returns true.
+pub fn detach_below_but(dir: &Path, keep: impl Fn(&Path) -> bool) -> anyhow::Result<()> {
     let table = caravel_tree::mounts::table()?;
     let mut points: Vec<PathBuf> = caravel_tree::mounts::mount_points(&table)
         .map(|(point, _)| point)
-        .filter(|point| point.starts_with(dir) && point != dir && !stays(point))
+        .filter(|point| point.starts_with(dir) && point != dir && !keep(point))
         .collect();
     points.reverse();
     for point in points {

@@ -1,4 +1,5 @@
-//! Creates a host's namespaces and pins them with bind mounts, so that they exist without a process.
+//! Creates the namespaces of a simulated host in a lab (a test cluster on one machine). Each is
+//! *pinned* with a bind mount, so that it exists without a process.
 
 use crate::enter::NAMESPACES;
 use crate::spawn;
@@ -12,10 +13,13 @@ use std::sync::mpsc::sync_channel;
 
 const NONE: Option<&str> = None;
 
-/// `prepare` runs inside the new namespaces, and `pin` names the file for each.
+/// Creates and pins the namespaces. `prepare` runs inside them, and `pin` returns the mount point
+/// for each.
 ///
-/// The kernel pins a mount namespace only if its ID is above that of the caller's, and Linux 6.18 gives each CPU its own range
-/// of IDs. In a container, only the CPU that created the container's namespace is thus sure to succeed.
+/// The kernel refuses with EINVAL to pin a mount namespace unless its ID is above that of the
+/// caller's own. Linux 6.18 gives each CPU its own range of IDs, so a newer namespace can have a
+/// lower ID. In a container, success is only certain on the CPU that created the container's
+/// namespace. After EINVAL, each CPU is therefore tried in turn.
 pub fn create(
     prepare: &(impl Fn() -> anyhow::Result<()> + Sync),
     pin: &impl Fn(&str) -> PathBuf,
@@ -94,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn namespaces_are_pinned_in_a_container_of_another_cpu() {
+    fn namespaces_are_pinned_in_a_container_that_was_created_on_another_cpu() {
         if caravel_support::skip::without_root() {
             return;
         }
@@ -102,17 +106,17 @@ mod tests {
         let mut cpus = (0..CpuSet::count()).filter(|cpu| allowed.is_set(*cpu).unwrap());
         let first = cpus.next().unwrap();
         let second = cpus.next().unwrap_or(first);
-        for (container, lab) in [(first, second), (second, first)] {
+        for (container_cpu, lab_cpu) in [(first, second), (second, first)] {
             let directory = tempfile::tempdir().unwrap();
             let pin = |name: &str| directory.path().join(name);
             for (name, _) in NAMESPACES {
                 std::fs::write(pin(name), "").unwrap();
             }
             let mounts = spawn::on_own_thread(|| {
-                move_to(container).unwrap();
+                move_to(container_cpu).unwrap();
                 unshare(CloneFlags::CLONE_FS | CloneFlags::CLONE_NEWNS).unwrap();
                 mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE).unwrap();
-                move_to(lab).unwrap();
+                move_to(lab_cpu).unwrap();
                 create(&|| Ok(()), &pin).unwrap();
                 std::fs::read_to_string("/proc/thread-self/mounts").unwrap()
             });

@@ -1,4 +1,5 @@
-//! Puts nodes behind NAT: each gets its own private network and router, like a machine at home.
+//! Puts the nodes of a lab (a test cluster on one machine) behind NAT: each gets its own private
+//! network and router, like a machine at home.
 //!
 //! The routers are the hardest kind for NAT traversal: every connection gets a random source port,
 //! and no inbound connection is accepted.
@@ -24,14 +25,15 @@ pub fn network(router: Ipv4Addr) -> Ipv4Net {
     Ipv4Net::new_assert(Ipv4Addr::new(10, 208, number(router), 0), 24)
 }
 
+/// Returns the N of `router-N`, whose public address ends in 100 + N.
 pub fn number(router: Ipv4Addr) -> u8 {
     router.octets()[3].saturating_sub(100)
 }
 
 /// Moves each node to a private network. A new router takes over the node's address, and precedes
 /// it in the list.
-pub fn hide(hosts: Vec<Host>) -> Vec<Host> {
-    let hide = |host: Host| {
+pub fn put_behind_routers(hosts: Vec<Host>) -> Vec<Host> {
+    let with_router = |host: Host| {
         if host.role != Role::Node {
             return vec![host];
         }
@@ -52,5 +54,5 @@ pub fn hide(hosts: Vec<Host>) -> Vec<Host> {
             },
         ]
     };
-    hosts.into_iter().flat_map(hide).collect()
+    hosts.into_iter().flat_map(with_router).collect()
 }

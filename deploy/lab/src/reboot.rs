@@ -1,4 +1,6 @@
-//! Reboots a lab host. Its processes, mounts, `/run`, links and packet rules are lost; its disk and address stay; its boot ID is new.
+//! Reboots or powers off a simulated host of a lab, which is a test cluster on one machine. The
+//! host's processes, mounts, `/run`, links and packet rules are lost. Its disk and address stay,
+//! and it gets a new boot ID. While the host is off, a *marker* file exists in its directory.
 //!
 //! The machine's page cache is not dropped, so unsynced writes survive. `tests/chaos` covers those with a simulated disk.
 
@@ -25,17 +27,19 @@ pub fn shut_down(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     process.end(Signal::SIGPWR, SHUTDOWN_TIMEOUT)
 }
 
-/// The content of the marker of a host that is off only until something runs on it.
+/// The marker's content while a host is in the middle of a reboot. Unlike a host that was only
+/// powered off, such a host is also powered on by `lab exec`.
 const REBOOTING: &str = "rebooting";
 
-/// Cuts the host's power. It is silent until [`daemon::start`] or [`resume_boot`].
+/// Cuts the host's power for a reboot. The host responds to no packet until [`daemon::start`] or
+/// [`resume_boot`].
 pub fn power_cycle(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
     power_off(layout, record, host)?;
     let marker = layout.off_marker(&host.name);
     std::fs::write(&marker, REBOOTING).with_context(|| format!("write {}", marker.display()))
 }
 
-/// Connects a host that [`power_cycle`] has left off. Its daemon is not started.
+/// Powers on a host that [`power_cycle`] has left off. Its daemon is not started.
 pub fn resume_boot(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     let marker = std::fs::read_to_string(layout.off_marker(&host.name));
     if marker.is_ok_and(|content| content == REBOOTING) {
@@ -44,14 +48,15 @@ pub fn resume_boot(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Cuts the host's power. It is silent until [`daemon::start`], and closes none of its connections.
-/// It gets new namespaces at once, so that `lab exec` can still work on its disk.
+/// Cuts the host's power. The host closes none of its connections, and responds to no packet until
+/// [`daemon::start`]. It gets new namespaces at once, so that `lab exec` can still work on its
+/// disk.
 pub fn power_off(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
     let marker = layout.off_marker(&host.name);
     std::fs::write(&marker, "").with_context(|| format!("write {}", marker.display()))?;
     let cgroup = layout.host_cgroup(&host.name);
-    // Stop all processes first, so that a shim cannot record the exit of a container that is killed
-    // just before it.
+    // Freeze all processes first. Otherwise a container could be killed just before its shim, which
+    // would then record the exit, as cannot happen in a real power failure.
     for pid in cgroups::processes(&cgroup) {
         let _ = kill(Pid::from_raw(pid), Signal::SIGSTOP);
     }

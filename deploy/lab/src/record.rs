@@ -1,5 +1,8 @@
 //! The description of a lab: its hosts and addresses. It is saved as `lab.json` in the lab's
-//! directory before any of them is created.
+//! directory before any host is created.
+//!
+//! A *lab* is a test cluster on one machine, a *host* is a simulated server, node or router in it,
+//! and a *segment* is one of its /24 networks.
 
 use crate::layout::Layout;
 use anyhow::Context as _;
@@ -49,16 +52,17 @@ pub struct Record {
     pub id: String,
     /// The subnet of the first segment, which has all the servers.
     pub subnet: Ipv4Net,
+    /// The subnets of the other segments.
     #[serde(default)]
     pub further_subnets: Vec<Ipv4Net>,
-    /// Hosts have IPv6 addresses too.
+    /// Whether the hosts have IPv6 addresses too.
     #[serde(default)]
     pub has_ipv6: bool,
     /// The loopback port of the API, balanced over the ready servers.
     pub port: u16,
     /// Whether the hosts can reach networks outside this machine.
     pub masquerade: bool,
-    /// Forwarding was off on this machine before the lab turned it on.
+    /// Whether IP forwarding was off on this machine before the lab turned it on.
     pub forwarding_was_off: bool,
     /// The size in bytes of each server's and node's own disk. Without one, they share this machine's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -173,6 +177,8 @@ pub fn hosts(subnets: &[Ipv4Net], servers: usize, nodes: usize) -> Vec<Host> {
 /// Returns the IPv6 address that corresponds to a host's IPv4 address, with a /64 for each segment:
 /// 10.200.5.101 becomes fdca:0:200:5::101.
 pub fn ipv6(address: Ipv4Addr) -> Ipv6Addr {
+    // Each decimal digit of an octet becomes a hexadecimal digit, so that both addresses look
+    // alike.
     let [_, b, c, d] = address
         .octets()
         .map(u16::from)
@@ -180,6 +186,7 @@ pub fn ipv6(address: Ipv4Addr) -> Ipv6Addr {
     Ipv6Addr::new(0xfdca, 0, b, c, 0, 0, 0, d)
 }
 
+/// Returns the address at offset `n` in `subnet`.
 pub fn nth(subnet: Ipv4Net, n: u32) -> Ipv4Addr {
     Ipv4Addr::from(u32::from(subnet.network()) + n)
 }

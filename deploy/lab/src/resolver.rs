@@ -1,9 +1,10 @@
-//! The hosts' DNS server, on the gateway's address. It serves the lab's own zone, and forwards
-//! other queries to this machine's resolvers.
+//! The DNS server for the simulated hosts of a lab, which is a test cluster on one machine. It
+//! listens on the hosts' gateway address, serves the lab's own zone, and forwards other queries to
+//! this machine's resolvers.
 //!
 //! `NAME.caravel.test` resolves to the host of that name, and any other name in the zone, such as
 //! `www.caravel.test`, to this machine. These are names outside the cluster that always resolve. In
-//! an isolated lab all other names get NXDOMAIN at once, so that nothing waits for a network.
+//! a lab without outside access, all other names get NXDOMAIN at once, so that nothing waits.
 
 use crate::record::Record;
 use crate::spawn;
@@ -15,10 +16,10 @@ use tokio::net::UdpSocket;
 use tokio::sync::Semaphore;
 
 pub const ZONE: &str = "caravel.test";
-const UPSTREAM: Duration = Duration::from_secs(2);
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_QUERIES: usize = 256;
 const TTL: u32 = 30;
-const A: u16 = 1;
+const TYPE_A: u16 = 1;
 
 #[derive(Clone, Copy)]
 enum Code {
@@ -54,13 +55,15 @@ pub async fn run(record: &Record) -> anyhow::Result<()> {
         let (socket, upstreams, record) = (socket.clone(), upstreams.clone(), record.clone());
         spawn::serve(async move {
             let _permit = permit;
-            let Some((name, kind, end)) = question(&query) else {
+            let Some((name, query_type, end)) = question(&query) else {
                 return;
             };
             let reply = match resolve_in_zone(&record, &name) {
-                Some(address) => {
-                    answer(&query[..end], Code::NoError, (kind == A).then_some(address))
-                }
+                Some(address) => answer(
+                    &query[..end],
+                    Code::NoError,
+                    (query_type == TYPE_A).then_some(address),
+                ),
                 None if upstreams.is_empty() => answer(&query[..end], Code::NoSuchName, None),
                 None => forward(&query, &upstreams)
                     .await
@@ -100,7 +103,7 @@ async fn forward(query: &[u8], upstreams: &[SocketAddr]) -> Option<Vec<u8>> {
             buffer.truncate(length);
             (buffer.get(..2) == query.get(..2)).then_some(buffer)
         };
-        if let Ok(Some(reply)) = tokio::time::timeout(UPSTREAM, exchange).await {
+        if let Ok(Some(reply)) = tokio::time::timeout(UPSTREAM_TIMEOUT, exchange).await {
             return Some(reply);
         }
     }
@@ -144,9 +147,9 @@ fn question(query: &[u8]) -> Option<(String, u16, usize)> {
         name.push_str(&String::from_utf8_lossy(query.get(at..at + length)?).to_ascii_lowercase());
         at += length;
     }
-    let kind = u16::from_be_bytes([*query.get(at)?, *query.get(at + 1)?]);
+    let query_type = u16::from_be_bytes([*query.get(at)?, *query.get(at + 1)?]);
     query.get(at + 3)?;
-    Some((name, kind, at + 4))
+    Some((name, query_type, at + 4))
 }
 
 /// Builds a response. `query` must be truncated after its question.
@@ -158,6 +161,7 @@ fn answer(query: &[u8], code: Code, address: Option<Ipv4Addr>) -> Vec<u8> {
     reply[3] = 0x80 | code as u8;
     reply[6..12].fill(0);
     if let Some(address) = address {
+        // Add one answer: a pointer to the question's name, type A, class IN, the TTL and 4 bytes.
         reply[7] = 1;
         reply.extend([0xc0, 12, 0, 1, 0, 1]);
         reply.extend(TTL.to_be_bytes());
@@ -175,10 +179,10 @@ mod tests {
     fn reads_questions_and_answers_them() {
         let mut query = vec![0xab, 0xcd, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
         query.extend(b"\x03WWW\x07caravel\x04test\x00\x00\x01\x00\x01");
-        let (name, kind, end) = question(&query).unwrap();
+        let (name, query_type, end) = question(&query).unwrap();
         assert_eq!(
-            (name.as_str(), kind, end),
-            ("www.caravel.test", A, query.len())
+            (name.as_str(), query_type, end),
+            ("www.caravel.test", TYPE_A, query.len())
         );
         let reply = answer(
             &query[..end],

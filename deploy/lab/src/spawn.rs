@@ -1,4 +1,4 @@
-//! Starts the lab's threads and tasks. None outlives the process.
+//! Starts the threads and tasks of `caravel lab`. None outlives the process.
 
 use std::future::Future;
 

@@ -1,4 +1,5 @@
-//! `lab status`: the state of a lab's hosts, and the cuts and delays between them.
+//! `lab status`: shows the state of the simulated hosts in a lab (a test cluster on one machine),
+//! and the network partitions (*cuts*) and delays between them.
 
 use crate::cut::{self, Cut};
 use crate::daemon;
@@ -67,7 +68,7 @@ pub async fn status(layout: &Layout) -> anyhow::Result<Status> {
     })
 }
 
-/// Returns the leader's name, according to the server with the latest term. Each server has
+/// Returns the leader's name, according to the server with the latest Raft term. Each server has
 /// `timeout` to respond.
 pub async fn leader(layout: &Layout, record: &Record, timeout: Duration) -> Option<String> {
     let text = std::fs::read_to_string(layout.kubeconfig()).ok()?;

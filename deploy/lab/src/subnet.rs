@@ -1,5 +1,5 @@
-//! Chooses a /24 for a lab that overlaps no address or route of this machine, no cluster network
-//! and no other lab.
+//! Chooses a /24 for a lab, which is a test cluster on one machine. It must overlap no address or
+//! route of this machine, no other lab, and neither the pod nor the Service range.
 
 use ipnet::Ipv4Net;
 use std::net::Ipv4Addr;

@@ -1,5 +1,9 @@
 //! `lab up`: creates a lab and waits until its cluster is ready. Each step prints its progress on
 //! standard error.
+//!
+//! A *lab* is a test cluster on one machine. Each of its *hosts* is a set of namespaces that
+//! simulates a server, a node or a router. The namespaces are *pinned*, which means kept alive by
+//! bind mounts. The lab's *record* is its saved description, `lab.json`.
 
 use crate::cni::{self, Cni};
 use crate::features::{Families, Features};
@@ -35,8 +39,9 @@ const TOKEN_SECONDS: u64 = 3600;
 pub struct UpOptions {
     pub servers: usize,
     pub nodes: usize,
+    /// The number of simulated /24 networks.
     pub segments: usize,
-    /// Each node is behind a NAT router of its own.
+    /// Whether each node is behind a NAT router of its own.
     pub nat: bool,
     pub features: Features,
     /// The CNI plugin that replaces the built-in pod network, if any.
@@ -47,8 +52,9 @@ pub struct UpOptions {
     pub images: Vec<PathBuf>,
     /// The size in bytes of each server's and node's own disk, if they get one.
     pub disk_size: Option<u64>,
-    /// Lines for every server's and every node's config.yaml.
+    /// Extra lines for every server's config.yaml.
     pub server_config: Vec<String>,
+    /// Extra lines for every node's config.yaml.
     pub node_config: Vec<String>,
 }
 
@@ -69,11 +75,12 @@ impl UpOptions {
         lines
     }
 
-    /// The CNI plugin, which a line of the configuration may also leave to the user.
+    /// Returns the CNI plugin of `--cni`. Without that flag, a configuration line such as
+    /// `pod-network: cni` gives `Cni::None`, which means that the user will install a plugin.
     fn plugin(&self) -> Option<Cni> {
         let mut lines = self.server_config.iter().chain(&self.node_config);
-        let is_left = lines.any(|line| cni::is_selected_by(line));
-        self.cni.or(is_left.then_some(Cni::None))
+        let selects_cni = lines.any(|line| cni::is_selected_by(line));
+        self.cni.or(selects_cni.then_some(Cni::None))
     }
 }
 
@@ -225,7 +232,7 @@ async fn build(
         }
     }
     daemon::start_balancer(layout)?;
-    images::stock(layout, &record, &options.images)?;
+    images::distribute(layout, &record, &options.images)?;
     start(layout, &record, options.plugin(), progress).await?;
     Ok(record)
 }
@@ -248,12 +255,15 @@ async fn start(
     let first = record.servers().next().context("the lab has no server")?;
     // An existing cluster needs a quorum, so all its servers start at once. A new cluster starts
     // with only its first server.
-    let begun = layout.kubeconfig().exists();
-    for server in record.servers().take(if begun { usize::MAX } else { 1 }) {
+    let cluster_exists = layout.kubeconfig().exists();
+    for server in record
+        .servers()
+        .take(if cluster_exists { usize::MAX } else { 1 })
+    {
         progress.say(&format!("starting {}", server.name));
         daemon::start(layout, server)?;
     }
-    let client = server_ready(layout, record, first, progress).await?;
+    let client = wait_for_server(layout, record, first, progress).await?;
     for server in record.servers().skip(1) {
         if daemon::running(layout, server).is_none() {
             if !has_token(layout, server) {
@@ -262,7 +272,7 @@ async fn start(
             progress.say(&format!("starting {}", server.name));
             daemon::start(layout, server)?;
         }
-        server_ready(layout, record, server, progress).await?;
+        wait_for_server(layout, record, server, progress).await?;
     }
     for node in record.nodes() {
         if !has_token(layout, node) {
@@ -272,12 +282,13 @@ async fn start(
         daemon::start(layout, node)?;
     }
     let has_range = |node: &Node| caravel_net::node::pod_ranges(node).is_some();
+    // Without a plugin no node becomes Ready, so it suffices that each has its pod range.
     let is_up = if plugin == Some(Cni::None) {
         has_range
     } else {
         is_ready
     };
-    let nodes = nodes_ready(layout, record, &client, is_up, progress).await?;
+    let nodes = wait_for_nodes(layout, record, &client, is_up, progress).await?;
     if plugin == Some(Cni::Bridge) {
         cni::connect(layout, record, &nodes)?;
     }
@@ -302,7 +313,7 @@ fn allocate(layout: &Layout, options: &UpOptions) -> anyhow::Result<Record> {
         );
         taken.extend(subnets.last());
     }
-    let names_ipv6 = options.server_config.iter().any(|line| line.contains("::"));
+    let config_has_ipv6 = options.server_config.iter().any(|line| line.contains("::"));
     let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
         .and_then(|l| l.local_addr())
         .context("find a free port")?
@@ -314,12 +325,16 @@ fn allocate(layout: &Layout, options: &UpOptions) -> anyhow::Result<Record> {
         id: layout.id().to_owned(),
         subnet: subnets[0],
         further_subnets: subnets[1..].to_vec(),
-        has_ipv6: names_ipv6 || options.features.families != Families::Ipv4,
+        has_ipv6: config_has_ipv6 || options.features.families != Families::Ipv4,
         port,
         masquerade: options.masquerade,
         forwarding_was_off,
         disk_size: options.disk_size,
-        hosts: if options.nat { nat::hide(hosts) } else { hosts },
+        hosts: if options.nat {
+            nat::put_behind_routers(hosts)
+        } else {
+            hosts
+        },
     };
     record.save(layout)?;
     cgroups::create(&layout.cgroup())?;
@@ -336,7 +351,9 @@ fn has_token(layout: &Layout, host: &Host) -> bool {
         .is_some_and(|file| file.exists())
 }
 
-async fn server_ready(
+/// Waits until `server` is ready, writes the lab's kubeconfig, and returns a client for that
+/// server.
+async fn wait_for_server(
     layout: &Layout,
     record: &Record,
     server: &Host,
@@ -418,7 +435,7 @@ async fn ready(kubeconfig: &Kubeconfig) -> anyhow::Result<kube::Client> {
     Ok(client)
 }
 
-async fn nodes_ready(
+async fn wait_for_nodes(
     layout: &Layout,
     record: &Record,
     client: &kube::Client,
@@ -479,19 +496,19 @@ fn write_private(path: &std::path::Path, text: &str) -> anyhow::Result<()> {
 /// Prints one line for each step, with the time since the start.
 struct Progress {
     begun: Instant,
-    ticks: std::cell::Cell<Option<Instant>>,
+    last_tick: std::cell::Cell<Option<Instant>>,
 }
 
 impl Progress {
     fn begin() -> Self {
         Self {
             begun: Instant::now(),
-            ticks: std::cell::Cell::new(None),
+            last_tick: std::cell::Cell::new(None),
         }
     }
 
     fn say(&self, what: &str) {
-        if self.ticks.take().is_some() {
+        if self.last_tick.take().is_some() {
             let _ = writeln!(std::io::stderr());
         }
         let _ = writeln!(
@@ -504,7 +521,7 @@ impl Progress {
     /// Prints a dot every second during a wait.
     fn tick(&self) {
         let now = Instant::now();
-        match self.ticks.get() {
+        match self.last_tick.get() {
             Some(last) if now.duration_since(last) < Duration::from_secs(1) => return,
             Some(_) => {
                 let _ = write!(std::io::stderr(), ".");
@@ -513,7 +530,7 @@ impl Progress {
                 let _ = write!(std::io::stderr(), "          waiting ");
             }
         }
-        self.ticks.set(Some(now));
+        self.last_tick.set(Some(now));
     }
 
     fn done(&self, what: &str) {
