@@ -1,4 +1,9 @@
-//! `caravel certificate`: lists the cluster's certificates with their expiry, and rotates the CA, the token key and the encryption keys.
+//! `caravel certificate`: lists the cluster's certificates with their expiry, and rotates the CA,
+//! the service account token key and the keys for encryption at rest.
+//!
+//! The gRPC API calls encryption at rest *sealing*. Its keys are numbered. For each server it
+//! reports the `key` that encrypts new data, all keys that the server `holds`, and whether it is
+//! still `resealing`, which means re-encrypting older data.
 
 mod ca;
 mod revoke;
@@ -101,13 +106,13 @@ async fn wait(client: &mut ClusterClient<Channel>, key: u32) -> anyhow::Result<(
 
 /// Describes what the rotation to `key` still waits for. Returns `None` once it is complete.
 fn progress(sealing: &SealingResponse, key: u32) -> Option<String> {
-    let named = |pick: &dyn Fn(&caravel_rpc::cluster::v1::MemberSealing) -> bool| -> String {
+    let names_where = |pick: &dyn Fn(&caravel_rpc::cluster::v1::MemberSealing) -> bool| -> String {
         let members = sealing.members.iter().filter(|member| pick(member));
         let names: Vec<&str> = members.map(|member| member.name.as_str()).collect();
         names.join(", ")
     };
     if sealing.key < key {
-        let silent = named(&|member| !member.reached);
+        let silent = names_where(&|member| !member.reached);
         return Some(match silent.as_str() {
             "" => "distributing the new key to all servers".to_owned(),
             silent => {
@@ -115,7 +120,7 @@ fn progress(sealing: &SealingResponse, key: u32) -> Option<String> {
             }
         });
     }
-    let behind = named(&|member| {
+    let behind = names_where(&|member| {
         !member.reached || member.key < key || member.resealing || member.holds.len() > 1
     });
     (!behind.is_empty()).then(|| format!("re-encrypting data on {behind}"))
@@ -173,26 +178,26 @@ fn format_time(seconds: i64) -> String {
 fn table(certificates: &[CertificateStatus]) -> String {
     let now = caravel_host::clock::machine_now().as_second();
     let mut text = format!("{:<28} {:<22} DAYS LEFT\n", "CERTIFICATE", "EXPIRES");
-    for one in certificates {
-        let (ends, left) = match &one.span {
+    for certificate in certificates {
+        let (ends, left) = match &certificate.span {
             Ok(span) => (
                 format_time(span.until),
                 ((span.until - now) / 86_400).to_string(),
             ),
             Err(why) => ("-".to_owned(), why.to_string()),
         };
-        let name = display_name(&one.whose);
+        let name = display_name(&certificate.whose);
         text.push_str(&format!("{name:<28} {ends:<22} {left}\n"));
     }
     text
 }
 
 fn document(certificates: &[CertificateStatus]) -> serde_json::Value {
-    let all = certificates.iter().map(|one| match &one.span {
+    let all = certificates.iter().map(|certificate| match &certificate.span {
         Ok(span) => {
-            json!({ "certificate": one.whose, "begins": format_time(span.from), "ends": format_time(span.until) })
+            json!({ "certificate": certificate.whose, "begins": format_time(span.from), "ends": format_time(span.until) })
         }
-        Err(why) => json!({ "certificate": one.whose, "error": why.to_string() }),
+        Err(why) => json!({ "certificate": certificate.whose, "error": why.to_string() }),
     });
     json!({ "certificates": all.collect::<Vec<_>>() })
 }
@@ -203,7 +208,8 @@ mod tests {
     use caravel_rpc::cluster::v1::MemberSealing;
 
     #[test]
-    fn a_rotation_is_done_when_nobody_needs_the_old_key() {
+    fn a_rotation_is_done_when_no_server_needs_the_old_key() {
+        // A member with key 0 is one that did not respond.
         let member = |name: &str, key: u32, holds: &[u32], resealing: bool| MemberSealing {
             id: 1,
             name: name.into(),
@@ -236,13 +242,15 @@ mod tests {
             (sealing(2, vec![member("a", 2, &[2], false)]), None),
         ];
         for (sealing, expected) in cases {
-            let said = progress(&sealing, 2);
+            let message = progress(&sealing, 2);
             match expected {
                 Some(expected) => assert!(
-                    said.clone().is_some_and(|said| said.contains(expected)),
-                    "{said:?}"
+                    message
+                        .clone()
+                        .is_some_and(|message| message.contains(expected)),
+                    "{message:?}"
                 ),
-                None => assert_eq!(said, None),
+                None => assert_eq!(message, None),
             }
         }
     }

@@ -1,4 +1,6 @@
-//! `caravel lab chaos`: handles signals, prints and writes the reports, and chooses the exit status.
+//! `caravel lab chaos` injects faults into a test cluster, and checks that an application survives
+//! them. This file handles signals, prints and writes the reports, and chooses the exit status. An
+//! [`Episode`] is the result of one injected fault.
 
 use crate::cli::{ChaosArgs, Output};
 use anyhow::Context as _;
@@ -13,7 +15,8 @@ use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// The exit status of a run without a verdict. With 1, the application has failed.
+/// The exit status if the test itself could not be completed. Status 1 means that the application
+/// failed the test.
 const NO_VERDICT: u8 = 2;
 
 pub async fn run(lab: &Path, args: &ChaosArgs) -> ExitCode {

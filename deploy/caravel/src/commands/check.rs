@@ -7,6 +7,9 @@ use caravel_diagnostics::check::{Finding, all, container, finding};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+/// Runs the checks and prints their results. The other arguments come from the configuration file:
+/// `data` is the node's data directory, `daemon` is the command that a daemon would run with, and
+/// `configuration` has the file's errors, one on each line.
 pub async fn run(
     args: &CheckArgs,
     data: anyhow::Result<PathBuf>,
@@ -39,24 +42,24 @@ pub async fn run(
             serde_json::to_string(&serde_json::json!({ "checks": findings }))?
         ),
         Output::Table => {
-            for f in &findings {
-                let verdict = if f.ok {
+            for check in &findings {
+                let verdict = if check.ok {
                     "ok"
-                } else if f.required {
+                } else if check.required {
                     "MISSING"
-                } else if network::NAMES.contains(&f.name) {
+                } else if network::NAMES.contains(&check.name) {
                     "WARNING"
                 } else {
                     "absent"
                 };
-                println!("{verdict:<8} {:<20} {}", f.name, f.found);
-                if let Some(remedy) = &f.remedy {
+                println!("{verdict:<8} {:<20} {}", check.name, check.found);
+                if let Some(remedy) = &check.remedy {
                     println!("{:<29} -> {remedy}", "");
                 }
             }
         }
     }
-    let lacking = findings.iter().any(|f| f.required && !f.ok);
+    let lacking = findings.iter().any(|check| check.required && !check.ok);
     Ok(if lacking {
         ExitCode::FAILURE
     } else {

@@ -5,7 +5,8 @@ use caravel_server::reset::{self, Reset};
 use std::process::ExitCode;
 
 pub async fn run(mut args: ServerArgs) -> anyhow::Result<ExitCode> {
-    // A reset does not need the token file of the first start.
+    // A reset joins no cluster, so the join settings of the first start are ignored. Their token
+    // file may no longer exist.
     args.join.clear();
     let config = crate::daemons::server::config(args)?;
     match caravel_host::spawn_blocking(move || reset::run(&config)).await? {

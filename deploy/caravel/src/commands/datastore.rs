@@ -114,11 +114,14 @@ fn print_next_steps(old: Option<PathBuf>, is_reset: bool) {
 }
 
 fn config(mut args: ServerArgs) -> anyhow::Result<ServerConfig> {
-    // The token file of the first start may be gone.
+    // These commands join no cluster, so the join settings of the first start are ignored. Their
+    // token file may no longer exist.
     args.join.clear();
     crate::daemons::server::config(args)
 }
 
+/// Prints the size of each object if `by_name` is set, and otherwise the total of each resource in
+/// each namespace.
 fn print_table(objects: impl Iterator<Item = StoredObject>, by_name: bool) {
     let mut sums = BTreeMap::<_, (u64, usize)>::new();
     for object in objects {

@@ -1,4 +1,5 @@
-//! `caravel explain-pending`: lists what the scheduler reads, and runs its filters here. Changes nothing.
+//! `caravel explain-pending`: lists the objects that the scheduler reads, and runs the scheduler's
+//! filters on them in this process. It changes nothing in the cluster.
 
 use crate::cli::{ExplainPendingArgs, Output};
 use crate::commands::member;
@@ -23,7 +24,7 @@ use std::io::{ErrorKind, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 /// The timeout for each page of a list.
 const DEADLINE: Duration = Duration::from_secs(60);
 
@@ -42,7 +43,8 @@ pub async fn run(args: ExplainPendingArgs) -> Result<ExitCode> {
             .get::<Pod>(&ObjectName::new(namespace, name))
     };
     let pod = match find(namespace)? {
-        // Releases up to 0.4 searched only the `default` namespace, regardless of the context.
+        // Fall back to `default`, because releases up to 0.4 searched only that namespace,
+        // regardless of the kubeconfig's context.
         None if args.namespace.is_none() => find("default")?,
         pod => pod,
     };
@@ -90,7 +92,7 @@ pub async fn run(args: ExplainPendingArgs) -> Result<ExitCode> {
 
 async fn list<K: Kind>(client: &kube::Client, objects: &mut Listed) -> Result<()> {
     let api = Api::<K>::all(client.clone());
-    let mut params = ListParams::default().limit(PAGE);
+    let mut params = ListParams::default().limit(PAGE_SIZE);
     loop {
         let page = match tokio::time::timeout(DEADLINE, api.list(&params)).await {
             Ok(Err(kube::Error::Api(status))) => Err(anyhow!("{}", status.message)),

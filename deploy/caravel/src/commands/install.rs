@@ -1,7 +1,11 @@
 //! `caravel install`: sets this machine up as a server, a node or both, and prints the command that joins the next one.
 //!
-//! The steps are planned before the first one runs, and `--dry-run` prints them. An existing configuration is extended; only the
-//! join settings of a daemon that never joined are replaced. Success is announced only when the daemon has reported it. Idempotent.
+//! The steps are planned before the first one runs, and `--dry-run` prints them. The flags are
+//! appended to the configuration file. Existing settings are never replaced, except for the join
+//! settings of a daemon that has not joined yet. The command reports success only once the started
+//! daemon says that it is running. It is idempotent.
+//!
+//! A [`Part`] is the machine's role: `server`, `node`, or `up` for both.
 
 mod announce;
 mod existing;
@@ -194,7 +198,8 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
     let (config, given) = &requested(args.part)?;
     let machine = detect_machine(args.part)?;
     if machine.systemd {
-        // The unit starts in `/`, so the configuration's relative paths are checked from there.
+        // systemd starts the daemon in `/`, so the configuration's relative paths are checked from
+        // there.
         std::env::set_current_dir("/")?;
     }
     let before = read_config(config)?;
@@ -211,9 +216,11 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
     let is_running = earlier.is_some() && machine.systemd && existing::is_installed(args.part);
     let is_new_server =
         matches!(&daemon, Command::Up(args) if !args.server.etc_dir.join("peer").exists());
-    // A node that becomes a server needs another token.
+    // Once a daemon has joined, its join settings must not be replaced either. The exception is a
+    // node that becomes a server, because that needs a new token.
     if settings::has_joined(&daemon) && !is_new_server {
-        // Fails if a setting would have been replaced.
+        // This call only checks. Unlike `base`, `before` still has the old join settings, so it
+        // fails if one of them differs.
         settings::added(&before, given, config)?;
     }
     let server = Box::pin(preflight::check(&daemon)).await?;
@@ -257,7 +264,8 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
     };
     match listener.wait(&expected, timeout).await {
         Ok(status) => {
-            // A server that has joined may have inherited `api-address`.
+            // Build the server's configuration again, because it may have inherited `api-address`
+            // from the cluster when it joined.
             let server = Box::pin(preflight::check(&daemon)).await?;
             announce::running(&daemon, server.as_ref(), &status);
         }
@@ -328,11 +336,13 @@ fn write_config(path: &Path, text: &str) -> InstallAction {
     InstallAction::Write {
         path: path.into(),
         text: text.to_owned(),
-        // It may hold a join token.
+        // The file may hold a join token.
         mode: 0o600,
     }
 }
 
+/// Returns the step that saves this shell's HTTP proxy variables for the systemd unit, if one is
+/// needed.
 fn proxy_step() -> anyhow::Result<Option<InstallAction>> {
     let variable = |name: &str| std::env::var(name).ok();
     if proxy::added("", variable).is_none() {
@@ -390,7 +400,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_unit_names_a_configuration_that_lies_elsewhere() {
+    fn a_unit_passes_the_path_of_a_non_default_configuration_file() {
         let machine = Machine {
             program: "/usr/bin/caravel".into(),
             systemd: true,
@@ -411,7 +421,8 @@ mod tests {
             packaged,
         };
         let config = Path::new("/etc/caravel/config.yaml");
-        for (story, machine, after, expected) in [
+        // `after` is the desired text of the configuration file.
+        for (case, machine, after, expected) in [
             (
                 "a download, with systemd",
                 machine("/root/caravel", true, false),
@@ -433,7 +444,7 @@ mod tests {
         ] {
             let steps = plan(Part::Node, &machine, (config, "", after));
             let lines: Vec<String> = steps.iter().map(ToString::to_string).collect();
-            assert_eq!(lines.join("; "), expected, "{story}");
+            assert_eq!(lines.join("; "), expected, "{case}");
         }
     }
 

@@ -1,4 +1,5 @@
-//! `caravel kubeconfig`: the admin kubeconfig, or a user's with a client certificate from a CertificateSigningRequest.
+//! `caravel kubeconfig`: prints the admin kubeconfig. With `--user`, it prints a kubeconfig for
+//! that user, with a new client certificate from a CertificateSigningRequest.
 
 pub mod load;
 mod minify;

@@ -1,4 +1,6 @@
-//! `caravel lab`: passes the flags to the lab crate and prints its results.
+//! `caravel lab`: passes the flags to the `caravel_lab` crate and prints its results. A *lab* is a
+//! test cluster on one machine, and each of its *hosts* is a simulated server, node or router. Its
+//! [`Record`] lists the hosts, and its [`Layout`] gives the paths of its files.
 
 use crate::cli::{IpFamily, LabCni, LabCommand, LabDir, LabImageCommand, Output};
 use crate::commands::progress::Progress;
@@ -194,7 +196,8 @@ fn import_images(layout: &Layout, files: &[PathBuf]) -> anyhow::Result<ExitCode>
     Ok(ExitCode::SUCCESS)
 }
 
-/// Heals the link between a `pair` of hosts, or else the whole lab.
+/// Removes the partition and the delay between a `pair` of hosts. Without a pair, removes all of
+/// them, and repairs the faults that a killed `lab chaos` has left behind.
 async fn heal(layout: &Layout, pair: &[String]) -> anyhow::Result<()> {
     let record = Record::load(layout)?;
     if let [a, b] = pair {
@@ -216,8 +219,9 @@ async fn heal(layout: &Layout, pair: &[String]) -> anyhow::Result<()> {
         }
         anyhow::Ok(())
     };
-    // The repair of a drain needs the network, but a host that a killed run left without
-    // namespaces has no network to heal before its repair.
+    // The network is healed first, because undoing a node drain needs the API. That fails if a
+    // killed `lab chaos` has left a host without its namespaces. In that case it is healed again
+    // after the faults are repaired.
     let is_healed = heal_network().is_ok();
     for (fault, host) in injector.repair_all().await? {
         println!("repaired the fault {fault} of {host}");

@@ -1,4 +1,5 @@
-//! `caravel logs`: searches the logs of running and deleted pods through the API server. Control characters are printed as text.
+//! `caravel logs`: searches the logs of running and deleted pods through the API server. Control
+//! characters in the logs are escaped, so that they cannot affect the terminal.
 
 mod follow;
 mod positions;
@@ -55,8 +56,9 @@ pub async fn run(args: LogsArgs) -> Result<ExitCode> {
     {
         warn(warning);
     }
-    let gave_up = (matches.truncated).is_some_and(|truncated| truncated.limit != Limit::Lines);
-    if gave_up || !gaps.is_empty() {
+    let hit_search_limit =
+        (matches.truncated).is_some_and(|truncated| truncated.limit != Limit::Lines);
+    if hit_search_limit || !gaps.is_empty() {
         return Ok(INCOMPLETE.into());
     }
     Ok(ExitCode::SUCCESS)

@@ -183,8 +183,9 @@ fn document(members: &MembersResponse) -> serde_json::Value {
     })
 }
 
-/// Returns the cluster-wide flags for a join command. A server of release 0.4.0 does not inherit
-/// settings, so the flags that cannot be corrected later are always included.
+/// Returns the cluster-wide flags to put in a join command. If the cluster passes its settings on
+/// to new servers, most flags are unnecessary. The `FIXED` ones are included anyway, because the
+/// new server may run release 0.4.0, which inherits nothing, and they cannot be corrected later.
 fn shared_flags(members: &MembersResponse) -> String {
     const FIXED: [&str; 3] = ["--cluster-cidr=", "--service-cidr=", "--cluster-domain="];
     let is_fixed = |flag: &str| FIXED.iter().any(|name| flag.starts_with(name));

@@ -1,4 +1,6 @@
-//! `caravel migrate`: takes a k3s or kubeadm cluster over on its own machines (ADR 102). The decisions are in `caravel_migration`.
+//! `caravel migrate`: replaces a k3s or kubeadm cluster with Caravel, on the same machines (ADR
+//! 102). The user runs the command on each machine. The crate `caravel_migration` decides the
+//! steps, and a machine's *journal* is the file that records which of them are done.
 
 mod config_text;
 mod finish;
@@ -23,7 +25,7 @@ pub async fn run(args: MigrateArgs, config: &Path) -> Result<ExitCode> {
         "a migration needs root privileges: run it as root"
     );
     let config = &std::path::absolute(config)?;
-    let begun = || Journal::load()?.context("no migration is in progress on this machine");
+    let load_journal = || Journal::load()?.context("no migration is in progress on this machine");
     let is_done = match &args.command {
         Some(MigrateCommand::Check) => {
             ensure!(
@@ -36,11 +38,11 @@ pub async fn run(args: MigrateArgs, config: &Path) -> Result<ExitCode> {
         }
         Some(MigrateCommand::Revert { skip, yes }) => {
             let _lock = journal::lock()?;
-            Box::pin(revert::run(begun()?, skip, *yes, config)).await?
+            Box::pin(revert::run(load_journal()?, skip, *yes, config)).await?
         }
         Some(MigrateCommand::Finish { yes }) => {
             let _lock = journal::lock()?;
-            Box::pin(finish::run(begun()?, *yes, config)).await?
+            Box::pin(finish::run(load_journal()?, *yes, config)).await?
         }
         None => {
             let _lock = journal::lock()?;
@@ -50,12 +52,14 @@ pub async fn run(args: MigrateArgs, config: &Path) -> Result<ExitCode> {
     Ok(ExitCode::from(u8::from(!is_done)))
 }
 
-/// Whether the command has ended at its prompt. Its record only keeps the tokens that it has printed.
+/// Whether an earlier run exited at the confirmation prompt, before any step was done. Its journal
+/// exists only to keep the join tokens that it had already printed.
 fn is_unconfirmed(journal: &Journal) -> bool {
     matches!(journal.direction, Direction::Forward) && journal.done.is_empty()
 }
 
-/// Polls until `pending` names nothing to wait for. There is no deadline, because a person runs the command on the other machines.
+/// Polls until `pending` returns `None`, and shows its text as progress meanwhile. There is no
+/// deadline, because the wait may be for a person to run the command on the other machines.
 async fn wait(mut pending: impl AsyncFnMut() -> Result<Option<String>>) -> Result<()> {
     let mut progress = Progress::begin();
     while let Some(text) = pending().await? {
@@ -84,7 +88,7 @@ fn read_config(path: &Path) -> Result<String> {
 }
 
 fn write_config(path: &Path, text: &str) -> Result<()> {
-    // It may hold a join token.
+    // The file may hold a join token.
     caravel_host::files::replace(path, text, 0o600)
         .with_context(|| format!("write {}", path.display()))
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 const TERMINAL_INTERVAL: Duration = Duration::from_millis(500);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Moves the cursor to the start of the line, and erases the line.
-const OVER: &str = "\r\x1b[K";
+const ERASE_LINE: &str = "\r\x1b[K";
 
 pub struct Progress {
     terminal: bool,
@@ -39,7 +39,7 @@ impl Progress {
     }
 
     /// Announces a new phase, during which there will be no updates. A terminal shows it at once.
-    pub fn turn(&mut self, text: &str) {
+    pub fn next_phase(&mut self, text: &str) {
         if self.terminal || self.last_update.elapsed() >= LOG_INTERVAL {
             self.show(text);
         }
@@ -51,7 +51,7 @@ impl Progress {
         let mut out = std::io::stderr();
         // A closed standard error must not stop the work.
         let _ = match self.terminal {
-            true => write!(out, "{OVER}{text} "),
+            true => write!(out, "{ERASE_LINE}{text} "),
             false => writeln!(out, "{text}"),
         };
     }
@@ -60,7 +60,7 @@ impl Progress {
 impl Drop for Progress {
     fn drop(&mut self) {
         if self.is_line_shown {
-            let _ = write!(std::io::stderr(), "{OVER}");
+            let _ = write!(std::io::stderr(), "{ERASE_LINE}");
         }
     }
 }

@@ -1,4 +1,7 @@
-//! `caravel snapshot`: save, list, verify and restore backups.
+//! `caravel snapshot`: saves, lists, verifies and restores backups of the datastore.
+//!
+//! A snapshot is *proven* once it has been restored to a temporary directory and the result has
+//! been opened. Its *head* is the header with its cluster, revision and time.
 
 use crate::cli::{AdminArgs, Output, SnapshotCommand};
 use crate::commands::progress::{self, Progress, mib};
@@ -89,10 +92,10 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
                 };
                 backups::restore(&config, request, &mut restore_progress())
             });
-            let (head, aside) = restored.await?;
+            let (head, old_datastore) = restored.await?;
             println!("restored: {}", summarize(&head));
-            if let Some(aside) = aside {
-                println!("the old datastore is now {}", aside.display());
+            if let Some(old_datastore) = old_datastore {
+                println!("the old datastore is now {}", old_datastore.display());
             }
             println!(
                 "start this server (on a new machine: `caravel install server`, or `caravel install up` to run pods there too). For each other server, move its data directory away and run the command that `caravel member add` prints"
@@ -129,10 +132,10 @@ pub async fn save_to(
 
 /// Writes the streamed snapshot to a file, which appears only once it is complete.
 async fn save(
-    mut pieces: tonic::Streaming<caravel_rpc::cluster::v1::SaveSnapshotResponse>,
+    mut stream: tonic::Streaming<caravel_rpc::cluster::v1::SaveSnapshotResponse>,
     file: Option<PathBuf>,
 ) -> anyhow::Result<(BackupHead, PathBuf)> {
-    let next = pieces.message().await;
+    let next = stream.message().await;
     let first = next
         .map_err(|status| member::refused(&status))?
         .context("the server sent nothing")?;
@@ -148,10 +151,10 @@ async fn save(
         bytes += piece.len();
         progress.at(|| {
             let (objects, revision) = (info.objects, info.revision);
-            let far = progress::of(bytes as u64, info.about_bytes.max(bytes as u64));
-            format!("saving revision {revision}, {objects} objects: about {far}")
+            let amount = progress::of(bytes as u64, info.about_bytes.max(bytes as u64));
+            format!("saving revision {revision}, {objects} objects: about {amount}")
         });
-        match pieces.message().await {
+        match stream.message().await {
             Ok(Some(next)) => piece = next.piece,
             Ok(None) => break,
             Err(status) => return Err(member::refused(&status)),
@@ -180,11 +183,11 @@ fn head(info: &SnapshotInfo) -> BackupHead {
 
 fn restore_progress() -> impl FnMut(u64, u64) {
     let mut progress = Progress::begin();
-    move |objects, of| {
-        if objects < of {
-            progress.at(|| format!("writing: {objects} of {of} objects"));
+    move |objects, total| {
+        if objects < total {
+            progress.at(|| format!("writing: {objects} of {total} objects"));
         } else {
-            progress.turn(&format!("opening the {of} restored objects"));
+            progress.next_phase(&format!("opening the {total} restored objects"));
         }
     }
 }
@@ -218,33 +221,33 @@ fn table(found: &[backups::BackupFile]) -> String {
         "{:<22} {:<17} {:<10} {:<10} {:<10} FILE\n",
         "TAKEN", "REVISION", "OBJECTS", "MIB", "PROOF"
     );
-    for one in found {
+    for file in found {
         let unknown = || "unreadable".to_owned();
-        let head = one.head.as_ref();
+        let head = file.head.as_ref();
         text.push_str(&format!(
             "{:<22} {:<17} {:<10} {:<10.1} {:<10} {}\n",
             head.map_or_else(unknown, |head| format_time(head.created)),
             head.map_or_else(String::new, |head| head.revision.to_string()),
             head.map_or_else(String::new, |head| head.objects.to_string()),
-            mib(one.bytes),
-            proof(&one.proof),
-            one.path.display()
+            mib(file.bytes),
+            proof(&file.proof),
+            file.path.display()
         ));
     }
     text
 }
 
 fn document(found: &[backups::BackupFile]) -> serde_json::Value {
-    let all = found.iter().map(|one| {
-        let failure = match &one.proof {
+    let all = found.iter().map(|file| {
+        let failure = match &file.proof {
             Proof::Failed(reason) => Some(reason),
             Proof::Proven | Proof::Unchecked => None,
         };
         json!({
-            "path": one.path,
-            "bytes": one.bytes,
-            "snapshot": one.head,
-            "proof": proof(&one.proof),
+            "path": file.path,
+            "bytes": file.bytes,
+            "snapshot": file.head,
+            "proof": proof(&file.proof),
             "proofFailure": failure,
         })
     });

@@ -1,4 +1,5 @@
-//! `caravel token`: manages join tokens, which the cluster stores hashed in Secrets, and bootstrap tokens.
+//! `caravel token`: manages Caravel's join tokens, which the cluster stores hashed in Secrets, and
+//! kubeadm's bootstrap tokens.
 
 mod kubeadm;
 
@@ -50,7 +51,7 @@ pub async fn run(command: TokenCommand) -> anyhow::Result<()> {
             }
         }
         TokenCommand::Delete { admin, id } => {
-            // kubeadm also accepts a whole bootstrap token.
+            // Like kubeadm, accept a whole bootstrap token in place of its ID.
             let id = bootstrap_token::parse(&id).map_or(id.as_str(), |(id, _)| id);
             let (_, secrets) = admin_api(&admin).await?;
             let params = DeleteParams::default();
@@ -76,7 +77,7 @@ fn row(secret: &Secret) -> Option<String> {
     let lifetime = |expires: Option<u64>| {
         expires.map_or_else(
             || "never".to_owned(),
-            |at| format!("in {} min", remaining(at) / 60),
+            |at| format!("in {} min", seconds_until(at) / 60),
         )
     };
     let (id, role, expires, description) = if let Some(token) = StoredToken::from_secret(secret) {
@@ -159,7 +160,7 @@ async fn admin_client(admin: &AdminArgs) -> anyhow::Result<(Kubeconfig, kube::Cl
     Ok((kubeconfig, client))
 }
 
-fn remaining(at: u64) -> u64 {
+fn seconds_until(at: u64) -> u64 {
     at.saturating_sub(
         caravel_host::clock::machine()
             .duration_since(SystemTime::UNIX_EPOCH)

@@ -1,6 +1,8 @@
 //! `caravel ui`: serves the web UI on loopback, signed in with a kubeconfig, and opens a browser.
 //!
-//! The browser needs neither the cluster's CA nor the kubeconfig's secret, and the connection moves to another server if one dies.
+//! The browser's requests pass through a local relay, which adds the kubeconfig's credentials, and
+//! then through a local load balancer. So the browser needs neither the cluster's CA nor the
+//! credentials, and the UI keeps working if a server fails.
 
 pub mod embedded;
 mod listener;
@@ -27,12 +29,14 @@ pub async fn run(args: UiArgs) -> Result<()> {
             kubeconfig.server.trim_end_matches('/')
         ),
     };
-    // A cluster that cannot be reached is reported here, not in the browser.
+    // Test the connection now, so that an unreachable cluster is reported in the terminal and not
+    // in the browser.
     let version = connect::connect(&config).await?.apiserver_version().await;
     version.with_context(|| format!("connect to {}", kubeconfig.server))?;
 
     let balancer = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-    // The balancer verifies servers only by the cluster's CA and their addresses.
+    // The load balancer can verify a server only by the cluster's CA and the server's address. It
+    // is bypassed if the kubeconfig asks for another kind of verification.
     let (server, balanced) = if session.has_custom_verification() {
         (kubeconfig.server.clone(), Vec::new())
     } else {
@@ -64,6 +68,8 @@ pub async fn run(args: UiArgs) -> Result<()> {
         "Whoever opens this link on this machine acts as {}. Press Ctrl-C to stop.",
         kubeconfig.user
     );
+    // The browser gets a one-time ticket instead of the key, because other users can read its
+    // command line.
     if args.no_browser || !open(&format!("http://{address}/ui/#ticket={}", relay.ticket())) {
         let port = address.port();
         eprintln!("From another computer, first run: ssh -L {port}:127.0.0.1:{port} THIS-MACHINE");

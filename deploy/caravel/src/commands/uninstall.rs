@@ -1,7 +1,8 @@
 //! `caravel uninstall`: removes Caravel from this machine, but no file that Caravel did not create. Prompts before it deletes data.
 //!
-//! Processes that could restart others are stopped first. It is idempotent, and resumes an interrupted run. Labs are not touched:
-//! their hosts have their own network namespaces.
+//! Processes that could restart others are stopped first. The command is idempotent, and resumes an
+//! interrupted run. The test clusters of `caravel lab` are not affected, because their processes
+//! run in other network namespaces.
 
 use crate::cli::{Cli, Command, Part, UninstallArgs};
 use crate::commands::install::{COPIED, PROGRAM, UNITS};
@@ -47,13 +48,19 @@ const KEYS: [&str; 8] = [
 
 /// The installation's paths on this machine, from its configuration.
 struct InstallPaths {
+    /// The node's data directory.
     node: PathBuf,
+    /// The cgroup of all pods.
     pods: String,
+    /// The cgroup of the node's helper processes, such as the DNS server.
     services: String,
+    /// The cgroup of the fencing enforcers: processes that stop pods when the node's Lease expires.
     enforcers: String,
+    /// The cgroup of the processes that mount shared volumes.
     clients: String,
     bridge: String,
     cni: caravel_cni::Settings,
+    /// The server's data directory.
     server: PathBuf,
     etc: PathBuf,
 }
@@ -82,8 +89,9 @@ impl InstallPaths {
     fn node_files(&self) -> Vec<Owned> {
         let mut all = owned::below(KUBELET, owned::KUBELET);
         all.extend(owned::below(POD_LOGS, owned::POD_LOGS));
-        // Another kubelet would name its pod directories the same way, so only pods that Caravel
-        // recorded match. The first directory lists all of them; the others are for release 0.2.0.
+        // Another kubelet on this machine would name its pod directories the same way, so only the
+        // pods that Caravel recorded may match. `pods` lists all of them. The other two directories
+        // cover the pods of release 0.2.0.
         for owned in &mut all {
             owned.pod_records = vec![
                 self.node.join("pods"),
@@ -111,13 +119,14 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
     Box::pin(uninstall(args, config, false)).await
 }
 
-/// Stops the pods as a shutdown of the machine does, and then removes everything but the data and the program.
+/// Stops the pods gracefully, as a shutdown of the machine does, and then removes everything but
+/// the data and the program. `caravel migrate revert` uses this.
 pub async fn shut_down(config: &Path) -> anyhow::Result<()> {
     let nodes = daemons(&["node", "up"]);
     for node in &nodes {
         node.signal(nix::libc::SIGPWR)?;
     }
-    // The unit is stopped before systemd restarts it.
+    // Poll often, so that the unit is disabled before systemd restarts the daemon that has exited.
     let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
     while nodes.iter().any(Process::is_alive) && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -204,13 +213,15 @@ fn stop_processes(places: &InstallPaths, is_revert: bool) -> anyhow::Result<()> 
         &daemons(&["dns", "ingress", "balancer", "wireguard"]),
         Duration::from_secs(2),
     )?;
-    // A fencing enforcer gets time to exit cleanly, because SIGKILL would leave its watchdog armed.
+    // A fencing enforcer gets time to exit cleanly. SIGKILL would leave its hardware watchdog
+    // armed, which would then reset the machine.
     end(
         &daemons(&[caravel_fencing::enforcer::COMMAND]),
         STOP_TIMEOUT,
     )?;
     if is_revert {
-        // If the daemon had crashed, its containers still run. Those that outlast this are killed next.
+        // If the daemon had crashed, its containers are still running, so they get SIGTERM here.
+        // Any that remain are killed below.
         let pids = cgroups::processes(&places.pods).into_iter();
         let left = Vec::from_iter(pids.filter_map(Process::of));
         _ = end(&left, STOP_TIMEOUT);
@@ -247,7 +258,7 @@ fn remove_cgroups(places: &InstallPaths) -> anyhow::Result<()> {
     cgroups::remove(&places.pods)?;
     cgroups::remove(&places.services)?;
     cgroups::remove(&places.enforcers)?;
-    // A client that is still flushing its writes must not be killed.
+    // The client process of a shared volume may still be flushing its writes, so it is not killed.
     if cgroups::remove(&places.clients).is_err() {
         println!("a client of a shared volume still waits for its servers");
     }
@@ -288,12 +299,14 @@ fn print_kept(to_remove: &[Owned]) {
     }
 }
 
-pub fn confirmed(data: bool) -> anyhow::Result<bool> {
+/// Prompts the user, and returns whether they agreed. With `loses_data`, it first warns that data
+/// will be deleted.
+pub fn confirmed(loses_data: bool) -> anyhow::Result<bool> {
     anyhow::ensure!(
         std::io::stdin().is_terminal(),
         "cannot ask for confirmation without a terminal: pass --yes"
     );
-    if data {
+    if loses_data {
         print!("The cluster's data on this machine will be deleted permanently. ");
     }
     print!("Continue? [y/N] ");
@@ -307,7 +320,8 @@ pub fn confirmed(data: bool) -> anyhow::Result<bool> {
 /// any. Units from a package are left to the package manager.
 fn stop_units() -> anyhow::Result<bool> {
     let mounts = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
-    // On a lab host, systemctl would act on the real machine that runs the lab.
+    // A simulated host of `caravel lab` has another mount namespace than PID 1. There, systemctl
+    // would act on the real machine.
     if !Path::new("/run/systemd/system").is_dir() || mounts("1") != mounts("self") {
         return Ok(false);
     }
@@ -420,7 +434,7 @@ fn remove(path: &Path) -> anyhow::Result<()> {
         fs::remove_file(path)
     };
     match removed {
-        // A mount point, whether the user's or a lab host's, is emptied but cannot be removed.
+        // A mount point is emptied, but cannot be removed.
         Err(error) if error.raw_os_error() == Some(nix::libc::EBUSY) => Ok(()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         removed => removed.with_context(|| format!("remove {}", path.display())),

@@ -1,4 +1,6 @@
-//! `caravel volume`: records an operation on a PersistentVolume and shows its progress. The leader does the work (ADR 92).
+//! `caravel volume`: backs up, restores and moves local volumes. The command only writes the
+//! requested operation to an annotation of the PersistentVolume, and shows its progress. The server
+//! that is the Raft leader carries it out (ADR 92).
 
 mod claim;
 mod recover;
@@ -43,6 +45,7 @@ pub async fn run(command: VolumeCommand) -> Result<ExitCode> {
             )
             .await?;
             let ready = claim.ready_nodes().await?;
+            // If the volume's node is not Ready, another node lists the backups.
             let other = ready.first().filter(|_| !ready.contains(&claim.node));
             table::backups(
                 &claim

@@ -1,4 +1,6 @@
-//! `caravel certificate rotate-ca` and `ca`: the two steps of a CA rotation, and its progress.
+//! `caravel certificate rotate-ca` and `caravel certificate ca`: the two steps of a CA rotation,
+//! and its progress. The first step adds a new CA, and `--finish` drops the old one. A [`CaHolder`]
+//! is the rotation state of one server or node.
 
 use crate::cli::{AdminArgs, Output};
 use crate::commands::member::{self, refused};
@@ -27,7 +29,7 @@ pub async fn rotate(admin: &AdminArgs, finish: bool, force: bool, wait: u32) -> 
             .map(drop),
         false => client.rotate_ca(RotateCaRequest {}).await.map(drop),
     };
-    done.map_err(|status| explained(&status))?;
+    done.map_err(|status| to_error(&status))?;
     match finish {
         true => println!(
             "The old CA is dropped. Save a snapshot now: restoring an earlier one brings the old CA back."
@@ -85,10 +87,10 @@ pub async fn show(admin: &AdminArgs, output: Output) -> anyhow::Result<()> {
 async fn status(admin: &AdminArgs) -> anyhow::Result<CaStatusResponse> {
     let (_, mut client) = member::connect(admin).await?;
     let response = timeout(RESPONSE_TIMEOUT, client.ca_status(CaStatusRequest {})).await?;
-    Ok(response.map_err(|status| explained(&status))?.into_inner())
+    Ok(response.map_err(|status| to_error(&status))?.into_inner())
 }
 
-fn explained(status: &tonic::Status) -> anyhow::Error {
+fn to_error(status: &tonic::Status) -> anyhow::Error {
     match status.code() {
         tonic::Code::Unimplemented => {
             anyhow::anyhow!(
@@ -99,21 +101,21 @@ fn explained(status: &tonic::Status) -> anyhow::Error {
     }
 }
 
-fn holders(status: &CaStatusResponse) -> impl Iterator<Item = (&'static str, &CaHolder)> {
-    let servers = status.servers.iter().map(|holder| ("server", holder));
-    servers.chain(status.nodes.iter().map(|holder| ("node", holder)))
+fn servers_and_nodes(status: &CaStatusResponse) -> impl Iterator<Item = (&'static str, &CaHolder)> {
+    let servers = status.servers.iter().map(|machine| ("server", machine));
+    servers.chain(status.nodes.iter().map(|machine| ("node", machine)))
 }
 
 /// Describes the servers and nodes that the step still waits for, if any. After `--finish`, a node
 /// with old certificates is locked out and cannot catch up, so it is not waited for.
 fn pending(status: &CaStatusResponse, finished: bool) -> Option<String> {
-    let behind = holders(status).filter(|(_, holder)| match holder.state() {
+    let behind = servers_and_nodes(status).filter(|(_, machine)| match machine.state() {
         State::Current | State::MustRejoin => false,
         State::OldCertificates => !finished,
         _ => true,
     });
     let names =
-        Vec::from_iter(behind.map(|(role, holder)| format!("{role} {}", plain(&holder.name))));
+        Vec::from_iter(behind.map(|(role, machine)| format!("{role} {}", plain(&machine.name))));
     match names.len() {
         0 => None,
         1..=MAX_NAMES => Some(format!("waiting for {}", names.join(", "))),
@@ -141,11 +143,11 @@ fn table(status: &CaStatusResponse) -> String {
             &format!("Old CA: {old} (trusted until `caravel certificate rotate-ca --finish`)\n");
     }
     text += &format!("\n{:<7} {:<24} STATE\n", "ROLE", "NAME");
-    for (role, holder) in holders(status) {
+    for (role, machine) in servers_and_nodes(status) {
         text += &format!(
             "{role:<7} {:<24} {}\n",
-            plain(&holder.name),
-            state_name(holder.state())
+            plain(&machine.name),
+            state_name(machine.state())
         );
     }
     text
@@ -155,7 +157,7 @@ fn document(status: &CaStatusResponse) -> serde_json::Value {
     let list = |all: &[CaHolder]| {
         Vec::from_iter(
             all.iter()
-                .map(|holder| json!({"name": holder.name, "state": state_name(holder.state())})),
+                .map(|machine| json!({"name": machine.name, "state": state_name(machine.state())})),
         )
     };
     json!({

@@ -1,6 +1,8 @@
-//! The checks of a host that Caravel shares with other programs: its ports, its firewall, and its networks.
+//! Checks for conflicts with other programs on this machine: ports in use, a firewall that drops
+//! pod traffic, and overlapping networks. It also checks the CNI configuration.
 //!
-//! Only a running node knows for certain, so none of these stops an installation.
+//! Only a running node can tell for certain whether these are problems, so a failed check does not
+//! stop an installation.
 
 use crate::cli::cni::CniArgs;
 use crate::cli::{Command, NodeSettings};
@@ -81,7 +83,7 @@ fn cni(args: &CniArgs, settings: &ClusterSettings) -> Option<Outcome> {
     }
     let network = match settings.pod_network {
         PodNetwork::Cni => caravel_cni::config::first(directory),
-        // The node writes that file when it starts.
+        // The built-in network's CNI file exists only once the node has started.
         PodNetwork::Chained if directory.join(caravel_cni::builtin::FILE).exists() => {
             caravel_cni::config::chained(directory)
         }
@@ -118,8 +120,9 @@ fn ports(node: &NodeSettings, needs: &Needs) -> Outcome {
     let runs = |command: &str| {
         Process::load(&Path::new("/run/caravel").join(format!("{command}.pid"))).is_some()
     };
-    // Each row has a port, its setting, and the process that may hold it. The load balancer is the
-    // first process that the daemon starts, so its PID file stands in for the daemon.
+    // Each row has a port, its setting, and the Caravel process that may be listening on it. The
+    // kubelet port belongs to the node daemon, which has no PID file. The API load balancer's is
+    // used instead, because that is the first process that the daemon starts.
     let wanted = [
         (Port::udp(node.dns.dns_port), "dns-port", "dns"),
         (Port::tcp(node.dns.dns_port), "dns-port", "dns"),

@@ -61,8 +61,8 @@ pub fn join_commands(config: &ServerConfig, token: Option<&str>) {
     if token.is_none() {
         println!("\nFor a TOKEN, run this on a running server: caravel token create");
     }
-    // Both need shell quoting: an administrator chooses the secret of `server-token`, and an IPv6
-    // address has brackets.
+    // The token and the URL need shell quoting: the token may contain a secret that an
+    // administrator chose, and an IPv6 address has brackets.
     let token = shell_word(token.unwrap_or("TOKEN"));
     let url = shell_word(&config.shared_url().unwrap_or_else(|| config.node_url()));
     println!(

@@ -1,6 +1,7 @@
 //! Refuses an installation that contradicts the cluster or the role that this machine already has.
 //!
-//! A daemon ignores its join settings once it has joined, so it would not notice.
+//! A daemon ignores its join settings once it has joined, so it would not report such a conflict
+//! itself. A [`Part`] is the machine's role: `server`, `node`, or `up` for both.
 
 use super::settings::Mapping;
 use crate::cli::{Command, Part, ServerArgs};
@@ -12,7 +13,7 @@ use caravel_client::{Config, Credential, connect};
 use caravel_server::preflight::has_datastore;
 use std::time::Duration;
 
-const PROBE: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const LEAVE: &str = "To leave it, remove this machine from that cluster and run `caravel uninstall`, which deletes its data";
 
 #[derive(Debug, thiserror::Error)]
@@ -47,14 +48,14 @@ pub fn is_installed(part: Part) -> bool {
 /// Refuses a role that conflicts with an installed one. `server` and `node` can share a machine,
 /// but `up` needs the ports of both.
 pub fn check_role(part: Part) -> Result<(), Conflict> {
-    let rivals: &[Part] = match part {
+    let conflicting: &[Part] = match part {
         Part::Up => &[Part::Server, Part::Node],
         Part::Server | Part::Node => &[Part::Up],
     };
-    match rivals.iter().find(|rival| is_installed(**rival)) {
-        Some(rival) => Err(Conflict::OtherRole {
-            role: rival.command(),
-            unit: rival.unit(),
+    match conflicting.iter().find(|other| is_installed(**other)) {
+        Some(other) => Err(Conflict::OtherRole {
+            role: other.command(),
+            unit: other.unit(),
         }),
         None => Ok(()),
     }
@@ -78,7 +79,8 @@ pub async fn check_cluster(daemon: &Command, new: &Mapping) -> anyhow::Result<()
     {
         return Err(Conflict::SecondCluster.into());
     }
-    // Without a URL, a chosen secret names no cluster.
+    // A "chosen" token is a secret that the administrator made up. It has no CA hash, so without a
+    // URL it identifies no cluster that could conflict.
     if urls.is_empty() && token.as_ref().is_some_and(JoinToken::is_chosen) {
         return Ok(());
     }
@@ -94,7 +96,8 @@ pub async fn check_cluster(daemon: &Command, new: &Mapping) -> anyhow::Result<()
         let is_pinned = token
             .as_ref()
             .is_some_and(|token| certificate::hashes(&ca).contains(&token.ca_hash));
-        // The token may be older than a rotation of the CA.
+        // A token with another CA hash may only predate a rotation of the CA. So the servers are
+        // also asked for their certificates.
         if !is_pinned && !has_signed_any(ca, urls).await {
             return Err(Conflict::OtherCluster.into());
         }
@@ -130,12 +133,13 @@ fn server_ca(args: &ServerArgs) -> Option<String> {
 
 async fn is_any_listening(urls: &[String]) -> bool {
     let addresses = urls.iter().filter_map(|url| connect::authority(url).ok());
-    let probes =
-        addresses.map(|address| tokio::time::timeout(PROBE, caravel_host::net::connect(address)));
+    let probes = addresses
+        .map(|address| tokio::time::timeout(PROBE_TIMEOUT, caravel_host::net::connect(address)));
     let results = futures::future::join_all(probes).await;
     results.iter().any(|result| matches!(result, Ok(Ok(_))))
 }
 
+/// Whether a server at one of `urls` has a certificate that `ca` signed.
 async fn has_signed_any(ca: String, urls: &[String]) -> bool {
     let config = Config {
         servers: urls.to_vec(),
@@ -145,7 +149,7 @@ async fn has_signed_any(ca: String, urls: &[String]) -> bool {
     };
     let probes = urls
         .iter()
-        .map(|url| tokio::time::timeout(PROBE, connect::tls(&config, url)));
+        .map(|url| tokio::time::timeout(PROBE_TIMEOUT, connect::tls(&config, url)));
     let results = futures::future::join_all(probes).await;
     results.iter().any(|result| matches!(result, Ok(Ok(_))))
 }

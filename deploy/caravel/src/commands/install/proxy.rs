@@ -1,5 +1,5 @@
-//! Copies the installer's proxy variables into the units' environment file, because a systemd unit
-//! does not inherit them.
+//! Copies the HTTP proxy variables of `caravel install` into the environment file of Caravel's
+//! systemd units, because a unit does not inherit them.
 
 /// The units' `EnvironmentFile`.
 pub const FILE: &str = "/etc/default/caravel";

@@ -1,4 +1,5 @@
-//! Converts flags to lines of the configuration file.
+//! Converts the flags of `caravel install` to lines of the configuration file, and parses the
+//! resulting file as the daemon would.
 
 use crate::cli::{Cli, Command};
 use crate::config_file;
@@ -12,8 +13,9 @@ use std::path::Path;
 
 pub type Mapping = Map<String, Value>;
 
-/// The settings that may be wrong after a failed first join. Each is paired with its alternative
-/// key, or with itself if it has none.
+/// The settings that may be wrong after a failed first join, and that a second `install` may
+/// therefore replace. Each key is paired with another key for the same setting, which is removed
+/// along with it. A key without such an alternative is paired with itself.
 const JOIN_KEYS: [(&str, &str); 8] = [
     ("server", "server"),
     ("join", "join"),
@@ -41,8 +43,8 @@ pub fn role(words: &[OsString]) -> Option<&'static str> {
         .find(|role| command == role)
 }
 
-/// Collects the settings from the command line `words` of `caravel <command>`. Settings from the
-/// environment are included, because a systemd unit does not inherit it.
+/// Collects the settings from the command line `words` of `caravel <command>`. Settings from
+/// environment variables are included, because a systemd unit does not inherit those.
 pub fn of_flags(command: &str, words: &[OsString]) -> anyhow::Result<Mapping> {
     let cli = Cli::command();
     let mut words = words.to_vec();
@@ -90,7 +92,8 @@ pub fn of_flags(command: &str, words: &[OsString]) -> anyhow::Result<Mapping> {
     Ok(settings)
 }
 
-/// A flag's value as the file stores it. Paths become absolute, because a unit starts in `/`.
+/// Returns a flag's value as the file stores it. Paths become absolute, because systemd starts the
+/// daemon in `/`.
 fn saved(arg: &Arg, text: &str) -> anyhow::Result<Value> {
     let (prefix, path) = if arg.get_id() == "ui_oidc_client_secret_file" {
         let issuer = text.find('=').filter(|_| text.starts_with("https://"));
@@ -103,7 +106,8 @@ fn saved(arg: &Arg, text: &str) -> anyhow::Result<Value> {
     if path.starts_with('/') {
         return Ok(text.into());
     }
-    // The current directory may be deleted later, so `..` must not lead through it.
+    // Resolve a leading `..` now. A path that passes through the current directory would break if
+    // that directory were deleted later.
     let mut directory = std::env::current_dir()?;
     let mut rest = Path::new(path);
     while let Ok(below) = rest.strip_prefix("..") {
@@ -190,11 +194,14 @@ fn scalar(text: &str) -> Value {
 /// of them.
 pub fn added(before: &str, settings: &Mapping, path: &Path) -> anyhow::Result<String> {
     let name = path.display();
-    let there: Option<Mapping> =
+    let existing_settings: Option<Mapping> =
         caravel_yaml::from_str(before).with_context(|| format!("{name} is not a YAML mapping"))?;
     let mut text = before.to_owned();
     for (key, value) in settings {
-        match there.as_ref().and_then(|there| there.get(key)) {
+        match existing_settings
+            .as_ref()
+            .and_then(|existing_settings| existing_settings.get(key))
+        {
             Some(old) if old == value => continue,
             Some(_) => anyhow::bail!(
                 "{name} already sets a different {key}: edit the file or omit the flag"
@@ -368,14 +375,17 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_end_the_installation_with_one_line() {
+    fn an_invalid_file_gives_a_one_line_error() {
         for (lines, expected) in [
             ("mtu: abc", "other.yaml:3: mtu has an invalid value \"abc\""),
             ("junk: 1", "other.yaml:3: unknown key"),
         ] {
             let text = format!("node-data-dir: /nonexistent\ntoken: t\n{lines}");
             let result = daemon("node", &text, Path::new("other.yaml"));
-            let error = result.err().map(|it| format!("{it:#}")).unwrap_or_default();
+            let error = result
+                .err()
+                .map(|error| format!("{error:#}"))
+                .unwrap_or_default();
             assert!(error.contains(expected) && !error.contains('\n'), "{error}");
             assert_eq!(error.is_empty(), expected.is_empty(), "{lines}: {error}");
         }

@@ -1,4 +1,6 @@
-//! Reads the reports of a starting daemon until it runs with the requested settings or fails.
+//! Lets `caravel install` verify the daemon that it has started. The daemon sends reports to a Unix
+//! socket, and this reads them until the daemon runs with the requested settings or fails. A
+//! [`Part`] is the machine's role: `server`, `node`, or `up` for both.
 
 use super::existing::join_settings;
 use super::settings::{Mapping, has_joined};
@@ -19,17 +21,24 @@ use tokio::net::UnixDatagram;
 /// The first start may be slow: it generates keys, or waits for a server that is also being
 /// installed.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// With a chosen secret, the cluster may not exist yet. k3s's installer waits for it too.
+/// The timeout of a first join with a *chosen secret*: a token that the administrator made up in
+/// advance. All machines can then be installed at once, so the cluster may not exist yet. k3s's
+/// installer waits for it too.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Warnings are printed only after this long, because a quicker start has recovered from them.
+/// The daemon's warnings are printed only once its start has taken this long. If it starts sooner,
+/// they were transient.
 const QUIET: Duration = Duration::from_secs(3);
-/// How long the daemon must keep running, because its last start-up steps may still fail.
+/// How long the daemon must keep running before it counts as started, because its last start-up
+/// steps may still fail.
 const SETTLE: Duration = Duration::from_millis(500);
 /// How long to wait for the node to be Ready. It may stay NotReady for a good reason, such as a CNI
 /// plugin that is installed next.
 const NODE_READY: Duration = Duration::from_secs(15);
+/// More starts than this count as a crash loop.
 const MAX_STARTS: u32 = 3;
+/// The maximum size of one report, in bytes.
 const MAX_REPORT: usize = 256 << 10;
+/// The maximum number of the daemon's warnings that are printed.
 const MAX_LINES: usize = 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -99,6 +108,7 @@ impl Expected<'_> {
                 )));
             }
         }
+        // These are the settings for which the server uses the cluster's value instead of its own.
         for (key, value) in &status.overruled {
             if self.given.contains_key(key) {
                 let reason = format!("the cluster's {key} is {value:?}");

@@ -1,4 +1,5 @@
-//! Loads the kubeconfig of a command. `config_file::defaults` has chosen the file.
+//! Loads the kubeconfig of a command. If the user named no file, `config_file::defaults` has
+//! already put a default path into the arguments.
 
 use crate::cli::AdminArgs;
 use anyhow::{Context as _, anyhow, ensure};

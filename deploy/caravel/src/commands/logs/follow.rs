@@ -1,6 +1,11 @@
 //! `caravel logs --follow`: repeats the search over the time since the last one.
 //!
-//! Unlike a stream for each container, this needs no further permission, filters on the nodes, and finds short-lived pods.
+//! Compared with one log stream for each container, repeated searches need no further permission,
+//! are filtered on the nodes, and also find short-lived pods.
+//!
+//! A *source* is a node or a namespace. Its lines are missing from a search during an *outage*, as
+//! when the node is unreachable. When the outage ends, an extra search of only that source fetches
+//! the missed lines.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write as _};
@@ -32,6 +37,7 @@ pub async fn run(
     // Maps each node or namespace whose lines are missing to the time when its outage began.
     let mut outages = BTreeMap::new();
     let mut since = started;
+    // Lines up to this time were cut off by `--tail`, and must not be printed after an outage.
     let before_tail = matches.truncated.map(|truncated| truncated.until);
     let mut lines: Vec<Entry> = Vec::new();
     if let Some(truncated) = matches.truncated
@@ -65,8 +71,9 @@ pub async fn run(
             let missed = retry(&mut search, &mut kubeconfig, start).await?;
             search.only = None;
             if missed.gaps().contains_key(&source) {
-                // Hold back this source's newest lines, or its older, missed lines would count as
-                // printed.
+                // The extra search failed too, so hold back this source's newest lines. Printing
+                // them would advance the source's position, and the older, missed lines would never
+                // be printed.
                 matches.lines.retain(|entry| !source.has(entry));
                 continue;
             }

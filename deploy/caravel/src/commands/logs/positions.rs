@@ -31,6 +31,7 @@ pub struct Positions {
     /// Lines up to this time were skipped, for example because of `--tail`. Later searches skip
     /// them too.
     skipped_until: Option<Timestamp>,
+    /// The time of the newest line that `advance` has returned.
     newest: Option<Timestamp>,
 }
 
@@ -52,8 +53,10 @@ impl Positions {
         lines
     }
 
-    /// Returns the unprinted lines later than `after`. It ignores `skipped_until`, which may come
-    /// from searches that did not include the source of these lines.
+    /// Returns those of `lines` that are later than `after` and were not returned before.
+    ///
+    /// This is also called for the lines that a node or namespace missed during an outage. It must
+    /// then ignore `skipped_until`, which other searches may have advanced in the meantime.
     pub fn catch_up(
         &mut self,
         mut lines: Vec<Entry>,
@@ -113,19 +116,39 @@ mod tests {
 
     #[test]
     fn overlapping_searches_print_each_line_once() {
-        for (story, tail, first, second, expected) in [
+        // `first` and `second` are the lines that two searches find. The first is limited to
+        // `tail`.
+        for (case, tail, first, second, expected) in [
             ("an overlap", 9, "a1 a2", "a2 a3", "a1 a2 a3"),
             ("equal lines", 9, "a1 a1", "a1 a1 a1", "a1 a1 a1"),
-            ("a late log", 9, "a5", "b3 a5", "a5 b3"),
-            ("a tail", 2, "a1 a3 b2", "a1 a3 b2 b4", "b2 a3 b4"),
-            ("a tail within one time", 1, "a1 a1", "a1 a1 a2", "a1 a2"),
-            ("no tail", 0, "a1 b2", "a1 b2 a3", "a3"),
+            (
+                "older lines of another log arrive late",
+                9,
+                "a5",
+                "b3 a5",
+                "a5 b3",
+            ),
+            (
+                "lines before the tail stay skipped",
+                2,
+                "a1 a3 b2",
+                "a1 a3 b2 b4",
+                "b2 a3 b4",
+            ),
+            (
+                "the tail splits equal times",
+                1,
+                "a1 a1",
+                "a1 a1 a2",
+                "a1 a2",
+            ),
+            ("a tail of zero", 0, "a1 b2", "a1 b2 a3", "a3"),
         ] {
             let mut positions = Positions::default();
             let mut lines = positions.advance(matches(first, tail), Instant::now());
             lines.extend(positions.advance(matches(second, 9), Instant::now()));
             let texts = Vec::from_iter(lines.into_iter().map(|entry| entry.line.text));
-            assert_eq!(texts.join(" "), expected, "{story}");
+            assert_eq!(texts.join(" "), expected, "{case}");
         }
     }
 
@@ -138,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_catches_up_although_other_searches_were_cut_short() {
+    fn missed_lines_are_returned_although_other_searches_were_truncated() {
         let (mut positions, now) = (Positions::default(), Instant::now());
         positions.advance(matches("a5 a6 a7", 2), now);
         let before_tail = Timestamp::from_second(1).ok();

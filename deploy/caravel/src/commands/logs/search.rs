@@ -12,9 +12,10 @@ use serde::Serialize;
 
 use crate::cli::logs::{LogsArgs, Target};
 
-/// A server runs up to four searches at once for a user. Half are left for a second terminal.
+/// How many namespaces are searched concurrently. A server allows each user four searches at once,
+/// so this leaves two for another `caravel logs` of that user.
 const NAMESPACES_AT_ONCE: usize = 2;
-/// Longer than the server's own timeout of 45 seconds.
+/// The timeout of a request. It is longer than the server's own timeout of 45 seconds.
 const DEADLINE: Duration = Duration::from_secs(60);
 /// Successive searches overlap by this much, for slow requests and for nodes whose clocks are behind.
 const OVERLAP: Duration = Duration::from_secs(10);
@@ -41,7 +42,7 @@ pub enum SearchError {
 
 #[derive(Clone, Copy)]
 pub enum Window {
-    /// `--since` and `--tail`.
+    /// The lines that `--since` and `--tail` select.
     Requested,
     /// As many lines as possible since this instant. It is sent as an age, so the client's clock does not matter.
     Since(Instant),
@@ -54,7 +55,8 @@ pub struct Entry {
     pub line: Line,
 }
 
-/// A part of the logs that can be missing from a search.
+/// A namespace or a node, whose lines can be missing from a search: the namespace may be forbidden,
+/// and the node unreachable.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {
     Namespace(String),
@@ -84,7 +86,7 @@ pub struct Matches {
 }
 
 impl Matches {
-    /// Keeps the newest `limit` lines.
+    /// Adds the `results` of one namespace, and keeps only the newest `limit` lines.
     pub fn merge(&mut self, namespace: &str, results: Results, limit: usize) {
         self.lines
             .extend(results.lines.into_iter().map(|line| Entry {
@@ -130,7 +132,8 @@ pub struct Search<'a> {
     pub client: kube::Client,
     pub namespace: &'a str,
     pub args: &'a LogsArgs,
-    /// Narrows the search, so that other sources do not use up its limits.
+    /// If set, only this source is searched, so that the lines of others do not count towards the
+    /// limits. `--follow` uses that to fetch the lines that it missed from one source.
     pub only: Option<Source>,
 }
 
@@ -149,7 +152,7 @@ impl Search<'_> {
         while let Some((namespace, results)) = responses.next().await {
             match results {
                 Ok(results) => matches.merge(&namespace, results, self.limit(window)),
-                // The node was deleted, so there is nothing to catch up on.
+                // The node in `only` was deleted, so it has no lines to fetch.
                 Err(SearchError::NodeNotFound(_)) if self.only.is_some() => {}
                 Err(error) if !self.args.all_namespaces => return Err(error),
                 Err(SearchError::Refused { code: 403, .. }) => {

@@ -1,4 +1,6 @@
-//! Adds a migration's settings to the text of the configuration file, which the user may edit at any time.
+//! Adds the settings that `caravel migrate` derived from k3s or kubeadm to the text of Caravel's
+//! configuration file, which the user may edit at any time. The settings come from the migration's
+//! [`Journal`], its saved state.
 
 use super::read_config;
 use crate::commands::install::settings::added;
@@ -7,16 +9,19 @@ use caravel_migration::journal::Journal;
 use caravel_migration::settings::Mapping;
 use std::path::Path;
 
-/// Once the file has this line, it is the user's: they may have corrected it after a failed start.
+/// The comment that precedes the added settings. A file that has it is not extended again, because
+/// the user may have corrected the settings after a failed start.
 pub const MARKER: &str = "# `caravel migrate` has added the settings below.\n";
 const JOIN: [&str; 3] = ["join", "server", "token"];
 
-/// The text with which Caravel will start.
+/// Returns the text of the configuration file at `path`, with the migration's settings added.
 pub fn of(journal: &Journal, path: &Path) -> Result<String> {
     extended(&read_config(path)?, &journal.settings, path)
 }
 
-/// The file's own keys win, except those that decide which cluster and which Node the machine becomes.
+/// Appends `settings` to `text`. A key that the file already has keeps its value. The exceptions
+/// are `node-name` and the `JOIN` keys, which decide the machine's cluster and Node: a different
+/// value for one of those is an error.
 fn extended(text: &str, settings: &Mapping, path: &Path) -> Result<String> {
     if text.contains(MARKER) {
         return Ok(text.to_owned());
@@ -31,7 +36,8 @@ fn extended(text: &str, settings: &Mapping, path: &Path) -> Result<String> {
     added(&format!("{text}{separator}{MARKER}"), &settings, path)
 }
 
-/// The text with a new URL and token, if it has the migration's settings already.
+/// Replaces the join URL and token of `before` with those of `after`, in the settings that the
+/// migration has added. Returns `None` if it has not added any yet.
 pub fn rejoined(text: &str, before: &Mapping, after: &Mapping) -> Option<String> {
     let (own, migrated) = text.split_once(MARKER)?;
     let mut migrated = migrated.to_owned();

@@ -1,4 +1,5 @@
-//! `caravel migrate finish`: deletes the old installation. It is the only step of a migration that cannot be undone.
+//! `caravel migrate finish`: deletes the old k3s or kubeadm installation. It is the only step of a
+//! migration that cannot be undone. The [`Journal`] is the saved state of this machine's migration.
 
 use super::{print_lines, read_config};
 use crate::commands::uninstall::confirmed;

@@ -1,4 +1,14 @@
-//! Performs the steps of a migration that this machine has not completed yet.
+//! `caravel migrate`: performs the steps of the migration from k3s or kubeadm that this machine has
+//! not completed yet. The [`Journal`] is a file that records the completed ones.
+//!
+//! - The *first server* is the one on which the user began. It *freezes* the old cluster with an
+//!   admission policy that denies writes, exports the objects, and writes them to Caravel's
+//!   datastore.
+//! - Each server *announces* its phase in an annotation of that policy: `Ready` when it waits for
+//!   the export, and `Released` when it knows that the export is complete. Deleting the policy
+//!   cancels the migration.
+//! - While neither API is running, a machine whose old containers have stopped says so on the ports
+//!   that it has freed. That response is a [`Proof`], and a [`Witness`] serves it.
 
 use super::survey::{self, Import, Survey};
 use super::{
@@ -27,14 +37,16 @@ use std::time::{Duration, Instant};
 use tokio::process::Command;
 
 const ARCHIVE: &str = "/var/lib/caravel/migrated-image.tar";
-/// How long the old API must be silent before a server concludes that the others have stopped.
+/// How long the old API must fail to respond before a server concludes that the other old servers
+/// have stopped.
 const SILENCE: Duration = Duration::from_secs(10);
-/// The time for the other servers to read the last announcement, before the quorum is lost.
+/// How long a server keeps running after all have announced `Released`. The others need that time
+/// to read the last announcement, before the old cluster loses its quorum.
 const LINGER: Duration = Duration::from_secs(1);
 const CANCELLED: &str =
     "the migration was cancelled on another server: run `caravel migrate revert` here too";
 
-/// Returns whether this machine has moved.
+/// Returns whether this machine now runs Caravel.
 pub async fn run(args: &MigrateArgs, config: &Path) -> Result<bool> {
     if let Some(token) = &args.token {
         token.parse::<JoinToken>().context("--token")?;
@@ -77,7 +89,7 @@ pub async fn run(args: &MigrateArgs, config: &Path) -> Result<bool> {
             continue;
         }
         println!("[{}/{}] {}", index + 1, steps.len(), step.title());
-        if *step == Step::Confirm && !args.yes && !ask()? {
+        if *step == Step::Confirm && !args.yes && !confirm_restart()? {
             if journal.role == Role::FirstServer {
                 freeze::cancel(&old_api(&journal)?).await?;
             }
@@ -97,7 +109,7 @@ pub async fn run(args: &MigrateArgs, config: &Path) -> Result<bool> {
     Ok(true)
 }
 
-fn ask() -> Result<bool> {
+fn confirm_restart() -> Result<bool> {
     print!("Every pod will be restarted. ");
     confirmed(false)
 }
@@ -106,7 +118,8 @@ fn old_api(journal: &Journal) -> Result<Api> {
     Api::open(&journal.installation.admin_kubeconfig)
 }
 
-/// Takes a new URL or token, as after the first token has expired.
+/// Checks that an interrupted migration can continue. A new `--server` and `--token` replace the
+/// recorded ones, for example because the first token has expired.
 async fn resume(mut journal: Journal, args: &MigrateArgs, config: &Path) -> Result<Journal> {
     match journal.direction {
         Direction::Forward => {}
@@ -120,7 +133,9 @@ async fn resume(mut journal: Journal, args: &MigrateArgs, config: &Path) -> Resu
         "the migration began on this server: run the command without --server"
     );
     if journal.role == Role::FirstServer && !journal.done.contains(&Step::Release) {
-        // Otherwise, the other servers would take this server's outdated export for that of the new migration.
+        // Stop if this migration was cancelled and another server has begun a new one. The other
+        // servers would otherwise mistake this server's outdated export for that of the new
+        // migration.
         let api = old_api(&journal)?;
         ensure!(
             !freeze::is_superseded(&api, &journal.node).await,
@@ -139,6 +154,7 @@ async fn resume(mut journal: Journal, args: &MigrateArgs, config: &Path) -> Resu
 }
 
 /// On the first server, announces the migration in the old cluster, and creates the join tokens.
+/// The journal's `founding` keeps them and the new CA until they are written to the datastore.
 async fn begin(survey: Survey) -> Result<Journal> {
     let mut journal = survey.journal;
     let Some(authority) = survey
@@ -193,7 +209,8 @@ async fn perform(step: Step, journal: &mut Journal, config: &Path) -> Result<()>
             let api = old_api(journal)?;
             let result = Box::pin(export_and_import(&api, journal, config)).await;
             if result.is_err() {
-                // Nothing has stopped yet, so the old cluster carries on.
+                // Nothing has been stopped yet, so the old cluster can continue once it is
+                // unfrozen.
                 freeze::unfreeze(&api)
                     .await
                     .context("unfreeze the old cluster after a failed export")?;
@@ -206,7 +223,9 @@ async fn perform(step: Step, journal: &mut Journal, config: &Path) -> Result<()>
                 let is_up = proof::is_caravel(&journal.url, &journal.old_ca).await;
                 Ok((!is_up).then(|| format!("waiting for {}", journal.url)))
             }));
-            // A node has not stopped yet, and has no API URLs to answer at.
+            // A server has stopped its old installation by now, and tells the first server so while
+            // it waits. A node has not stopped yet. Its `api_urls` are empty, so its witness serves
+            // nothing.
             let witness = Witness::of_old_stop(&journal.cluster.api_urls).await;
             witness.during(waiting).await
         }
@@ -259,10 +278,11 @@ fn caravel(config: &Path) -> Result<Command> {
     Ok(command)
 }
 
-/// An image that cannot be imported is pulled later, so it only draws a warning.
+/// Copies containerd's images to Caravel's image store. A failed import is only a warning, because
+/// the image can be pulled later.
 async fn import_images(journal: &Journal, config: &Path) -> Result<()> {
     std::fs::create_dir_all(Path::new(ARCHIVE).with_file_name(""))?;
-    // The survey has reported a containerd that does not respond.
+    // If containerd does not respond, the checks before the migration have already reported that.
     let images = containers::images(&journal.installation)
         .await
         .unwrap_or_default();
@@ -298,7 +318,8 @@ async fn import_images(journal: &Journal, config: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The first server waits until all are ready, and the others until it has exported the objects.
+/// Announces that this server is `Ready`. The first server then waits until all servers are, and
+/// the others wait until the first has exported the objects.
 async fn await_servers(step: Step, journal: &Journal) -> Result<()> {
     let (api, servers) = (old_api(journal)?, &journal.cluster.servers);
     wait(
@@ -364,6 +385,8 @@ async fn export_and_import(api: &Api, journal: &mut Journal, config: &Path) -> R
     Ok(())
 }
 
+/// Announces `Released`, and waits until all servers have. A server that stopped any earlier could
+/// take away the quorum that the others need to learn of the export.
 async fn release(journal: &Journal) -> Result<()> {
     let (api, servers) = (old_api(journal)?, &journal.cluster.servers);
     let mut last_response = Instant::now();

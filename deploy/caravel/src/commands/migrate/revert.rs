@@ -1,4 +1,12 @@
-//! `caravel migrate revert`: returns this machine to the old installation. It deletes no volume, and sets Caravel's datastore aside.
+//! `caravel migrate revert`: returns this machine from Caravel to its old k3s or kubeadm
+//! installation. It deletes no volume, and only renames Caravel's datastore. The [`Journal`] is the
+//! saved state of this machine's migration.
+//!
+//! The old cluster must not start while Caravel's containers may still run on any machine. No API
+//! is up at that point, so each machine responds on its freed API and kubelet ports that its
+//! containers have stopped. That response is a [`Proof`], and a [`Witness`] serves it. The last
+//! step *unfreezes* the old cluster: it removes the admission policy that has denied writes since
+//! the migration.
 
 use super::{print_lines, read_config, wait, waiting_for, write_config};
 use crate::commands::uninstall::{self, confirmed};
@@ -16,7 +24,7 @@ use std::path::Path;
 
 const KUBECONFIG: &str = "/etc/caravel/kubeconfig.yaml";
 
-/// Returns whether this machine has returned.
+/// Returns whether this machine runs the old installation again.
 pub async fn run(mut journal: Journal, skip: &[String], yes: bool, config: &Path) -> Result<bool> {
     let mut done = match &journal.direction {
         Direction::Finishing => {
@@ -64,7 +72,8 @@ pub async fn run(mut journal: Journal, skip: &[String], yes: bool, config: &Path
     Ok(true)
 }
 
-/// Prints what the old cluster does not know, and records the machines that have joined since.
+/// Prints the changes since the migration, which the old cluster will not have. Also records the
+/// machines that have joined since then, so that the revert waits for them too.
 async fn list_changes(journal: &mut Journal) {
     let now = volumes::names(Path::new(CARAVEL_STORAGE));
     for name in journal.volumes.iter().filter(|name| !now.contains(name)) {
@@ -149,7 +158,8 @@ async fn perform(
     }
 }
 
-/// A node keeps up its proof until the servers no longer need it.
+/// Waits on a node until the old API responds again. Until then, the servers may still need this
+/// node's proof.
 async fn await_old_api(journal: &Journal, skip: &[String]) -> Result<()> {
     let url = &journal.url;
     wait(async || {
@@ -161,6 +171,7 @@ async fn await_old_api(journal: &Journal, skip: &[String]) -> Result<()> {
     .await
 }
 
+/// Waits on a server until each machine that is not skipped has proved that Caravel has stopped.
 async fn await_machines(journal: &Journal, skip: &[String]) -> Result<()> {
     let cluster = &journal.cluster;
     let mut listeners = cluster.listeners.clone();
@@ -172,7 +183,8 @@ async fn await_machines(journal: &Journal, skip: &[String]) -> Result<()> {
     })
     .await?;
     if cluster.servers.len() > 1 {
-        // The other servers need one more round of probes, and the old API may not respond without them.
+        // Keep serving this server's proof, so that the other servers can probe it once more. The
+        // old API may have no quorum until they have started too.
         tokio::time::sleep(proof::TIMEOUT * 2).await;
     }
     Ok(())
@@ -184,13 +196,13 @@ fn return_files(journal: &Journal, config: &Path) -> Result<()> {
     }
     volumes::return_pods()?;
     let directory = uninstall::server_directory(config)?;
-    // An interrupted import leaves the second.
+    // `db` is Caravel's datastore, and `db.committed` is left by an interrupted import.
     for (name, suffix) in [("db", ""), ("db.committed", "-import")] {
         let datastore = directory.join(name);
         if datastore.exists() {
             let now = caravel_api::time::now().as_second();
-            let aside = directory.join(format!("db.before-{now}{suffix}"));
-            caravel_host::files::rename(&datastore, aside)
+            let renamed = directory.join(format!("db.before-{now}{suffix}"));
+            caravel_host::files::rename(&datastore, renamed)
                 .with_context(|| format!("rename {}", datastore.display()))?;
         }
     }

@@ -1,4 +1,5 @@
-//! Reads the old installation and its cluster, and reports on their migration. It changes nothing.
+//! The checks before `caravel migrate`. They read the old k3s or kubeadm installation and its
+//! cluster, and report what would block or change in a migration. Nothing is modified.
 
 use super::{config_text, print_lines, read_config};
 use crate::cli::{Cli, Command, MigrateArgs};
@@ -27,14 +28,16 @@ use std::path::Path;
 
 pub struct Survey {
     pub report: Report,
-    /// It is not saved yet.
+    /// The initial state of this machine's migration. It has not been written to disk yet.
     pub journal: Journal,
+    /// The number of Nodes in the old cluster. It is 0 unless this machine is a server.
     pub nodes: usize,
-    /// The new cluster's authority, on a server.
+    /// The new cluster's CA, if this machine is a server.
     pub authority: Option<Authority>,
 }
 
-/// The objects of an export, as they would be imported.
+/// The objects that were exported from the old cluster, converted to records for Caravel's
+/// datastore.
 pub struct Import {
     pub cluster: Cluster,
     pub selection: Selection,
@@ -78,7 +81,8 @@ impl Import {
 pub async fn run(args: &MigrateArgs, config: &Path) -> Result<Survey> {
     let (mut installation, old) = installation::detect()?;
     if args.server.is_some() && installation.storage.is_some() {
-        // The servers' `data-dir` decides where the volumes are on every node.
+        // k3s puts local volumes below the servers' `data-dir` on every node, so this machine's own
+        // setting does not count.
         installation.storage = Some(
             args.storage_dir
                 .clone()
@@ -176,7 +180,8 @@ pub async fn run(args: &MigrateArgs, config: &Path) -> Result<Survey> {
     })
 }
 
-/// A message about a key names its line in a file that is not written yet.
+/// Removes the leading `FILE:LINE: ` from a message about a setting. That line would mislead,
+/// because the settings have not been written to the file yet.
 fn without_place(message: &str) -> &str {
     message
         .split_once(": ")
@@ -207,7 +212,8 @@ pub fn daemon_name(journal: &Journal) -> &'static str {
     }
 }
 
-/// The daemon as it will start, and the configuration of its server if it has one.
+/// Returns the parsed command that the daemon will run with, and its server's configuration if it
+/// has a server.
 pub async fn daemon(journal: &Journal, config: &Path) -> Result<(Command, Option<ServerConfig>)> {
     let daemon = settings::starting(
         daemon_name(journal),

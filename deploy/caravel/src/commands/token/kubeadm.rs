@@ -1,4 +1,5 @@
-//! `caravel token create --kubeadm`: creates a bootstrap token, and builds the command with which a stock kubelet joins.
+//! `caravel token create --kubeadm`: creates a bootstrap token, and builds the command with which
+//! an upstream kubelet joins.
 
 use super::{TIMEOUT, admin_client, check_description, with_timeout};
 use crate::cli::AdminArgs;
@@ -14,7 +15,8 @@ use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(250);
 
-/// With a `ttl` of zero the token never expires.
+/// Creates a bootstrap token, and returns the `kubeadm join` command. With a `ttl` of zero, the
+/// token never expires.
 pub(super) async fn join_command(
     admin: &AdminArgs,
     ttl: Duration,
@@ -33,20 +35,25 @@ pub(super) async fn join_command(
 
     let config_maps = Api::<ConfigMap>::namespaced(client, CLUSTER_INFO.0);
     let signed = tokio::time::timeout(TIMEOUT, Box::pin(signed_kubeconfig(&config_maps, id)));
-    let late = "the servers have not signed the ConfigMap kube-public/cluster-info: upgrade all of them, and run `caravel doctor`";
-    let kubeconfig = signed.await.context(late).and_then(std::convert::identity);
+    let timeout_message = "the servers have not signed the ConfigMap kube-public/cluster-info: upgrade all of them, and run `caravel doctor`";
+    let kubeconfig = signed
+        .await
+        .context(timeout_message)
+        .and_then(std::convert::identity);
     let command = kubeconfig.and_then(|kubeconfig| {
         command(&token, &kubeconfig).context("kube-public/cluster-info names no server or no CA")
     });
     if command.is_err() {
         let (name, params) = (bootstrap_token::secret_name(id), DeleteParams::default());
-        // Nobody has seen the token, so a failure here does no harm.
+        // Delete the unused token. It was never printed, so it does no harm if that fails.
         _ = with_timeout(secrets.delete(&name, &params)).await;
     }
     command
 }
 
-/// Waits for the token's signature, which the servers add after everything else that kubeadm reads.
+/// Waits until the ConfigMap `cluster-info` has the token's signature, and returns the kubeconfig
+/// from it. The servers add the signature last, so everything else that kubeadm reads is then in
+/// place.
 async fn signed_kubeconfig(config_maps: &Api<ConfigMap>, id: &str) -> anyhow::Result<String> {
     loop {
         let info = config_maps.get_opt(CLUSTER_INFO.1).await?;
@@ -58,7 +65,8 @@ async fn signed_kubeconfig(config_maps: &Api<ConfigMap>, id: &str) -> anyhow::Re
     }
 }
 
-/// The administrator's own kubeconfig is not used, because it may name a loopback address or a former CA.
+/// Builds the `kubeadm join` command from the `kubeconfig` in `cluster-info`. The administrator's
+/// own kubeconfig is not used, because it may name a loopback address or a former CA.
 fn command(token: &str, kubeconfig: &str) -> Option<String> {
     let documents = caravel_yaml::documents_to_json(kubeconfig.as_bytes(), &|_| true).ok()?;
     let document: serde_json::Value = serde_json::from_slice(documents.first()?).ok()?;

@@ -1,4 +1,5 @@
-//! The web UI's bundle, built from `ui/` by `make ui`, and the checks that its overview shows.
+//! Embeds the web UI's files, which `make ui` builds from `ui/`. It also gives the server the
+//! `caravel doctor` checks that the UI's overview page shows.
 
 use caravel_client::kubeconfig::{Files, Kubeconfig, KubeconfigError};
 use caravel_diagnostics::doctor;

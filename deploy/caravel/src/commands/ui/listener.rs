@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-/// Browsers open at most 255 WebSockets.
+/// This leaves room for ordinary requests beside the 255 WebSockets that a browser opens at most.
 const MAX_CONNECTIONS: usize = 400;
 
 pub(super) async fn serve(listener: TcpListener, relay: Arc<Relay>) {

@@ -1,4 +1,5 @@
-//! Relays the browser's requests to the cluster with the kubeconfig's credentials, if they carry this run's random key.
+//! Relays the browser's requests to the cluster for `caravel ui`, and adds the kubeconfig's
+//! credentials. A request must carry the *key*, a random secret that is generated for each run.
 //!
 //! Other users of the machine and other web sites can connect to the port too. Without the key they get the UI's files only.
 
@@ -89,13 +90,14 @@ impl Relay {
             (failure(StatusCode::UNAUTHORIZED, message), None)
         };
         if path == "/ui/ticket" {
-            if !is_same(&token, &self.ticket) || self.is_redeemed.swap(true, Ordering::SeqCst) {
+            if !equals_secret(&token, &self.ticket) || self.is_redeemed.swap(true, Ordering::SeqCst)
+            {
                 return refused();
             }
             let key = serde_json::json!({"key": self.key}).to_string();
             return (Response::new(key.into_bytes().into()), None);
         }
-        if !(is_same(&token, &self.key) || request.method() == Method::GET && is_file(path)) {
+        if !(equals_secret(&token, &self.key) || request.method() == Method::GET && is_file(path)) {
             return refused();
         }
         if path == "/ui/cluster" {
@@ -173,7 +175,7 @@ fn token(headers: &HeaderMap) -> String {
 }
 
 /// Compares in constant time, so that timing does not reveal the secret.
-fn is_same(given: &str, secret: &str) -> bool {
+fn equals_secret(given: &str, secret: &str) -> bool {
     let differences = given
         .bytes()
         .zip(secret.bytes())
@@ -210,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_is_a_bearer_token_or_a_protocol() {
+    fn the_key_is_sent_as_a_bearer_token_or_a_websocket_subprotocol() {
         for (name, value, expected) in [
             ("authorization", "Bearer key", true),
             ("authorization", "Bearer ke", false),
@@ -228,7 +230,7 @@ mod tests {
             ("cookie", "key", false),
         ] {
             let headers = HeaderMap::from_iter([(name.parse().unwrap(), value.parse().unwrap())]);
-            assert_eq!(is_same(&token(&headers), "key"), expected, "{value}");
+            assert_eq!(equals_secret(&token(&headers), "key"), expected, "{value}");
         }
     }
 }

@@ -1,13 +1,16 @@
-//! The files that Caravel creates on a machine, as patterns below each directory that it is given.
+//! The files that Caravel creates on a machine, as patterns below each of its configured
+//! directories.
 //!
-//! Such a directory may be a disk that holds other files too, so `uninstall` removes what matches here and nothing else. Whoever
-//! adds a file to one of these directories adds its pattern. `.caravel-*.part` is an interrupted replacement of a file, which
-//! earlier releases named `*.new`.
+//! Such a directory may be a disk that holds other files too, so `uninstall` removes only what
+//! matches here. Code that creates a new file in one of these directories must add its pattern.
+//! `.caravel-*.part` is the temporary file of an interrupted atomic write. Earlier releases named
+//! such files `*.new`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Below `node-data-dir`. Archives in `images/` are the user's, except for those that a lab put there.
+/// The node's files, below `node-data-dir`. Archives in `images/` are the user's, except for those
+/// that `caravel lab` put there.
 pub(super) const NODE: &[&str] = &[
     ".caravel-*.part",
     "cni/.caravel-*.part",
@@ -39,17 +42,17 @@ pub(super) const NODE: &[&str] = &[
     "wireguard/addresses.json",
     "wireguard/*.new",
 ];
-/// Below `/etc/caravel`, whatever `etc-dir` is.
+/// The node's keys. They are always below `/etc/caravel`, even if `etc-dir` is set.
 pub(super) const NODE_KEYS: &[&str] = &[
     "offline-cache.key",
     "offline-cache.key.new",
     ".caravel-offline-cache.key.part",
 ];
-/// Below `node-data-dir`.
+/// The data of local volumes, below `node-data-dir`.
 pub(super) const VOLUMES: &[&str] = &["volumes/pvc-<id>_*", "volumes/.going/pvc-<id>_*"];
 pub(super) const KUBELET: &[&str] = &["pods/<id>"];
 pub(super) const POD_LOGS: &[&str] = &["*_*_<id>"];
-/// Below `server-data-dir`.
+/// The server's files, below `server-data-dir`.
 pub(super) const SERVER: &[&str] = &[
     ".caravel-*.part",
     "db/.caravel-*.part",
@@ -68,8 +71,8 @@ pub(super) const SERVER: &[&str] = &[
     "snapshots/caravel-*.snapshot",
     "snapshots/caravel-*.snapshot.part",
 ];
-/// Below `etc-dir`. The configuration file is last, because an interrupted uninstall needs it to
-/// find the rest.
+/// The keys and the configuration, below `etc-dir`. The configuration file is last, because an
+/// interrupted uninstall needs it to find the rest.
 pub(super) const ETC: &[&str] = &[
     "keys/.caravel-*.part",
     "keys/current",
@@ -103,7 +106,8 @@ pub(super) struct Owned {
 }
 
 pub(super) fn below(root: impl AsRef<Path>, patterns: &[&'static str]) -> Vec<Owned> {
-    // Mount points are listed by their real paths.
+    // Resolve symlinks, because the caller compares the matches with the kernel's mount table,
+    // which has real paths.
     let root = fs::canonicalize(&root).unwrap_or_else(|_| root.as_ref().to_owned());
     let owned = patterns.iter().map(|pattern| Owned {
         root: root.clone(),
@@ -146,7 +150,8 @@ impl Owned {
     }
 }
 
-/// `*` is any text; `<id>` is a container ID or a UID: 32 or 64 hexadecimal digits, or a UUID.
+/// Whether `name` matches `pattern`. `*` is any text. `<id>` is a container ID or a UID: 32 or 64
+/// hexadecimal digits, or a UUID.
 fn matches(pattern: &str, name: &str) -> bool {
     if let Some(rest) = pattern.strip_prefix('*') {
         return (0..=name.len()).any(|at| name.get(at..).is_some_and(|tail| matches(rest, tail)));
@@ -172,9 +177,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_caravel_names_is_matched() {
+    fn only_files_that_caravel_creates_are_matched() {
         let (id, uid) = ("0f".repeat(16), "5d0c2c3e-7a55-4b3a-9a0e-1c2d3e4f5a6b");
-        for (patterns, path, own) in [
+        for (patterns, path, is_caravels) in [
             (NODE, format!("containers/{id}"), true),
             (NODE, format!("containers/{id}{id}"), true),
             (NODE, format!("containers/{id}{id}/config.v2.json"), false),
@@ -203,7 +208,7 @@ mod tests {
             fs::create_dir_all(root.path().join(&path)).unwrap();
             let owned = below(root.path(), patterns);
             let matched = owned.iter().flat_map(Owned::paths).count();
-            assert_eq!(matched, usize::from(own), "{path}");
+            assert_eq!(matched, usize::from(is_caravels), "{path}");
         }
     }
 }

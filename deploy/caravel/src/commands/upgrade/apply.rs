@@ -52,8 +52,8 @@ pub async fn run(args: ApplyArgs) -> anyhow::Result<ExitCode> {
     let pending = plan.pending();
     if !pending.is_empty() {
         confirm(&args, pending.len())?;
-        // Never overwrite the snapshot of an interrupted run: it is the only one that the old
-        // binary is sure to read.
+        // Never overwrite the snapshot of an interrupted run. It was taken before any machine was
+        // upgraded, so it is the only one that the old binary can certainly restore.
         let mut file = args.snapshot.clone();
         if let Some(earlier) = file.take_if(|file| file.exists()) {
             println!("{} exists, and is kept", earlier.display());
@@ -91,6 +91,7 @@ fn confirm(args: &ApplyArgs, machines: usize) -> anyhow::Result<()> {
 }
 
 impl Upgrade {
+    /// Erases the progress line, and prints `line`.
     fn report(&self, line: &str) {
         self.progress.replace(Progress::begin());
         println!("{line}");

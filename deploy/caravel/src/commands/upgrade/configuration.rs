@@ -7,8 +7,9 @@ use clap::{CommandFactory as _, Parser as _};
 use std::ffi::OsString;
 use std::path::Path;
 
-/// Checks the file for `up`, `node` and `server`, because it does not say which daemon reads it. An
-/// invalid value fails if any of them rejects it; a missing key fails only if all need it.
+/// Checks the file for `up`, `node` and `server`, because the file does not say which daemon reads
+/// it. An invalid value is an error if any of the three rejects it. A missing key is an error only
+/// if all three need it.
 pub fn check(path: &Path) -> Result<(), String> {
     mistakes(path).map_err(|lines| lines.replace('\n', "; "))
 }

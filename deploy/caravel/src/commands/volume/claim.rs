@@ -1,4 +1,6 @@
-//! Finds a claim's volume, and starts, follows and cancels its operations.
+//! Finds a PersistentVolumeClaim's local volume, and starts, follows and cancels its operations. An
+//! *operation* is a backup, verification, restore or move, or a listing of backups. It is stored in
+//! an annotation of the PersistentVolume, where the servers pick it up and report its progress.
 
 use crate::cli::ClaimArgs;
 use crate::commands::member;
@@ -164,13 +166,13 @@ impl Claim {
         Ok(())
     }
 
-    /// Starts the operation, or joins it if it is already running, and waits for it to succeed.
+    /// Starts the operation unless the same one is already running, and waits for it to succeed.
     pub async fn perform(&self, request: Request, node: &str) -> Result<Operation> {
         let key = request.annotation();
         let is_ready = self.ready_nodes().await?.iter().any(|ready| ready == node);
         let started = self.update(key, |active| match active {
-            // A running backup may have captured the data before this command began, so it is not
-            // joined.
+            // A running backup may have captured the data before this command began, so a new one
+            // is started in its place.
             Some(active) if !matches!(active.request, Request::Backup | Request::List) => {
                 ensure!(
                     active.request == request && active.node == node,
@@ -205,6 +207,7 @@ impl Claim {
                 Phase::Failed => bail!("{}", operation.message),
                 _ => progress.at(|| plain(&operation.message).to_string()),
             }
+            // The servers have picked up the operation, so the timeout restarts.
             if operation.updated.is_some() {
                 deadline = Instant::now() + WAIT_TIMEOUT;
             }

@@ -1,5 +1,5 @@
-//! `caravel volume recover`: lists the claims in a backup repository, and restores the selected
-//! ones, one at a time.
+//! `caravel volume recover`: lists the PersistentVolumeClaims that have backups in a restic
+//! repository, and restores the selected ones, one at a time.
 //!
 //! Listing needs no cluster. Names and tags come from the repository, so control characters in them
 //! are escaped.
@@ -20,7 +20,7 @@ use caravel_diagnostics::plain::plain;
 use cluster::{Cluster, Recovered};
 use source::{Source, StoredClaim};
 
-/// Returns the summary.
+/// Runs the command, and returns its last line of output.
 pub(super) async fn run(args: &RecoverArgs) -> Result<String> {
     let mut source = Source::open(args)?;
     let claims = choice::selected(source.claims().await?, &args.claims)?;

@@ -1,4 +1,5 @@
-//! The tables of `caravel volume list`.
+//! Formats the tables of `caravel volume list`. The column PAUSED shows how long a volume's pods
+//! were frozen for a backup.
 
 use super::claim::node_of;
 use caravel_api::storage::{annotation, volume_class};

@@ -1,5 +1,5 @@
-//! Sends an upgrade's calls through any server that is up. Every server can forward them to any
-//! machine.
+//! Sends the requests of `caravel upgrade apply` through any server that is up. Every server can
+//! forward them to any server or node.
 
 use crate::commands::member;
 use anyhow::Context as _;
@@ -12,10 +12,10 @@ use http_body_util::{BodyExt as _, Limited};
 use std::cell::Cell;
 use std::time::Duration;
 
-/// The timeout for status calls, which return at once. The server times out other calls after a
-/// minute.
-const QUICK: Duration = Duration::from_secs(15);
-const SLOW: Duration = Duration::from_secs(70);
+/// The timeout for status calls, which return at once.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(15);
+/// The timeout for other calls. It is longer than the server's own timeout of a minute.
+const CALL_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// The target of a call: a server by member ID, or a node by name.
 #[derive(Clone, Copy)]
@@ -82,7 +82,11 @@ impl Client {
             Daemon::Server(id) => format!("{PATH}servers/{id}/{}", call.target()),
             Daemon::Node(name) => format!("{PATH}nodes/{name}/{}", call.target()),
         };
-        let timeout = if *call == Call::Status { QUICK } else { SLOW };
+        let timeout = if *call == Call::Status {
+            STATUS_TIMEOUT
+        } else {
+            CALL_TIMEOUT
+        };
         let first = self.current.get();
         // The failure with the lowest rank is reported. A server's response about the machine is
         // more useful than the reason why another server is down.
@@ -109,7 +113,7 @@ impl Client {
 
 async fn members(config: &Config) -> anyhow::Result<MembersResponse> {
     let mut client = ClusterClient::new(grpc::channel(config).await?);
-    let response = tokio::time::timeout(QUICK, client.members(MembersRequest {})).await;
+    let response = tokio::time::timeout(STATUS_TIMEOUT, client.members(MembersRequest {})).await;
     let response = response.context("list the servers")?;
     match response {
         Ok(response) => Ok(response.into_inner()),

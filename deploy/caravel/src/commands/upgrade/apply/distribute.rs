@@ -1,4 +1,5 @@
-//! Uploads the program to the machines, and has each verify it, before any of them restarts.
+//! Uploads the new binary of an upgrade to the machines, and has each verify it, before any of them
+//! restarts.
 
 use super::Upgrade;
 use super::client::Failure;
@@ -69,6 +70,7 @@ pub async fn to_one(
         call(upgrade, machine, part, &chunk).await?;
         advance(chunk.len() as u64);
     }
+    // An upload has a version only once the machine has verified it.
     if upload
         .as_ref()
         .is_none_or(|upload| upload.version.is_none())

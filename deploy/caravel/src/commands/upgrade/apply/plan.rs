@@ -1,4 +1,8 @@
-//! Decides what an upgrade does with each machine. Does no I/O.
+//! Decides what `caravel upgrade apply` does with each machine. Does no I/O.
+//!
+//! A machine is *on trial* while it runs a new binary that has not been confirmed yet, and would
+//! roll back after a timeout. An *obstacle* is a reason why it cannot accept a binary. The obstacle
+//! is `intended` if remote upgrades are disabled or a package manager owns the binary.
 
 use super::client::Daemon;
 use caravel_diagnostics::plain::plain;
@@ -219,6 +223,9 @@ mod tests {
     use super::*;
     use caravel_upgrade::protocol::Obstacle;
 
+    /// Builds a machine from words joined by `+`. Without any, it is an x86 machine that runs the
+    /// old binary, of version 1.0. `new` means that it runs the target binary, and `2.0` that it
+    /// has the target's version.
     fn machine(server: Option<u64>, traits: &str) -> Machine {
         let has = |word| traits.split('+').any(|name| name == word);
         let pick = |word, yes: &str, no: &str| if has(word) { yes } else { no }.to_owned();
@@ -247,6 +254,8 @@ mod tests {
             version: "2.0".to_owned(),
             checksums: [("x86_64", "new".to_owned())].into(),
         };
+        // The columns are the server, the node, their expected actions, and whether the command
+        // succeeds.
         #[rustfmt::skip]
         let cases = [
             ("", "", "Upgrade Upgrade", true),
@@ -264,7 +273,10 @@ mod tests {
         for (server, node, expected, succeeds) in cases {
             let machines = vec![machine(Some(1), server), machine(None, node)];
             let plan = Plan::new(machines, &target, &["skipped".to_owned()]);
-            let actions = plan.machines.iter().map(|(_, it)| format!("{it:?}"));
+            let actions = plan
+                .machines
+                .iter()
+                .map(|(_, action)| format!("{action:?}"));
             let actions = actions.map(|action| action.split('(').next().unwrap().to_owned());
             let found = Vec::from_iter(actions).join(" ");
             let is_ok = plan.refuse_if_blocked().is_ok() && plan.summary().is_ok();

@@ -1,4 +1,5 @@
-//! The files of the new release, one for each architecture. The one that runs on this machine performs the check.
+//! The new binaries that the user passes to `caravel upgrade apply`, one for each architecture. The
+//! one for this machine's architecture is also run here, to perform `caravel upgrade check`.
 
 use super::plan::Target;
 use crate::cli::AdminArgs;
@@ -25,6 +26,7 @@ pub struct Program {
 
 pub struct Programs {
     by_architecture: BTreeMap<&'static str, Program>,
+    /// The path of the binary for this machine's architecture.
     local: PathBuf,
     pub version: String,
 }

@@ -1,7 +1,8 @@
 //! Restarts one machine with the new binary.
 //!
 //! The binary first runs *on trial*: the machine rolls back to its old binary unless the trial is
-//! confirmed in time. A server may also have to work as the leader first.
+//! confirmed in time. While a server reports `must_lead`, it cannot be confirmed, because it has
+//! yet to show that the new binary works as the Raft leader.
 //!
 //! ```text
 //! Start -> Wait (until healthy for 5 s) -> Confirm -> Wait (until installed) -> Done
@@ -31,8 +32,9 @@ enum Step {
     RolledBack,
 }
 
-/// Decides the next step. `old` is the daemon instance that ran before the restart. `working` is
-/// how long the new binary has been healthy, if it is.
+/// Decides the next step. `checksum` is that of the new binary. `old` is the instance ID from
+/// before the restart; a daemon picks a new one at each start. `working` is how long the new binary
+/// has been healthy, if it is.
 fn next(status: &Status, checksum: &str, old: &str, working: Option<Duration>) -> Step {
     match working {
         _ if status.sha256 != checksum && status.instance == old => Step::Start,
@@ -55,7 +57,7 @@ pub async fn run(upgrade: &Upgrade, machine: &Machine, position: &str) -> anyhow
     let (mut old, mut working_since, mut is_confirmed) = (None, None, false);
     let mut state = "restarting".to_owned();
     // The latest reason why the new binary was not healthy.
-    let mut complaint = None;
+    let mut last_problem = None;
     while Instant::now() < deadline {
         let text = || format!("{position} {machine}: {state}");
         upgrade.progress.borrow_mut().at(text);
@@ -63,7 +65,7 @@ pub async fn run(upgrade: &Upgrade, machine: &Machine, position: &str) -> anyhow
         let status = match call(Call::Status).await {
             Ok(status) => status,
             Err(failure) => {
-                (working_since, complaint) = (None, Some(failure.to_string()));
+                (working_since, last_problem) = (None, Some(failure.to_string()));
                 continue;
             }
         };
@@ -91,7 +93,7 @@ pub async fn run(upgrade: &Upgrade, machine: &Machine, position: &str) -> anyhow
                 } else if status.on_trial {
                     state = problem.clone().unwrap_or_else(|| "on trial".to_owned());
                 }
-                complaint = problem;
+                last_problem = problem;
                 continue;
             }
         };
@@ -106,8 +108,8 @@ pub async fn run(upgrade: &Upgrade, machine: &Machine, position: &str) -> anyhow
     } else {
         "It rolls back to its old binary automatically"
     };
-    let complaint = complaint.unwrap_or(state);
-    anyhow::bail!("it did not return: {complaint}. {outlook}")
+    let last_problem = last_problem.unwrap_or(state);
+    anyhow::bail!("it did not return: {last_problem}. {outlook}")
 }
 
 fn rolled_back(status: &Status, state: &str) -> String {
@@ -124,20 +126,22 @@ async fn node_problem(upgrade: &Upgrade, machine: &Machine, status: &Status) -> 
     if machine.was_ready && !status.node_ready {
         return Some("not Ready, or its containers, DNS or proxies do not start".to_owned());
     }
+    // If the machine is a server too, `status` came from the server, so its node is called as well.
     machine.server?;
     let status = upgrade.client.call(Daemon::Node(node), &Call::Status, &[]);
     status.await.err().map(|failure| failure.to_string())
 }
 
-/// Waits until all voters are up to date, so that the quorum survives a restart. Returns the index
-/// in `servers` of the one to restart next: one on trial, else a follower, else the leader.
+/// Waits until all voters respond and none is on trial, so that the quorum survives a restart.
+/// Returns the index in `servers` of the one to restart next: one on trial, else a follower, else
+/// the leader.
 pub async fn next_server(upgrade: &Upgrade, servers: &[&Machine]) -> anyhow::Result<usize> {
     if let Some(index) = servers.iter().position(|server| server.is_on_trial()) {
         return Ok(index);
     }
     let deadline = Instant::now() + upgrade.args.timeout;
     loop {
-        match leader_of_whole_quorum(upgrade).await {
+        match leader_if_all_voters_are_up(upgrade).await {
             Ok(leader) => {
                 let follower = servers
                     .iter()
@@ -156,7 +160,7 @@ pub async fn next_server(upgrade: &Upgrade, servers: &[&Machine]) -> anyhow::Res
     }
 }
 
-async fn leader_of_whole_quorum(upgrade: &Upgrade) -> anyhow::Result<u64> {
+async fn leader_if_all_voters_are_up(upgrade: &Upgrade) -> anyhow::Result<u64> {
     let members = upgrade.client.members().await?;
     anyhow::ensure!(members.leader != 0, "there is no leader");
     for voter in members
@@ -182,6 +186,7 @@ mod tests {
 
     #[test]
     fn a_program_is_confirmed_only_after_it_has_worked_for_a_while() {
+        // `instance` names the daemon's start. "first" is the one before the restart.
         for (program, instance, on_trial, working, expected) in [
             ("old", "first", false, None, Step::Start),
             ("new", "second", true, None, Step::Wait),

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Node;
 use kube::api::ListParams;
 
 const CONCURRENCY: usize = 32;
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 
 /// Returns the followers, then the leader, then the nodes by name. A process that is both a server
 /// and a node counts as one machine.
@@ -48,8 +48,9 @@ pub async fn machines(client: &Client, skipped: &[String]) -> anyhow::Result<Vec
         } else {
             inspect(client, Daemon::Node(&name)).await?
         };
-        // A node on trial must become Ready, because the new binary may be the reason why it is
-        // not.
+        // A node is *on trial* if an interrupted upgrade left it running a binary that is not
+        // confirmed yet. That binary may be the reason why it is not Ready, so it is treated as if
+        // it had been Ready, and must become so again.
         let was_ready = is_ready || status.as_ref().is_ok_and(|status| status.on_trial);
         anyhow::Ok(Machine {
             status,
@@ -61,6 +62,7 @@ pub async fn machines(client: &Client, skipped: &[String]) -> anyhow::Result<Vec
     });
     let mut inspected = futures::stream::iter(inspected).buffered(CONCURRENCY);
     while let Some(node) = inspected.next().await.transpose()? {
+        // A server and a node that run in one process report the same instance ID.
         let instance = |machine: &Machine| {
             machine
                 .status
@@ -93,10 +95,11 @@ async fn inspect(client: &Client, daemon: Daemon<'_>) -> anyhow::Result<Result<S
     }
 }
 
-/// Returns each node's name, whether it is Ready, and whether it is Caravel's.
+/// Returns each node's name, whether it is Ready, and whether it runs Caravel and not an upstream
+/// kubelet.
 async fn nodes(client: &Client) -> kube::Result<Vec<(String, bool, bool)>> {
     let api = caravel_client::Api::<Node>::all(client.api());
-    let mut parameters = ListParams::default().limit(PAGE);
+    let mut parameters = ListParams::default().limit(PAGE_SIZE);
     let mut nodes = Vec::new();
     loop {
         let page = api.list(&parameters).await?;

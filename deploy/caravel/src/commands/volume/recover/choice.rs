@@ -1,5 +1,5 @@
-//! Decides which claims a recovery restores, from which backups, with which sizes and on which
-//! nodes. Does no I/O.
+//! Decides which PersistentVolumeClaims `caravel volume recover` restores, from which backups, with
+//! which sizes and on which nodes. Does no I/O.
 
 use crate::commands::volume::claim::node_of;
 use anyhow::{Context as _, Result, bail, ensure};
@@ -61,8 +61,9 @@ pub(super) fn newest_of_each_volume(backups: &[Backup]) -> Vec<&Backup> {
     newest.collect()
 }
 
-/// The backup with this ID, or the newest. If the newest volume has less than half the data of an earlier one, it may be an empty
-/// replacement, so a person must choose.
+/// Returns the backup with this ID, or else the newest. A claim that was re-created has backups of
+/// several volumes. If the newest volume has less than half the data of an earlier one, it may be
+/// an empty replacement, so this fails and the user must choose.
 pub(super) fn backup<'a>(backups: &'a [Backup], id: Option<&str>) -> Result<&'a Backup> {
     if let Some(id) = id {
         // restic's full ID begins with the short one.
@@ -96,8 +97,9 @@ pub(super) fn size(backup: &Backup) -> String {
     std::cmp::min_by_key(binary, decimal, String::len)
 }
 
-/// Returns the recovery state of a claim whose volume is `volume`. A restore or a move shows in the
-/// volume's path, which then differs from the directory that it was provisioned with.
+/// Returns the recovery state of a claim whose volume is `volume`. A restore or a move puts the
+/// data in a new directory. So one of them has happened if the volume's path is no longer the one
+/// that it was provisioned with.
 pub(super) fn state(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> State {
     let name = volume.metadata.name();
     let local = volume.spec.as_ref().and_then(|spec| spec.local.as_ref());
@@ -125,8 +127,9 @@ pub(super) fn is_provisioned_for(claim: &PersistentVolumeClaim, volume: &str) ->
     volume.strip_prefix("pvc-") == Some(claim.metadata.uid())
 }
 
-/// Prefers a node with room for `bytes`, then one with few volumes of the namespace, so that replicas are kept apart, and then the
-/// one whose volumes add up to the least.
+/// Chooses the node for a restored volume. It prefers, in this order, a node with room for `bytes`,
+/// one with few volumes of the namespace (so that replicas are kept apart), and the one with the
+/// smallest total size of volumes.
 pub(super) fn node<'a>(
     nodes: &'a [Node],
     volumes: &[PersistentVolume],
@@ -190,6 +193,8 @@ mod tests {
 
     #[test]
     fn a_much_smaller_replacement_is_restored_only_by_its_id() {
+        // `volumes` has the volume and size of each backup, newest first. A backup's ID is its
+        // index.
         for (volumes, id, expected) in [
             (vec![], None, None),
             (vec![("new", 0), ("new", 100)], None, Some("0")),
@@ -241,6 +246,9 @@ mod tests {
             ))
         };
         let moved = Some((Request::Move, Phase::Succeeded));
+        // The columns are the claim's RECOVERY annotation, the volume's name, the suffix that a
+        // restore or move adds to its path, and its last operation. Only "pvc-1" was provisioned
+        // for the claim.
         for (mark, name, suffix, operation, expected) in [
             ("", "pvc-1", "", None, State::Occupied),
             (
@@ -292,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn the_stored_marks_of_a_recovery_keep_their_meaning() {
+    fn stored_recovery_annotations_keep_their_meaning() {
         let stored = include_str!("../../../../../../tests/upgrade/volume-backups/recovery.json");
         let pairs: [(PersistentVolumeClaim, PersistentVolume); 2] =
             serde_json::from_str(stored).unwrap();
@@ -319,6 +327,8 @@ mod tests {
                 "spec": {"capacity": {"storage": size}, "claimRef": {"namespace": namespace, "name": "x"}}});
             serde_json::from_value::<PersistentVolume>(volume).unwrap()
         };
+        // `volumes` has the node, namespace and size of each existing volume. The new one is in
+        // "own".
         for (volumes, bytes, expected) in [
             (vec![], 1, "small"),
             (vec![("large", "own", "1")], 11, "large"),

@@ -1,6 +1,9 @@
-//! Creates the objects that a claim's restore needs, and runs it. Every step can be repeated.
+//! The part of `caravel volume recover` that changes the cluster. For one PersistentVolumeClaim in
+//! a backup repository, it creates the namespace, Secret and claim if they are missing, and then
+//! restores the volume. Every step can be repeated.
 //!
-//! It never changes an existing Secret, a class's repository, or a volume that the recovery did not create.
+//! It never changes an existing Secret, the repository that a StorageClass already names, or a
+//! volume that the recovery did not create.
 
 use super::choice::{self, FINISHED, RECOVERY, STARTED, State};
 use super::source::Source;
@@ -40,6 +43,7 @@ pub(super) struct Cluster<'a> {
 }
 
 pub(super) enum Recovered {
+    /// This run restored the claim.
     Now,
     /// An earlier run restored the claim.
     Earlier,

@@ -1,4 +1,6 @@
-//! Reads a backup repository from this machine. It takes no lock and writes nothing there.
+//! Reads a backup repository for `caravel volume recover`, directly from this machine. The
+//! repository is a directory or an S3 bucket, with one restic repository for each
+//! `NAMESPACE/CLAIM`. Nothing is locked or written there.
 
 use super::password::Password;
 use crate::cli::RecoverArgs;
@@ -26,7 +28,7 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// The name of the Secret for a class that names none.
+/// The name of the Secret with the repository's credentials, unless the StorageClass names another.
 const SECRET_NAME: &str = "volume-backups";
 /// The deadline for listing a folder, and for each run of restic.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -39,7 +41,7 @@ pub(super) struct Source {
     pub secret: Secret,
     bucket: Option<Remote>,
     ca_file: Option<PathBuf>,
-    /// See [`Password::exact`].
+    /// The untrimmed content of the password file, if trimming changed it.
     exact_password: Option<String>,
 }
 
@@ -101,7 +103,9 @@ impl Source {
         })
     }
 
-    /// Switches to the password file's untrimmed content if only that opens the claim's backups.
+    /// Switches to the password file's untrimmed content if the trimmed one does not open the
+    /// claim's backups but the untrimmed one does. A Secret that was created from the file kept its
+    /// white space.
     pub async fn choose_password(&mut self, claim: &ObjectName) {
         let Some(exact) = self.exact_password.take() else {
             return;
@@ -241,7 +245,8 @@ fn s3_config(url: &str, ca_file: Option<PathBuf>) -> Result<S3Config> {
         skip_verify: false,
         credentials_file: None,
         retention: 0,
-        // Longer than the timeout of the whole listing, so that the latter expires first.
+        // This is the timeout of one request. It is longer than `TIMEOUT`, so that the timeout of
+        // the whole listing expires first.
         timeout: TIMEOUT * 2,
     })
 }
