@@ -6,15 +6,16 @@ use std::path::PathBuf;
 use std::process::Command;
 
 const OPTIONS: [&str; 2] = [
-    // Identical functions and the ends of strings are stored once. GNU ld cannot do that.
+    // Folds identical functions, and merges strings that share a suffix. GNU ld cannot do that.
     "-Wl,--icf=all,-O2",
-    // Relocations are stored as bitmaps. A program starts with them only on glibc 2.36 and later.
+    // Stores relocations as bitmaps. Such a program starts only with glibc 2.36 or later.
     "-Wl,-z,pack-relative-relocs",
 ];
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
-    // The stacks of a debug build must name the right functions, and a cross build cannot run the probe.
+    // A debug build is skipped, because folded functions would make its stack traces name the wrong
+    // ones. A cross build is skipped, because it cannot run the test program of `probe_runs_with`.
     if env::var("PROFILE").as_deref() != Ok("release") || env::var("HOST") != env::var("TARGET") {
         return;
     }

@@ -1,4 +1,5 @@
-//! Every command and flag. Help texts are documentation: they say units, defaults and what a flag is for.
+//! Declares every command and flag. The doc comments are the text of `--help`, so they give each
+//! flag's purpose, unit and default.
 
 pub(crate) mod acme;
 pub(crate) mod audit;

@@ -1,9 +1,10 @@
-//! Reads the configuration file as flags: a key is a flag's name, a list a repeated flag, a boolean its presence.
+//! Converts the configuration file to flags. A key is a flag's name, a list becomes a repeated
+//! flag, and a boolean says whether a switch is present.
 //!
 //! Flags take precedence over the environment, and the environment over the file. All errors are
-//! reported at once, each with its line. A key that no daemon knows is an error; a key of another
-//! daemon is not, since a machine has one file. The file is read through a function that the caller
-//! passes. k3s's keys, flags and variables are translated first.
+//! reported at once, each with its line. The *daemons* are `server`, `node` and `up`. A key that
+//! none of them knows is an error. A key of another daemon is ignored, because they share one file.
+//! The keys, flags and variables of k3s are translated to Caravel's first.
 //!
 //! ```text
 //! node-label: [a=1, b=2]   becomes   --node-label=a=1 --node-label=b=2
@@ -39,7 +40,7 @@ pub enum FileError {
         path: String,
         source: caravel_yaml::Error,
     },
-    /// Each as `FILE:LINE: what is wrong`.
+    /// The invalid settings, each as `FILE:LINE: what is wrong`.
     #[error("{}", .0.join("; "))]
     Mistakes(Vec<String>),
 }
@@ -49,7 +50,9 @@ const DAEMONS: [&str; 3] = ["server", "node", "up"];
 /// Flags that are not keys. In the file, `cluster-reset` would take effect at every start.
 const COMMAND_LINE_ONLY: [&str; 2] = ["config", "cluster-reset"];
 
+/// Reads the file at a path.
 type Reader<'a> = &'a dyn Fn(&str) -> std::io::Result<String>;
+/// Returns the value of a variable or a flag, by its name.
 type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// A key of the file.
@@ -57,11 +60,12 @@ type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 pub struct Setting {
     pub key: String,
     pub value: Value,
-    /// `FILE:LINE`
+    /// Where the key is set, usually as `FILE:LINE`.
     pub place: String,
-    /// Whether it became a flag of the command.
+    /// Whether the setting became a flag of the command.
     applies: bool,
-    /// Whether it stems from a key or flag of k3s. It then adds to other settings of its key, and is not their duplicate.
+    /// Whether the setting was translated from a key or flag of k3s. Such a setting may repeat a
+    /// key without being reported as a duplicate.
     is_extra: bool,
 }
 
@@ -109,7 +113,9 @@ impl Merged {
             .split(|c: char| !c.is_ascii_alphanumeric() && c != '-')
             .collect();
         let is_named = |key: &str| {
-            // A key without a hyphen is also an ordinary word, so it counts only as the subject of a cluster-wide difference.
+            // A key without a hyphen, such as `disable`, is also an ordinary word. Without `--` it
+            // counts only in the message that a cluster-wide setting differs from the cluster's
+            // value.
             let is_distinct = key.contains('-')
                 || (default_of(key).is_some() && message.contains(&difference_prefix(key)));
             words
@@ -129,7 +135,8 @@ impl Merged {
         format!("{message} ({})", places.join(", "))
     }
 
-    /// The message of a usage error in one line, with the places that it concerns.
+    /// Returns the message of a usage error in one line, with the file and line of each setting
+    /// that it names.
     pub fn explain(&self, error: &clap::Error) -> String {
         self.locate(&one_line(error))
     }
@@ -242,7 +249,8 @@ pub fn merge(
     })
 }
 
-/// The command line of `caravel up` with only the file's `keys`, so that mistakes in other keys do not count. The file may be absent.
+/// Builds a command line for `caravel up` from only these `keys` of the file, so that errors in
+/// other keys do not matter. The file may be absent.
 pub fn up_with(keys: &[&str], path: &Path, cli: &Command) -> Result<Vec<String>, FileError> {
     let read = |path: &str| match caravel_yaml::read_file(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
@@ -289,8 +297,9 @@ pub fn take_k3s_flags(args: &mut Vec<OsString>, cli: &Command) -> Vec<Setting> {
     daemon.map_or_else(Vec::new, |daemon| k3s::take_flags(args, at, daemon))
 }
 
-/// The settings of k3s's variables, of the files and of k3s's flags, in ascending order of precedence. The second list
-/// names the files and variables that this machine does not read.
+/// Collects the settings of k3s's variables, of the files and of k3s's flags, in ascending order of
+/// precedence. The second list names the drop-in files and k3s variables that were ignored, as they
+/// are on a machine that release 0.5.0 or an earlier one installed.
 fn gather(
     words: &[&str],
     is_daemon: bool,
@@ -310,7 +319,8 @@ fn gather(
         settings.retain(|setting| setting.key != flag.key || k3s::accumulates(&flag.key));
         settings.push(flag);
     }
-    // The other commands repair a cluster from a shell, whose variables must not stop them.
+    // Only a daemon reads k3s's variables. Other commands, such as `snapshot restore`, repair a
+    // cluster from a shell, and a stray variable there must not make them fail.
     let is_set = |key: &str| !is_daemon || settings.iter().any(|setting| setting.key == key);
     let mut variables = k3s::variables(&lookup, &is_set);
     if let Some(mut unread) = files.unread {
@@ -321,14 +331,16 @@ fn gather(
     Ok((variables, Vec::new()))
 }
 
-/// The file that `K3S_CONFIG_FILE` names, unless the machine has Caravel's own or reads no variables of k3s.
+/// Returns the file that `K3S_CONFIG_FILE` names, unless the machine has Caravel's own
+/// configuration file or ignores k3s's variables.
 pub fn k3s_file(lookup: Lookup<'_>, given: Lookup<'_>) -> Option<String> {
     let path = lookup("K3S_CONFIG_FILE").filter(|path| !path.is_empty())?;
     let has_own = Path::new(DEFAULT).exists();
     (!has_own && upgraded::reads_k3s_sources(&mut Vec::new(), given)).then_some(path)
 }
 
-/// Whether a daemon with the configuration file `path`, which may be absent or wrong, would read k3s's variables.
+/// Whether a daemon with the configuration file `path`, which may be absent or invalid, would read
+/// k3s's variables.
 pub fn reads_k3s_variables(path: &Path) -> bool {
     let read = |path: &str| Ok(caravel_yaml::read_file(path).unwrap_or_default());
     let files = load(Some(path.display().to_string()), &read, &|_| None);

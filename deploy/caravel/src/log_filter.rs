@@ -5,7 +5,8 @@ use tracing_subscriber::filter::{Directive, LevelFilter};
 
 pub struct Filter {
     pub directives: String,
-    /// If false, the directives include the default ones, and the user is warned.
+    /// Whether every part of `--log` was valid. If not, the directives also include the default
+    /// ones, and the caller warns the user.
     pub is_understood: bool,
 }
 
@@ -44,7 +45,7 @@ fn is_understood(directive: &str) -> bool {
     let names_target = directive.contains(['=', '['])
         || directive.contains("::")
         || directive.starts_with("caravel");
-    // In k3s, `log` names a file.
+    // In k3s, the setting `log` names a file, so a copied configuration may have a path here.
     let is_file = directive.ends_with(".log");
     directive.parse::<LevelFilter>().is_ok()
         || (names_target && !is_file && directive.parse::<Directive>().is_ok())

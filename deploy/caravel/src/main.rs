@@ -31,16 +31,19 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 fn main() -> ExitCode {
     nss::use_built_in_sources();
     let args: Vec<OsString> = std::env::args_os().collect();
-    // These helper commands clone the process and must stay single-threaded, so they are dispatched
-    // first.
+    // These internal commands are dispatched before any thread starts, because some of them fork
+    // and must stay single-threaded.
     if let Some(code) = run_helper(&args) {
         return code;
     }
     caravel_upgrade::supervisor::restore_process_name();
+    // During an upgrade, the old binary re-executes itself with an order to supervise the new one,
+    // and to roll back if that fails.
     if let Some(order) = caravel_upgrade::supervisor::Order::received() {
         let supervised = order.supervise().context("roll back to the old binary");
         return supervised.unwrap_or_else(|error| fail(&error));
     }
+    // If `caravel install` is waiting for this daemon, report the start to it.
     let role = commands::install::settings::role(&args);
     if let Some(role) = role
         && start_report::connect(role)
@@ -312,8 +315,8 @@ fn log_to_stderr(cli: &cli::Cli, file: &config_file::Merged) {
     use tracing_subscriber::EnvFilter;
     use tracing_subscriber::prelude::*;
     // Commands print their own output, so they log less than daemons. Failed Raft heartbeats are
-    // left out, because other messages report the same problem.
-    // netlink_proto would warn of every remaining entry of an interrupted dump.
+    // left out, because other messages report the same problem. netlink_proto is limited to errors,
+    // because it would warn about every remaining entry of an interrupted netlink dump.
     let default = if cli.command.is_daemon() {
         "info,kube_client::client::builder=off,tower=warn,openraft=warn,openraft::core::heartbeat=error,hyper=warn,boringtun=off,netlink_proto=error"
     } else {
@@ -344,6 +347,8 @@ fn log_to_stderr(cli: &cli::Cli, file: &config_file::Merged) {
     }
 }
 
+/// Prints `error`, and records it for any process that waits for this one: `caravel install`, the
+/// node daemon that started a helper, or the supervisor of an upgrade.
 fn fail(error: &anyhow::Error) -> ExitCode {
     let message = describe(error);
     start_report::send(&Report::Failed(message.clone()));
@@ -365,7 +370,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_end_of_a_thread_ends_the_daemon() {
+    async fn the_daemon_fails_when_its_thread_exits() {
         let result = with_thread::<()>("a", || panic!(), std::future::pending()).await;
         assert_eq!(result.unwrap_err().to_string(), "the thread a stopped");
     }

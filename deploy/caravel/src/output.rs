@@ -3,8 +3,8 @@
 
 use std::io::{ErrorKind, Write as _};
 
-/// The prefix of the program's error message. A daemon searches for it in the output of another
-/// release's binary.
+/// The prefix of the program's error message. It must not change, because a running daemon searches
+/// for it in the output of the binary on disk, which may be of another release.
 pub const ERROR_PREFIX: &str = "caravel: ";
 
 macro_rules! print {

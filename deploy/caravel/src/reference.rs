@@ -1,6 +1,6 @@
 //! Generates the tables of `docs/reference/cli.md` from the clap definitions, and tests that the file is up to date.
 //!
-//! The text above the marker is written by hand and is kept.
+//! The part of the page above [`MARKER`] is written by hand, and is kept.
 #![cfg(test)]
 
 use crate::cli::Cli;
@@ -14,7 +14,7 @@ const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/cl
 const MARKER: &str = "<!-- Generated from here on: see deploy/caravel/src/reference.rs. -->\n";
 const REGENERATE: &str =
     "REFERENCE=$PWD/docs/reference/cli.md cargo test -p caravel --bins reference";
-/// A flag of this many top-level commands is described once, under "Shared flags".
+/// A flag that at least this many top-level commands have is described once, under "Shared flags".
 const SHARED_BY: usize = 5;
 const INTEGERS: [TypeId; 7] = [
     TypeId::of::<u8>(),
@@ -38,7 +38,7 @@ fn commands<'a>(name: &str, command: &'a Command) -> Vec<(String, &'a Command)> 
         .collect()
 }
 
-/// clap drops the period at the end of a doc comment.
+/// Formats a help text for a table cell. It restores the final period, which clap drops.
 fn sentence(help: Option<&clap::builder::StyledStr>) -> String {
     let text = help.map(ToString::to_string).unwrap_or_default();
     format!("{}.", text.trim_end_matches('.').replace('|', "\\|"))
@@ -52,7 +52,7 @@ fn code(text: &str) -> String {
     }
 }
 
-/// The argument as it is typed.
+/// Formats an argument as a user types it, such as `-n, --namespace`.
 fn usage(arg: &Arg) -> String {
     let value = arg.get_value_names().unwrap_or_default().join(" ");
     let Some(long) = arg.get_long() else {
@@ -60,7 +60,7 @@ fn usage(arg: &Arg) -> String {
     };
     let short = arg
         .get_short()
-        .map_or(String::new(), |it| format!("-{it}, "));
+        .map_or(String::new(), |letter| format!("-{letter}, "));
     // A simple placeholder is left out, because the Type column says the same.
     if value.contains(['=', '<', ':']) {
         format!("{short}--{long} {value}")
@@ -99,8 +99,8 @@ fn value_type(arg: &Arg) -> String {
     }
 }
 
-/// Formats a table row. A daemon's flag lists its environment variable only if that differs from
-/// the naming rule that the page states.
+/// Formats a table row. The page says that a daemon's flag `--a-b` has the variable `CARAVEL_A_B`,
+/// so such a row lists the variable only if it has another name.
 fn row(arg: &Arg, is_daemon: bool) -> String {
     let usual = format!("CARAVEL_{}", arg.get_long().unwrap_or_default());
     let usual = usual.replace('-', "_").to_uppercase();
@@ -119,7 +119,8 @@ fn row(arg: &Arg, is_daemon: bool) -> String {
     )
 }
 
-/// The commands that can be run, at or below `command`, without `command`'s own name.
+/// Returns the runnable commands at or below `command`. Each has its name relative to `command`,
+/// such as `image import` for `lab image import`.
 fn leaves(command: &Command) -> Vec<(String, &Command)> {
     let all = commands("", command).into_iter();
     all.filter(|(_, leaf)| !leaf.has_subcommands() || !leaf.is_subcommand_required_set())
@@ -134,7 +135,8 @@ fn rows(command: &Command) -> Vec<String> {
     command.get_arguments().map(|arg| row(arg, false)).collect()
 }
 
-/// Each distinct line, in order of appearance, with the commands that have it.
+/// Groups pairs of a command and a line. Returns each distinct line, in order of appearance, with
+/// the commands that have it.
 fn grouped(lines: impl Iterator<Item = (String, String)>) -> Vec<(String, Vec<String>)> {
     let mut groups: Vec<(String, Vec<String>)> = Vec::new();
     for (command, line) in lines {
@@ -146,7 +148,7 @@ fn grouped(lines: impl Iterator<Item = (String, String)>) -> Vec<(String, Vec<St
     groups
 }
 
-fn codes(names: &[String]) -> String {
+fn code_list(names: &[String]) -> String {
     Vec::from_iter(names.iter().map(|name| code(name))).join(", ")
 }
 
@@ -160,8 +162,8 @@ fn table(rows: impl Iterator<Item = String>, has_commands: bool) -> String {
     format!("| Argument | Type | Default | Description |{title}\n|---|---|---|---|{rule}\n{rows}")
 }
 
-/// If `own` has several of `daemon`'s flags, removes them, and returns a phrase that refers to
-/// them.
+/// If the table rows in `own` include several of `daemon`'s flags, removes those rows, and returns
+/// a phrase that links to the daemon's section instead.
 fn inherit(own: &mut Vec<String>, daemon: &Command) -> Option<String> {
     let (shared, other): (Vec<&Arg>, Vec<&Arg>) = daemon
         .get_arguments()
@@ -177,15 +179,16 @@ fn inherit(own: &mut Vec<String>, daemon: &Command) -> Option<String> {
     Some(if other.is_empty() {
         format!("the flags of {link}")
     } else if other.len() < shared.len() {
-        format!("the flags of {link}, except {}", codes(&other))
+        format!("the flags of {link}, except {}", code_list(&other))
     } else if shared.iter().all(is_s3) && !other.iter().any(is_s3) {
         format!("the `--s3-*` flags of {link}")
     } else {
-        format!("these flags of {link}: {}", codes(&shared))
+        format!("these flags of {link}: {}", code_list(&shared))
     })
 }
 
-/// A top-level command, with one table for the arguments of all its subcommands. Rows in `shared` are left out.
+/// Formats the section of a top-level command, with one table for the arguments of all its
+/// subcommands. Rows in `shared` are left out.
 fn section(command: &Command, daemons: [&Command; 2], shared: &[&String]) -> String {
     let heading = format!("## caravel {}", command.get_name());
     let mut parts = vec![heading, sentence(command.get_about())];
@@ -221,8 +224,8 @@ fn section(command: &Command, daemons: [&Command; 2], shared: &[&String]) -> Str
     for (link, users) in grouped(links.into_iter()) {
         parts.push(match users.len() {
             _ if !is_group => format!("Takes {link}."),
-            1 => format!("{} takes {link}.", codes(&users)),
-            _ => format!("{} take {link}.", codes(&users)),
+            1 => format!("{} takes {link}.", code_list(&users)),
+            _ => format!("{} take {link}.", code_list(&users)),
         });
     }
     if !lines.is_empty() {
@@ -230,7 +233,7 @@ fn section(command: &Command, daemons: [&Command; 2], shared: &[&String]) -> Str
         let lines = lines.map(|(line, users)| match users.len() {
             _ if !is_group => line,
             count if count == leaves.len() => format!("{line} all |"),
-            _ => format!("{line} {} |", codes(&users)),
+            _ => format!("{line} {} |", code_list(&users)),
         });
         parts.push(table(lines, is_group));
     }
@@ -277,7 +280,7 @@ fn generated() -> String {
         .map(|arg| format!("{} all |", row(arg, true)));
     let common = shared
         .iter()
-        .map(|(line, users)| format!("{line} {} |", codes(users)));
+        .map(|(line, users)| format!("{line} {} |", code_list(users)));
     let shared_rows = Vec::from_iter(shared.iter().map(|(line, _)| line));
     let sections = top
         .iter()

@@ -10,6 +10,7 @@ const MAX_PER_NODE: usize = 8;
 /// Builds the runtime of this process.
 pub fn runtime(cli: &Cli) -> std::io::Result<tokio::runtime::Runtime> {
     if let Some(workers) = cli.worker_threads.filter(|workers| *workers > 0) {
+        // The node's helper processes, such as the DNS server, get the same flag.
         caravel_bootstrap::resident::inherit(format!("--worker-threads={workers}"));
     }
     caravel_host::runtime("worker", count(cli, caravel_host::cores()))
@@ -31,6 +32,7 @@ mod tests {
 
     #[test]
     fn workers_follow_the_cores_unless_they_are_set() {
+        // `setting` is the value of `--worker-threads`, where 0 selects the default.
         for (command, setting, cores, expected) in [
             ("server", 0, 1, 2),
             ("server", 0, 32, 32),

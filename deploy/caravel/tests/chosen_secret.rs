@@ -1,4 +1,9 @@
-//! Tests joins and renewals with a chosen secret (ADR 100), against real servers and impostors on loopback sockets.
+//! Tests joins and certificate renewals with a *chosen secret* (ADR 100), against real servers and
+//! impostors on loopback sockets.
+//!
+//! A chosen secret is a join token that the administrator made up, so it has no hash of the
+//! cluster's CA. The client learns that hash in a password-authenticated key exchange that is bound
+//! to the TLS connection. In it, each side sends a *proof* that it knows the secret.
 #![allow(clippy::disallowed_methods)]
 
 use caravel_auth::join::JoinToken;
@@ -73,8 +78,9 @@ impl Drop for Server {
     }
 }
 
-/// Runs a client's exchange with `serve`, which has a CA of its own, and returns the client's error.
-async fn refusal(serve: impl AsyncFnOnce(TlsStream<TcpStream>)) -> String {
+/// Runs a client's key exchange against `serve`, a fake server whose certificate is from an
+/// unrelated CA. Returns the client's error.
+async fn client_error(serve: impl AsyncFnOnce(TlsStream<TcpStream>)) -> String {
     let authority = Authority::create("issuer").unwrap();
     let issued = authority.issue_server(&[], &[LOOPBACK.into()]).unwrap();
     let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).unwrap();
@@ -112,7 +118,7 @@ async fn the_exchange_fails_through_a_proxy_that_terminates_tls() {
         let mut upstream = Box::pin(upstream).await.unwrap();
         _ = tokio::io::copy_bidirectional(&mut client, &mut upstream).await;
     };
-    let error = Box::pin(refusal(proxy)).await;
+    let error = Box::pin(client_error(proxy)).await;
     assert!(
         error.contains("a proxy in between terminates TLS"),
         "{error}"
@@ -168,7 +174,7 @@ async fn the_ca_of_a_server_without_the_secret_is_not_trusted() {
         );
         Box::pin(serving).await.unwrap();
     };
-    let error = Box::pin(refusal(impostor)).await;
+    let error = Box::pin(client_error(impostor)).await;
     assert!(error.contains("it has not proved"), "{error}");
 }
 
@@ -185,7 +191,8 @@ async fn a_secret_renews_certificates_only_in_the_nodes_own_cluster() {
         token: Some(token.clone()),
     };
     let joined = Box::pin(joining::identity(directory.path(), first)).await;
-    // Without a usable certificate, only the secret can renew. The advertised URL is not a loopback one.
+    // The certificate is removed, so that only the secret can renew the identity. The stored server
+    // URLs are removed too, because the advertised address is not on loopback.
     let old = Identity {
         client_cert: String::new(),
         servers: Vec::new(),

@@ -1,4 +1,6 @@
-//! Applies the house rule of `tests/tidy/src/codec.rs` to the program, which only this package's tests can name.
+//! Checks that the binary has only one JSON decoder and one set of encoders for each Kubernetes
+//! type, because duplicates make it larger. The rule is in `tests/tidy/src/codec.rs`. The test is
+//! here because only this package's tests get the binary's path.
 
 use std::process::Command;
 

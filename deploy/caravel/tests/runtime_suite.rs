@@ -1,4 +1,6 @@
-//! One suite for the real container runtime and for the fake that the simulated cluster uses. The real one needs this program as its shim.
+//! Runs the same tests against the real container runtime and against the fake that the simulated
+//! cluster uses. They are in this package because the real runtime runs the `caravel` binary as its
+//! shim.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,9 +16,10 @@ use caravel_runtime::{
     ContainerSpec, ContainerState, Mount, Runtime, RuntimeError, SandboxSpec, Shims, ShimsConfig,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// It runs this machine's `sleep`, which ignores SIGTERM as the first process of its PID namespace.
+/// Returns a container that runs this machine's `sleep`. As the first process of its PID namespace,
+/// that ignores SIGTERM.
 fn container(id: &str, image: &Path) -> ContainerSpec {
     let system = ["/usr", "/bin", "/lib", "/lib64"].into_iter();
     ContainerSpec {
@@ -34,7 +37,7 @@ fn container(id: &str, image: &Path) -> ContainerSpec {
 
 async fn suite<R: Runtime>(runtime: &R, image: &Path, reboot: impl AsyncFnOnce() -> Arc<R>) {
     let start = |id| runtime.start(container(id, image));
-    let exec = |id| runtime.exec_sync(id, vec!["/bin/true".into()], PATIENCE, 100);
+    let exec = |id| runtime.exec_sync(id, vec!["/bin/true".into()], TIMEOUT, 100);
     assert!(matches!(start("a").await, Err(RuntimeError::NoSandbox(_))));
     assert!(matches!(
         runtime.state("a").await,
@@ -66,11 +69,11 @@ async fn suite<R: Runtime>(runtime: &R, image: &Path, reboot: impl AsyncFnOnce()
     );
 
     runtime.signal("a", 9).await.unwrap();
-    let hint = tokio::time::timeout(PATIENCE, exits.recv())
+    let exit_event = tokio::time::timeout(TIMEOUT, exits.recv())
         .await
         .unwrap()
         .unwrap();
-    assert_eq!((&*hint.id, &*hint.pod_uid), ("a", "pod"));
+    assert_eq!((&*exit_event.id, &*exit_event.pod_uid), ("a", "pod"));
     let killed = runtime.state("a").await.unwrap();
     assert!(
         matches!(&killed, ContainerState::Exited(exit) if exit.code == 137),
@@ -100,7 +103,9 @@ async fn suite<R: Runtime>(runtime: &R, image: &Path, reboot: impl AsyncFnOnce()
     assert_eq!(runtime.sandboxes().await.unwrap(), []);
 }
 
-/// `step` lets the fake enforcer work.
+/// Tests fencing. A fenced pod has a deadline, and the `enforcer` must stop its containers when
+/// that passes. The pod's `Term` records whether that has happened. `step` runs one round of the
+/// fake enforcer, which has no process of its own.
 async fn fencing_suite(
     runtime: &impl Runtime,
     enforcer: &impl Enforcer,
@@ -109,7 +114,7 @@ async fn fencing_suite(
     step: impl Fn(),
 ) {
     let deadlines = Deadlines::new(run);
-    let distant = deadlines::now() + 10 * PATIENCE;
+    let distant = deadlines::now() + 10 * TIMEOUT;
     let start = |id, uid: &str| {
         runtime.start(ContainerSpec {
             pod_uid: uid.into(),
@@ -137,7 +142,7 @@ async fn fencing_suite(
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, stopped).await.unwrap();
+    tokio::time::timeout(TIMEOUT, stopped).await.unwrap();
     assert!(
         matches!(runtime.state("expires").await, Ok(ContainerState::Exited(exit)) if exit.code == 137)
     );
@@ -155,7 +160,7 @@ async fn fencing_suite(
 }
 
 #[tokio::test]
-async fn the_fake() {
+async fn the_fake_runtime() {
     let fake = Arc::new(Fake::default());
     let run = tempfile::tempdir().unwrap();
     let enforcer = FakeEnforcer::new(
@@ -211,7 +216,8 @@ async fn the_real_runtime() {
     };
     let image = root.join("image");
     std::fs::create_dir(&image).unwrap();
-    // One process is enough, if the other cannot be started.
+    // The real enforcer is a pair of processes. A directory in place of the second one's order file
+    // keeps that from starting, which tests that one process is enough.
     std::fs::create_dir_all(root.join("run/fencing/second.order")).unwrap();
     let enforcer = Pair {
         program: env!("CARGO_BIN_EXE_caravel").into(),
@@ -230,7 +236,8 @@ async fn the_real_runtime() {
         || (),
     )
     .await;
-    // The daemon is killed just before it saves a new sandbox.
+    // Simulate a daemon that was killed just before it saved a new sandbox. Opening the runtime
+    // again must remove the remains.
     let spec = SandboxSpec {
         pod_uid: "incomplete".into(),
         hostname: "pod".into(),

@@ -7,7 +7,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-fn within_seconds(address: SocketAddr) -> TcpStream {
+fn connect_with_retries(address: SocketAddr) -> TcpStream {
     let end = Instant::now() + Duration::from_secs(20);
     loop {
         match TcpStream::connect(address) {
@@ -48,9 +48,10 @@ fn a_balancer_that_cannot_log_keeps_running() {
         .stderr(stderr)
         .spawn()
         .unwrap();
-    // A connection without a server is eventually closed, and the next one is still accepted.
-    let mut nowhere = within_seconds(address);
-    let _ = nowhere.read(&mut [0]);
+    // The load balancer has no server for this connection, and eventually closes it. It must still
+    // accept the next one.
+    let mut unserved = connect_with_retries(address);
+    let _ = unserved.read(&mut [0]);
     let next = TcpStream::connect(address);
     let ended = balancer.try_wait().unwrap();
     balancer.kill().unwrap();

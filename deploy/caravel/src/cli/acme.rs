@@ -1,4 +1,5 @@
-//! Flags for automatic certificates. No CA is contacted unless one is named.
+//! Flags for automatic certificates through ACME. No CA is contacted unless `--acme-directory`
+//! names one.
 
 use anyhow::Context as _;
 use caravel_server::{AcmeConfig, AcmeExternalAccount};

@@ -1,4 +1,7 @@
-//! The flags of `caravel lab chaos`.
+//! The flags of `caravel lab chaos`. That command tests an application in a *lab*, which is a
+//! cluster of simulated hosts on one machine. It injects a *fault*, such as a power failure, into
+//! one host at a time. Meanwhile it repeats a *check*: an HTTP request or a command that must
+//! succeed.
 
 use super::{Output, duration};
 use caravel_lab_chaos::fault::Fault;
@@ -84,6 +87,7 @@ impl ChaosArgs {
             interval: self.interval,
             timeout: self.timeout,
             selection: Selection {
+                // An empty list selects all faults.
                 faults: if self.all_faults {
                     Vec::new()
                 } else {

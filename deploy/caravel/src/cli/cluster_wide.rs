@@ -1,4 +1,9 @@
-//! The flags of the cluster-wide settings, built from their declarations in `control/server/src/config/cluster.rs`.
+//! The flags of the cluster-wide settings, built from their declarations in
+//! `control/server/src/config/cluster.rs`.
+//!
+//! A *cluster-wide* setting, such as `--cluster-cidr`, has one value for all servers. A server that
+//! is not given the flag *inherits* the value from the cluster. Nodes inherit some network settings
+//! in the same way, but may override them.
 
 use super::{Command, UpArgs};
 use crate::config_file::Setting;
@@ -11,8 +16,8 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches};
 use std::net::IpAddr;
 
-/// The raw values of the inherited and the compared flags that were set explicitly. A parsed value
-/// alone does not show whether the user set it or it is the default.
+/// The unparsed values of the cluster-wide flags that were set explicitly. A parsed value would not
+/// show whether the user set it or it is the default.
 ///
 /// It must be the first field of the struct that contains it, because clap removes each value from
 /// the matches as it fills a field.
@@ -22,7 +27,8 @@ pub struct ClusterArgs {
 }
 
 impl ClusterArgs {
-    /// The given values and the defaults, without inherited values. `None` if a value is invalid.
+    /// Returns the settings of this server alone: its explicit values, and the defaults for the
+    /// rest. Nothing is inherited. Returns `None` if a value is invalid.
     pub fn own(&self) -> Option<ClusterSettings> {
         ClusterSettings::from_values(&self.given).ok()
     }
@@ -65,14 +71,15 @@ impl Args for ClusterArgs {
     }
 }
 
-/// The raw values that a node was given for the settings that it otherwise inherits.
+/// The unparsed values of the network flags that were set explicitly on a node.
 #[derive(Clone, Debug)]
 pub struct NetworkArgs {
     pub given: Values,
 }
 
 impl NetworkArgs {
-    /// The node's own values, and for the other settings those in `inherited`, which is `Identity::network`.
+    /// Returns the node's explicit values, completed with those in `inherited`. That holds the
+    /// servers' values, as `NAME=VALUE` pairs separated by spaces.
     pub fn resolve(&self, inherited: &str) -> Result<ClusterSettings, InvalidValue> {
         let pairs = inherited.split(' ').filter_map(|pair| pair.split_once('='));
         let mut values: Values = pairs
@@ -80,7 +87,8 @@ impl NetworkArgs {
             .collect();
         values.extend(self.given.clone());
         let mut settings = ClusterSettings::from_values(&values)?;
-        // The built-in network needs its Service proxy, whatever the other nodes use.
+        // Caravel's built-in pod network needs its own Service proxy. A node that uses it therefore
+        // ignores an inherited `disable-kube-proxy`.
         if settings.pod_network != PodNetwork::Cni && !self.given.contains_key("disable-kube-proxy")
         {
             settings.disable_kube_proxy = false;
@@ -103,7 +111,7 @@ impl FromArgMatches for NetworkArgs {
 }
 
 impl Args for NetworkArgs {
-    /// `up` already has these flags from its server.
+    /// Adds the flags that `command` lacks. `caravel up` already has them among its server's flags.
     fn augment_args(command: clap::Command) -> clap::Command {
         let is_new = |name: &str| {
             command
@@ -154,8 +162,9 @@ fn flag(setting: &Declaration) -> Arg {
     }
 }
 
-/// Also records the keys of the configuration file that turn a setting off. clap never sees them,
-/// because `false`, `[]` and `null` produce no flag.
+/// Marks as explicitly set the configuration file's keys that turn a setting off, so that the
+/// setting is not inherited. clap never sees those keys, because `false`, `[]` and `null` produce
+/// no flag.
 pub fn add_keys(command: &mut Command, keys: &[Setting]) {
     let (server, node) = match command {
         Command::Server(args) => (Some(&mut args.cluster), None),
@@ -194,7 +203,8 @@ mod tests {
     use caravel_server::ServerConfig;
     use clap::Parser as _;
 
-    /// Its cache has a value other than the default for every setting of release 0.5.0.
+    /// A server's data directory with cached cluster settings. Each setting of release 0.5.0 has a
+    /// value there that differs from its default.
     const CACHED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/upgrade/settings");
 
     fn config(data_dir: &str, flags: &[String]) -> ServerConfig {

@@ -37,7 +37,8 @@ impl CniArgs {
         }
     }
 
-    /// Validates what does not depend on the settings that the node may inherit.
+    /// Validates the flags before the node knows the settings that it inherits from the servers. It
+    /// assumes `pod-network=cni`, with which every other setting is allowed.
     pub fn check(&self) -> anyhow::Result<()> {
         self.config(&self.network.resolve("pod-network=cni")?)
             .map(drop)

@@ -76,14 +76,14 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser)]
-    struct Line {
+    struct CommandLine {
         #[command(flatten)]
         eviction: EvictionArgs,
     }
 
     fn policy(flags: &str) -> anyhow::Result<EvictionPolicy> {
         let words = std::iter::once("x").chain(flags.split_whitespace());
-        Line::try_parse_from(words)?.eviction.into_policy()
+        CommandLine::try_parse_from(words)?.eviction.into_policy()
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! The node's fencing flags.
+//! The node's fencing flags. A *fenced* pod has opted in to run only while its node can renew its
+//! Lease, so that the cluster can safely start a replacement on another node.
 
 use clap::Args;
 use std::ops::RangeInclusive;

@@ -1,4 +1,5 @@
-//! The lab's commands.
+//! The subcommands of `caravel lab`. A *lab* is a test cluster on one machine. Each of its *hosts*
+//! is a set of Linux namespaces that simulates a server, a node or a router.
 
 use super::Output;
 use super::chaos::ChaosArgs;

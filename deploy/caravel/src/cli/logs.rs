@@ -61,7 +61,7 @@ pub struct LogsArgs {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
     Pod(String),
-    /// As `KIND/NAME`.
+    /// A workload, written as `KIND/NAME`.
     Workload(String),
 }
 

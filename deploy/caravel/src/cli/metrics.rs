@@ -1,4 +1,5 @@
-//! Flags for the sources of custom and external metrics. Follows prometheus-adapter's, except for the name of the rules file.
+//! Flags for the sources of custom and external metrics. They are named as in prometheus-adapter,
+//! except for the flag of the rules file.
 
 use caravel_server::{MetricsConfig, PrometheusConfig};
 use clap::Args;

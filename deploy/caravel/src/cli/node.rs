@@ -1,4 +1,6 @@
-//! The flags of `caravel node`, and the node's half of `caravel up`.
+//! The flags of `caravel node`. [`NodeSettings`] has those that `caravel up`, which runs a server
+//! and a node in one process, accepts too. [`NodeArgs`] adds the flags that say which cluster to
+//! join.
 
 use anyhow::Context as _;
 use clap::{ArgAction, Args};

@@ -59,7 +59,7 @@ pub enum MemberCommand {
         #[command(flatten)]
         admin: AdminArgs,
         /// Time until the join token expires, such as 30m. A bare number is hours.
-        #[arg(long, visible_alias = "ttl", value_name = "DURATION", default_value = "1", value_parser = expiring)]
+        #[arg(long, visible_alias = "ttl", value_name = "DURATION", default_value = "1", value_parser = nonzero_ttl)]
         ttl_hours: std::time::Duration,
     },
     /// Remove a server permanently. The machine can rejoin only as a new member.
@@ -144,7 +144,7 @@ pub enum SnapshotCommand {
     },
 }
 
-fn expiring(text: &str) -> Result<std::time::Duration, String> {
+fn nonzero_ttl(text: &str) -> Result<std::time::Duration, String> {
     let ttl = crate::cli::duration::or_hours(text).map_err(|error| error.to_string())?;
     if ttl.is_zero() {
         return Err("a server's join token must expire".to_owned());

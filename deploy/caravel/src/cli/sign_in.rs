@@ -1,4 +1,5 @@
-//! Flags for authentication by OIDC providers. The `--oidc-*` flags and `--authentication-config` are upstream's.
+//! Flags for authentication by OIDC providers. The `--oidc-*` flags and `--authentication-config`
+//! are those of kube-apiserver.
 
 use anyhow::{Context as _, bail, ensure};
 use caravel_auth::oidc::OidcFlags;

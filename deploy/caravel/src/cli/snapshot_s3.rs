@@ -93,7 +93,8 @@ impl S3Args {
         Ok(Some(config))
     }
 
-    /// The bucket of a `caravel snapshot` command, if it has `--s3`.
+    /// Returns the S3 settings for a `caravel snapshot` command, or `None` if `s3` says that it was
+    /// run without `--s3`.
     pub fn if_selected(self, s3: bool) -> anyhow::Result<Option<S3Config>> {
         if !s3 {
             return Ok(None);

@@ -1,4 +1,5 @@
-//! The subcommands and flags of `caravel volume`.
+//! The subcommands and flags of `caravel volume`, which backs up, restores and moves local volumes.
+//! Backups are stored in a restic repository.
 
 use super::AdminArgs;
 use caravel_api::Quantity;

@@ -17,13 +17,15 @@ use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+/// Access to the environment and the file system, which tests replace.
 pub struct Host<'a> {
     pub variable: &'a dyn Fn(&str) -> Option<OsString>,
     pub read: Reader<'a>,
     pub is_readable: &'a dyn Fn(&Path) -> bool,
 }
 
-/// Adds flags to a valid command line, and returns warnings.
+/// Adds the default flags to `args`, and returns warnings. An invalid command line is left
+/// unchanged.
 pub fn apply(args: &mut Vec<OsString>, cli: &Command, host: &Host<'_>) -> Vec<String> {
     let Ok(root) = cli.clone().try_get_matches_from(&*args) else {
         return Vec::new();
@@ -75,6 +77,7 @@ impl Defaults<'_> {
         }
         match names {
             ["image", _] => flags.extend(self.shared_with("node")),
+            // The local server's scheduler settings apply only if the command talks to that server.
             ["explain-pending"] if kubeconfig == self.written_kubeconfig() => {
                 flags.extend(self.shared_with("server"));
             }
@@ -123,6 +126,7 @@ impl Defaults<'_> {
             .unwrap_or(default)
     }
 
+    /// Returns the path to which a server on this machine writes its admin kubeconfig.
     fn written_kubeconfig(&self) -> Option<PathBuf> {
         let inside = || Some(self.server_path("etc-dir")?.join("kubeconfig.yaml"));
         self.server_path("write-kubeconfig").or_else(inside)

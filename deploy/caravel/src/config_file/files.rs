@@ -8,12 +8,16 @@ use std::io::ErrorKind;
 
 pub(super) struct Files {
     pub settings: Vec<Setting>,
-    /// The drop-ins that exist, if this machine reads neither those nor k3s's variables.
+    /// `Some` if this machine ignores drop-ins and k3s's variables, because it was installed by a
+    /// release that did. The list names the ignored drop-ins.
     pub unread: Option<Vec<String>>,
 }
 
-/// Reads the file `named`, or the default file. A named file may be absent only if it has drop-ins. `read` supplies the
-/// main file, whose text may not be saved yet. `given` returns the value of a flag or of its variable.
+/// Reads the file `named`, or the default file, and its drop-ins. A named file may be absent only
+/// if it has drop-ins.
+///
+/// `read` supplies the main file, so that a caller can check a text that it has not saved yet.
+/// `given` returns the value of a flag or of its environment variable.
 pub(super) fn load(
     named: Option<String>,
     read: Reader<'_>,
@@ -75,7 +79,8 @@ fn add(
         Ok(Err(source)) => return Err(FileError::Yaml { path, source }),
         Err(source) => return Err(FileError::Read { path, source }),
     };
-    // A key that is repeated within one file stays, and is reported as a duplicate.
+    // This file's keys replace those of earlier files. A key that is repeated within this file is
+    // kept twice, and is later reported as a duplicate.
     settings.retain(|earlier| entries.iter().all(|entry| entry.key != earlier.key));
     for entry in entries {
         let place = format!("{path}:{}", entry.line);

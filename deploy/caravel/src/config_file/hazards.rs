@@ -1,6 +1,11 @@
-//! Settings that parse, but do something other than what their author most likely means.
+//! Detects settings that parse, but most likely do not do what their author intended.
 //!
-//! Only a server that is about to create a cluster is refused. Everywhere else the hazard is a warning, since that cluster works.
+//! Such a setting is an error only for a server that is about to create a cluster. In every other
+//! case it is a warning, because the existing cluster works.
+//!
+//! In Caravel, a node names its cluster with the key `server`, and a server with `join`. k3s uses
+//! `server` for both. A token that begins with `K10` was issued by an existing cluster. Any other
+//! token is a *chosen secret*, which the administrator made up.
 
 use super::{Merged, Setting};
 use crate::cli::{Command, NodeSettings, ServerArgs};
@@ -10,8 +15,9 @@ use caravel_server::settings::{ClusterSettings, PodNetwork};
 use serde_json::Value;
 use std::net::IpAddr;
 
-/// Lets a server join with `server` and `token`, as in k3s, by reading `server` as `join`. That is
-/// also a node's key, so it does not apply to a server that is meant to create the cluster, or has.
+/// Lets a server join with `server` and `token`, as in k3s, by treating `server` as `join`. A node
+/// on the same machine may share the file and need that key. So it is ignored by a server that has
+/// created its cluster, or is meant to create one.
 pub fn join_by_server_key(command: &mut Command, file: &Merged) {
     let args = match command {
         Command::Server(args) => args.as_mut(),
@@ -20,7 +26,7 @@ pub fn join_by_server_key(command: &mut Command, file: &Merged) {
     };
     let Some(server) = file
         .get("server")
-        .filter(|server| is_elsewhere(server, args))
+        .filter(|server| names_only_other_machines(server, args))
     else {
         return;
     };
@@ -31,20 +37,24 @@ pub fn join_by_server_key(command: &mut Command, file: &Merged) {
     }
 }
 
-/// Whether a new server whose `server` names another machine is meant to join it.
+/// Whether a new server is meant to join, given that its key `server` names another machine.
 fn means_to_join(args: &ServerArgs) -> bool {
     if args.server_token.is_some() {
         return false;
     }
     match token(args) {
-        // k3s joins in spite of `cluster-init`. Release 0.5.0 did not, but it had no use for a chosen secret.
+        // With `cluster-init` also set, k3s still joins, whereas release 0.5.0 created a cluster.
+        // That release supported only `K10` tokens, so those keep its behaviour, and a chosen
+        // secret gets that of k3s.
         Some(token) => !args.cluster_init || !token.starts_with("K10"),
-        // The file may be written later. Until then, the start fails.
+        // The token file cannot be read, but may be written later. The server counts as joining,
+        // and fails to start until then.
         None => !args.cluster_init && args.join_token_file.is_some() && !names_own_token(args),
     }
 }
 
-/// Whether `token-file` is the file that this server writes, as for a node that shares its configuration.
+/// Whether `token-file` is the `node-token` that this server writes itself. The key is then meant
+/// for a node that shares the configuration file.
 fn names_own_token(args: &ServerArgs) -> bool {
     args.join_token_file == Some(args.etc_dir.join("node-token"))
 }
@@ -70,6 +80,7 @@ fn has_state(args: &ServerArgs) -> bool {
     args.server_data_dir.join("db").exists() || is_enrolled(args)
 }
 
+/// Whether this server has already been a member of a cluster.
 fn is_enrolled(args: &ServerArgs) -> bool {
     args.etc_dir.join("peer/server.json").exists()
 }
@@ -81,7 +92,7 @@ fn token(args: &ServerArgs) -> Option<String> {
 }
 
 /// Whether the key `server` names only other machines, and `join` names none.
-fn is_elsewhere(server: &Setting, args: &ServerArgs) -> bool {
+fn names_only_other_machines(server: &Setting, args: &ServerArgs) -> bool {
     let mut urls = urls(&server.value);
     urls.retain(|url| !url.is_empty());
     args.join.is_empty() && !urls.is_empty() && !urls.iter().any(|url| is_this_server(url, args))
@@ -148,19 +159,23 @@ pub fn warn(command: &Command, file: &Merged) {
     }
 }
 
-/// The key `server` of a server that may have been meant to join, but has a cluster of its own.
+/// Returns the key `server` if it suggests that this server was meant to join another machine,
+/// although it creates or has created a cluster of its own.
 pub(super) fn ignored_server<'a>(args: &ServerArgs, file: &'a Merged) -> Option<&'a Setting> {
     let is_suspect = if has_state(args) {
-        // Playbooks for k3s add the key to the first server once the others run. Only earlier releases ignored it at the first start.
+        // Playbooks for k3s add `server` to the first server once the others run, which is
+        // harmless. The key is suspect only if the first start was with release 0.5.0 or earlier,
+        // because those ignored it and created a cluster.
         !args.cluster_init && is_from_early_release(&args.etc_dir)
     } else {
         !args.cluster_init || !names_own_token(args)
     };
     let server = file.get("server")?;
-    (is_suspect && is_elsewhere(server, args)).then_some(server)
+    (is_suspect && names_only_other_machines(server, args)).then_some(server)
 }
 
-/// The `bind-address` of a daemon with a node, to which k3s would restrict the kubelet API too.
+/// Returns the `bind-address` of a daemon that runs a node. k3s would bind the kubelet API to that
+/// address too, but Caravel does not.
 pub(super) fn ignored_bind_address(command: &Command, file: &Merged) -> Option<IpAddr> {
     let address: IpAddr = match command {
         Command::Up(args) => args.server.bind_address,
@@ -171,8 +186,8 @@ pub(super) fn ignored_bind_address(command: &Command, file: &Merged) -> Option<I
 }
 
 fn warn_node(node: &NodeSettings, file: &Merged) {
-    // A file that all machines share also has this setting. Then it is in effect and the node has a
-    // WireGuard key, so there is no warning.
+    // `pod-encryption` is a server's setting, but also appears in a file that all machines share.
+    // In that case it is in effect and the node has a WireGuard key, so there is no warning.
     let encryption = file
         .get("pod-encryption")
         .filter(|setting| setting.value == "wireguard");
@@ -232,7 +247,8 @@ fn is_this_server(url: &str, args: &ServerArgs) -> bool {
     is_local && url.port().is_none_or(|port| port == args.https_listen_port)
 }
 
-/// Binding to the address would not tell: `ip_nonlocal_bind`, which is usual beside keepalived, allows any.
+/// Whether `ip` belongs to this machine. Trying to bind to it would not tell, because the sysctl
+/// `ip_nonlocal_bind`, which is common with keepalived, allows any address.
 fn is_own_address(ip: IpAddr) -> bool {
     let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
     let mut addresses = interfaces.filter_map(|interface| {

@@ -4,7 +4,8 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, Command};
 use std::collections::BTreeSet;
 
-/// They are close to keys that mean something else.
+/// Keys of RKE2. They get a hint of their own, because they resemble Caravel keys with other
+/// meanings, which must not be suggested.
 const RKE2_KEYS: [&str; 4] = ["cni", "profile", "ingress-controller", "enable-servicelb"];
 
 fn known(cli: &Command) -> BTreeSet<&str> {

@@ -1,6 +1,8 @@
 //! Translates k3s's settings to Caravel's, by the table in `docs/reference/k3s.md`.
 //!
-//! No setting is dropped silently. One that has no effect draws a notice, and one that cannot be honoured is a mistake.
+//! No setting is dropped silently. One that has no effect in Caravel produces a *notice*, which the
+//! daemon logs. One that Caravel cannot honour produces a *mistake*, an error that stops the start.
+//! A key is *foreign* if only k3s has it.
 
 mod fate;
 mod sources;
@@ -30,7 +32,8 @@ pub(super) struct Translated {
     pub mistakes: Vec<String>,
 }
 
-/// Replaces the keys that only k3s has. A node skips those of servers, as it does Caravel's.
+/// Replaces the keys that only k3s has. A node skips the keys that are for servers, just as it
+/// skips Caravel's server keys.
 pub(super) fn translate(settings: Vec<Setting>, is_node: bool) -> Translated {
     let is_on = |key: &str| {
         let setting = settings.iter().rfind(|setting| setting.key == key);
@@ -41,7 +44,8 @@ pub(super) fn translate(settings: Vec<Setting>, is_node: bool) -> Translated {
     for mut setting in settings {
         let row = table::about(KEYS, &setting.key);
         if !is_foreign(&setting.key) {
-            // Templates write an unset variable as an empty string.
+            // Configuration templates, such as Ansible's, write an unset variable as an empty
+            // string.
             if row.is_some() && setting.value == "" {
                 setting.value = Value::Null;
             }
@@ -81,7 +85,8 @@ pub(super) fn accumulates(key: &str) -> bool {
     key == "disable" || table::about(KEYS, key).is_some_and(|row| row.fate == Fate::Entries)
 }
 
-/// Removes the items of `disable` that name nothing in Caravel, and returns their notices.
+/// Removes from the value of `disable` the k3s components that Caravel does not have, and returns a
+/// notice for each.
 fn remove_unneeded(value: &mut Value) -> Vec<Outcome> {
     match value {
         Value::Array(items) => items.iter_mut().flat_map(remove_unneeded).collect(),

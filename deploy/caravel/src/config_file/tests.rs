@@ -1,8 +1,11 @@
-//! Tests of the configuration file: precedence, errors and hazards.
+//! Tests of the configuration file: precedence, errors, and valid settings that are probably
+//! unintended (`hazards`).
 
 use super::*;
 use clap::CommandFactory as _;
 
+/// Returns the command line after the file `text` is merged into `args`. `env` names the
+/// environment variables that are set.
 fn merged(args: &str, env: &[&str], text: &str) -> Result<String, String> {
     let args = std::iter::once("caravel")
         .chain(args.split_whitespace())
@@ -32,7 +35,7 @@ fn merged(args: &str, env: &[&str], text: &str) -> Result<String, String> {
 }
 
 #[test]
-fn the_file_gives_what_flags_and_environment_do_not() {
+fn the_file_supplies_the_settings_that_no_flag_or_variable_sets() {
     let cases = [
         ("server", "", "server"),
         ("version", "junk: 1", "version"),
@@ -110,7 +113,7 @@ fn the_file_gives_what_flags_and_environment_do_not() {
 }
 
 #[test]
-fn mistakes_are_named() {
+fn errors_name_their_cause() {
     for (args, text, part) in [
         (
             "server",
@@ -168,7 +171,7 @@ fn all_mistakes_are_reported_with_their_lines() {
 }
 
 #[test]
-fn lists_and_times_are_used_as_typed() {
+fn lists_numbers_and_durations_keep_their_meaning() {
     for (text, expected) in [
         ("name: 1.10\npeer-port: 0x10", "--name=1.10 --peer-port=16"),
         (
@@ -205,7 +208,7 @@ fn a_later_error_names_the_line_of_its_setting() {
 }
 
 #[test]
-fn a_refused_setting_without_a_hyphen_is_located() {
+fn a_key_without_a_hyphen_is_located_only_where_a_message_means_the_setting() {
     let (_, file) = parsed("server", "name: a\ndisable: [ingress]");
     for (message, is_located) in [
         ("disable is ingress in this server's configuration", true),
@@ -218,20 +221,25 @@ fn a_refused_setting_without_a_hyphen_is_located() {
 
 #[test]
 fn k3s_join_keys_create_no_second_cluster() {
-    let used = tempfile::tempdir().unwrap();
-    std::fs::create_dir(used.path().join("db")).unwrap();
-    std::fs::write(used.path().join("db/guard"), "").unwrap();
+    let existing_data = tempfile::tempdir().unwrap();
+    std::fs::create_dir(existing_data.path().join("db")).unwrap();
+    std::fs::write(existing_data.path().join("db/guard"), "").unwrap();
     let other = "server: https://192.0.2.77:6443\ntoken: secret";
-    let founded = format!("{other}\nserver-data-dir: {}", used.path().display());
+    let has_own_cluster = format!(
+        "{other}\nserver-data-dir: {}",
+        existing_data.path().display()
+    );
     let interrupted = tempfile::tempdir().unwrap();
     std::fs::create_dir(interrupted.path().join("db")).unwrap();
     let interrupted = format!(
         "{other}\nserver-token: a:b\nserver-data-dir: {}",
         interrupted.path().display()
     );
-    let unreadable = "server: https://lb.test:6443\ntoken-file: /nonexistent/node-token";
-    let late = "server: https://lb.test:6443\ntoken-file: /nonexistent/secret";
-    // Whether a server joins, or `None` if the file is refused.
+    let own_token_file = "server: https://lb.test:6443\ntoken-file: /nonexistent/node-token";
+    let token_file_not_yet_written =
+        "server: https://lb.test:6443\ntoken-file: /nonexistent/secret";
+    // The columns are the daemon, its file, and whether a server joins another cluster, which is
+    // `None` if the file is refused. A token that begins with `K10` is from an existing cluster.
     #[rustfmt::skip] // a table
     let cases = [
         ("server", other, Some(true)),
@@ -242,14 +250,14 @@ fn k3s_join_keys_create_no_second_cluster() {
         ("up", "token: secret", Some(false)),
         ("up", "server: ''\ntoken: secret", Some(false)),
         ("server", "server: https://127.0.0.1:6443\ntoken: t", Some(false)),
-        ("server", unreadable, Some(false)),
-        ("up", late, Some(true)),
-        ("up", &format!("{late}\ncluster-init: true"), Some(false)),
+        ("server", own_token_file, Some(false)),
+        ("up", token_file_not_yet_written, Some(true)),
+        ("up", &format!("{token_file_not_yet_written}\ncluster-init: true"), Some(false)),
         ("server", &format!("{other}\ncluster-init: true"), Some(true)),
         ("server", "server: https://lb.test\ntoken: K10aa::a:b\ncluster-init: true", Some(false)),
-        ("server", &format!("{founded}\ncluster-init: true"), Some(false)),
+        ("server", &format!("{has_own_cluster}\ncluster-init: true"), Some(false)),
         ("server", &format!("{other}\njoin: https://192.0.2.77:6443"), Some(true)),
-        ("server", &founded, Some(false)),
+        ("server", &has_own_cluster, Some(false)),
         ("server", &interrupted, Some(false)),
     ];
     for (daemon, text, expected) in cases {
@@ -271,7 +279,7 @@ fn k3s_join_keys_create_no_second_cluster() {
 }
 
 #[test]
-fn a_bind_address_draws_a_notice_wherever_a_node_runs() {
+fn a_bind_address_produces_a_notice_if_the_daemon_runs_a_node() {
     for (daemon, address, is_reported) in [
         ("up", "192.0.2.1", true),
         ("node", "192.0.2.1", true),
@@ -285,9 +293,11 @@ fn a_bind_address_draws_a_notice_wherever_a_node_runs() {
 }
 
 #[test]
-fn a_founder_may_name_another_server_later() {
+fn an_ignored_server_key_is_reported_unless_it_was_added_after_the_first_start() {
     let early = include_str!("../../../../tests/upgrade/formats/enrollment.json");
     let later = include_str!("../../../../tests/upgrade/formats/enrollment-created-by.json");
+    // `enrollment` is the membership record that a server writes at its first start. `early` is
+    // from release 0.5.0 or before, which ignored the key `server` even at the first start.
     for (enrollment, key, is_reported) in [
         (None, "", true),
         (None, "cluster-init: true", true),

@@ -1,16 +1,20 @@
-//! Decides whether drop-ins and `K3S_*` variables are read (ADR 99).
+//! Decides whether the drop-in files in `config.yaml.d` and the `K3S_*` variables are read (ADR
+//! 99).
 //!
-//! Release 0.5.0 ignored both. A machine that it installed may have leftovers, so it reads them only with [`KEY`].
+//! Releases up to 0.5.0 ignored both. A machine that such a release installed may have stale ones,
+//! which must not take effect after an upgrade. It reads them only if its file sets [`KEY`].
 
 use super::{Lookup, Setting};
 use caravel_bootstrap::joining;
 use caravel_server::preflight::is_from_early_release;
 use std::path::PathBuf;
 
-/// It is not a flag, because it decides where the flags come from.
+/// The key that overrides the decision. It has no flag, because it is needed before the flags are
+/// assembled.
 const KEY: &str = "read-k3s-sources";
 
-/// Removes [`KEY`] from the `settings` of the main file. `given` returns the value of a flag or of its variable.
+/// Returns whether drop-ins and `K3S_*` variables are read, and removes [`KEY`] from the `settings`
+/// of the main file. `given` returns the value of a flag or of its variable.
 pub(super) fn reads_k3s_sources(settings: &mut Vec<Setting>, given: Lookup<'_>) -> bool {
     let choice = text(settings, KEY).and_then(caravel_yaml::boolean);
     if let Some(choice) = choice {
@@ -55,6 +59,8 @@ mod tests {
         let server = include_str!("../../../../tests/upgrade/formats/enrollment.json");
         let new_server =
             include_str!("../../../../tests/upgrade/formats/enrollment-created-by.json");
+        // `file` holds the `state` that the first start left. Only the `new_*` states record the
+        // release that wrote them. `key` is a line of the main configuration file.
         for (file, state, key, is_read) in [
             ("peer/other", "", "", true),
             ("peer/server.json", server, "", false),

@@ -1,4 +1,5 @@
-//! Turns one key's value into flags, and checks each with the flag's own parser.
+//! Turns the value of one key of the configuration file into flags, and checks each with the flag's
+//! own parser.
 
 use clap::{Arg, ArgAction, Command};
 use serde_json::Value;
@@ -59,7 +60,10 @@ pub(super) fn flags(arg: &Arg, key: &str, value: &Value) -> Result<Vec<String>, 
         items.retain(|item| !item.is_empty());
     }
     let items: Vec<String> = items.into_iter().map(|item| decimal(arg, item)).collect();
-    let errors: Vec<String> = items.iter().filter_map(|item| refusal(arg, item)).collect();
+    let errors: Vec<String> = items
+        .iter()
+        .filter_map(|item| parse_error(arg, item))
+        .collect();
     if !errors.is_empty() {
         return Err(errors);
     }
@@ -81,7 +85,8 @@ fn scalar(value: &Value) -> Option<String> {
 fn decimal(arg: &Arg, text: &str) -> String {
     match caravel_yaml::from_str(text) {
         Ok(Value::Number(number))
-            if refusal(arg, text).is_some() && refusal(arg, &number.to_string()).is_none() =>
+            if parse_error(arg, text).is_some()
+                && parse_error(arg, &number.to_string()).is_none() =>
         {
             number.to_string()
         }
@@ -89,7 +94,8 @@ fn decimal(arg: &Arg, text: &str) -> String {
     }
 }
 
-fn refusal(arg: &Arg, text: &str) -> Option<String> {
+/// Returns the reason why the parser of `arg` rejects `text`, if it does.
+fn parse_error(arg: &Arg, text: &str) -> Option<String> {
     let alone = Arg::new("value")
         .long("value")
         .value_parser(arg.get_value_parser().clone())

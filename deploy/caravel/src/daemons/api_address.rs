@@ -1,5 +1,8 @@
-//! `--api-address`: makes this server a candidate for the API's virtual IP while it is in contact
-//! with the quorum. The candidate whose contact has the highest generation holds the address.
+//! `--api-address`: makes this server a *candidate* for the API's virtual IP while it is in contact
+//! with the Raft quorum. One candidate at a time holds the address.
+//!
+//! Each candidate also announces its cluster's *generation*, a number that rises when the cluster
+//! is restored or reset. A server of an older generation must give up the address.
 
 use caravel_network::announce::{Announcements, Delivery, announce};
 use caravel_network::links::Links;
@@ -14,13 +17,13 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// How long a server stays a candidate after its last contact with the quorum. It is longer than a
-/// leader election, which must not move the address, and leaves the next holder time to take over
-/// within three seconds.
+/// leader election, which must not move the address. It is short enough for another server to take
+/// the address over within three seconds of a failure.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(1600);
 const TICK: Duration = Duration::from_millis(50);
 
 /// Runs a server until `shutdown`, and announces the API's virtual IP if one is configured.
-/// Re-executes the process if the server needs a restart after it has joined.
+/// Re-executes the process if the server asks for a restart after it has joined a cluster.
 pub async fn run_server(config: ServerConfig, shutdown: CancellationToken) -> anyhow::Result<()> {
     match Box::pin(run_with_address(config, shutdown.clone())).await {
         Err(error) if error.is::<RestartNeeded>() && !shutdown.is_cancelled() => {
@@ -101,16 +104,18 @@ impl Candidate {
             let mut holds = false;
             loop {
                 let last = *contact.borrow();
-                let is_in_touch = last.is_some_and(|last| {
+                // `allowance` is the extra time that a high latency between the servers requires.
+                let has_contact = last.is_some_and(|last| {
                     last.began.elapsed() < max_contact_age + last.allowance * 2
                 });
-                let addresses = is_in_touch.then_some((address, None)).into_iter().collect();
+                let addresses = has_contact.then_some((address, None)).into_iter().collect();
                 let new = Announcements {
                     addresses,
                     generation: last.map(|last| last.generation),
                     ..Announcements::default()
                 };
                 wanted.send_if_modified(|old| std::mem::replace(old, new.clone()) != new);
+                // Log when this server gains or loses the address.
                 if holds == owned.borrow().is_empty() {
                     holds = !holds;
                     tracing::info!(%address, holds, "the API's address has moved");

@@ -1,7 +1,10 @@
 //! `caravel balancer`: the node's local load balancer over the ready API servers, for the node daemon and for pods.
 //!
-//! A separate process, so that pods reach the API while the daemon restarts. The daemon writes the list of servers
-//! ([`caravel_bootstrap::servers`]).
+//! It is a separate process, so that pods reach the API while the node daemon restarts. The daemon
+//! writes the list of servers to a file ([`caravel_bootstrap::servers`]).
+//!
+//! The [`Fence`] holds the ID of the node's cluster, and makes the load balancer refuse servers
+//! from before a restore or reset. [`pinned_cluster`] stores that ID across restarts.
 
 use crate::cli::BalancerArgs;
 use anyhow::Context as _;
@@ -19,12 +22,15 @@ use tokio_util::sync::CancellationToken;
 
 /// How often the list of servers is read again.
 const SERVERS_PERIOD: Duration = Duration::from_secs(1);
-/// How often the CA is read again. There is no hurry: the old CA still verifies the servers.
+/// How often the CA is read again. This can be slow, because during a rotation the old CA still
+/// verifies the servers.
 const CA_PERIOD: Duration = Duration::from_secs(30);
-/// How long the process keeps serving its open connections once a successor accepts the new ones.
+/// How long the process keeps serving its open connections once its replacement accepts the new
+/// ones.
 pub const DRAIN: Duration = Duration::from_secs(60);
 
-/// Several times the memory that the maximum number of connections can buffer.
+/// The process's memory limit in bytes. It is several times what the maximum number of connections
+/// can buffer.
 pub const MEMORY_LIMIT: u64 = 512 << 20;
 
 pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
@@ -46,14 +52,14 @@ pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
     tokio::select! {
         () = balance::run_with_changing_ca(listeners, list.subscribe(), ca.subscribe(), fence.clone(), end.clone()) => {}
         () = pinned_cluster::report(&fence, &pinned, &status, ca.subscribe()) => {}
-        () = follow(|| servers::read(&args.servers), &list, SERVERS_PERIOD) => {}
-        () = follow(|| read_ca(&args.kubeconfig), &ca, CA_PERIOD) => {}
+        () = poll_into(|| servers::read(&args.servers), &list, SERVERS_PERIOD) => {}
+        () = poll_into(|| read_ca(&args.kubeconfig), &ca, CA_PERIOD) => {}
         () = async { end.cancelled().await; tokio::time::sleep(DRAIN).await } => {}
     }
     Ok(())
 }
 
-/// Whether another program listens where the balancer is about to.
+/// Whether a program other than the load balancer is listening on `address`.
 pub fn is_port_taken(address: SocketAddr, run_dir: &Path) -> bool {
     let is_running = |file| Process::load(&run_dir.join(file)).is_some();
     !["balancer.pid", "balancer.old"].into_iter().any(is_running)
@@ -67,7 +73,7 @@ fn read_ca(kubeconfig: &Path) -> anyhow::Result<String> {
     Ok(Kubeconfig::parse(&text)?.ca)
 }
 
-async fn follow<T: PartialEq>(
+async fn poll_into<T: PartialEq>(
     read: impl Fn() -> anyhow::Result<T>,
     value: &watch::Sender<T>,
     period: Duration,

@@ -1,7 +1,14 @@
-//! `caravel dns`: the node's DNS server, a separate process that outlives the node daemon, and its supervisor in that daemon.
+//! `caravel dns`: the node's DNS server. It is a *resident* process, which means that it outlives
+//! the node daemon. This file also has the task in that daemon that keeps it running.
 //!
-//! A successor takes over in three steps: it lists the cluster and listens, the firewall rules route to its port, and only then the
-//! predecessor exits. So no query is lost, also when the predecessor is of release 0.3.0 and listens on port 53 itself.
+//! A new process (the *successor*) replaces the old one (the *predecessor*) in three steps, so that
+//! no query is lost:
+//!
+//! - The successor loads the cluster's Services and starts to listen.
+//! - The firewall rules, which redirect the pods' port 53, are pointed at its port.
+//! - The predecessor exits.
+//!
+//! This also works for a predecessor of release 0.3.0, which listens on port 53 itself.
 
 use crate::cli::DnsArgs;
 use anyhow::Context as _;
@@ -28,13 +35,14 @@ const MAX_PROBLEMS: usize = 10;
 /// The name of the copy of the node's resolv.conf in the process's working directory.
 const RESOLV_CONF: &str = "resolv.conf";
 
-/// `dns.status` in the run directory, written by a process once it listens.
+/// The content of the file `dns.status` in the run directory. A DNS process writes it once it
+/// listens.
 #[derive(Debug, Serialize, Deserialize)]
 struct Serving {
     pid: u32,
     port: u16,
     metrics_port: u16,
-    /// Messages with their remedies.
+    /// The problems in the DNS configuration, each as a message and its remedy.
     problems: Vec<(String, String)>,
 }
 
@@ -124,7 +132,8 @@ fn is_newest(status: &Path, serving: &Serving) -> bool {
 }
 
 /// Returns the ports that the firewall rules must route to: the predecessor's, until its successor
-/// listens. The flag in `listening` says whether the newest process wrote that status.
+/// listens. `predecessor` is a PID. `listening` has the content of `dns.status`, and whether the
+/// newest process wrote it.
 fn serving_ports(
     wanted: DnsPorts,
     predecessor: Option<u32>,
@@ -182,7 +191,7 @@ async fn supervise(
 ) -> std::convert::Infallible {
     if !is_enabled {
         resident.terminate();
-        // This never returns.
+        // With DNS disabled, this supervises without starting a process, and never returns.
         resident.run(|| false, || true).await;
     }
     let residents = &resident.residents;
@@ -214,6 +223,7 @@ async fn supervise(
                     .map(|(message, remedy)| Warning::problem(message, remedy)),
             );
         }
+        // The successor has taken over once it listens and the applied rules route to its ports.
         matches!(listening, Some((_, true))) && *residents.translated_to.borrow() == Some(wanted)
     };
     resident.run(|| true, has_taken_over).await
@@ -235,7 +245,7 @@ mod tests {
             metrics_port: 6454,
             problems: Vec::new(),
         };
-        for (story, predecessor, listening, expected) in [
+        for (case, predecessor, listening, expected) in [
             ("a first start", None, None, 7000),
             ("an upgrade from 0.3.0", Some(4), None, 53),
             (
@@ -255,7 +265,7 @@ mod tests {
             assert_eq!(
                 serving_ports(wanted, predecessor, listening).dns,
                 expected,
-                "{story}"
+                "{case}"
             );
         }
     }

@@ -1,4 +1,5 @@
-//! `caravel ingress`: the node's Ingress proxy, a separate process that outlives the node daemon, and its supervisor in that daemon.
+//! `caravel ingress`: the node's Ingress proxy. It is a *resident* process, which means that it
+//! outlives the node daemon. This file also has the task in that daemon that keeps it running.
 
 use crate::cli::IngressArgs;
 use anyhow::Context as _;
@@ -29,6 +30,8 @@ pub async fn run(args: IngressArgs) -> anyhow::Result<()> {
         feed_socket: args.kubeconfig.with_file_name(caravel_endpoints::SOCKET),
         client: connect::multiplexed_client(&config, &config.servers[0])?,
     };
+    // This completes at a shutdown signal, with whether a newer proxy process is replacing this
+    // one.
     let shutdown = async {
         caravel_bootstrap::signals::terminated().await;
         let newest = OwnFiles(&args.kubeconfig).newest();

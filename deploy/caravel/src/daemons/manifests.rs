@@ -7,8 +7,10 @@ use caravel_yaml::Step;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;
 
-/// The pods in YAML or JSON: one, several documents, or a list.
+/// Decodes the pods in a YAML or JSON manifest, which may hold one Pod, several documents, or a
+/// list.
 pub fn decode(bytes: &[u8]) -> anyhow::Result<Vec<Pod>> {
+    // Where the schema expects a string, YAML scalars such as `no` and `0123` must stay strings.
     let is_string = |path: &[Step<'_>]| {
         let in_pod = path.strip_prefix(&[Step::Key("items".into()), Step::Item]);
         caravel_registry::is_string(
@@ -84,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_api_refuses_is_refused() {
+    fn a_manifest_that_the_api_would_refuse_is_refused() {
         for (from, to, expected) in [
             ("kind: Pod", "kind: Service", "kind must be"),
             ("image:", "imgae:", "unknown field"),

@@ -15,8 +15,9 @@ const TICKS: usize = 20;
 #[unsafe(export_name = "_rjem_malloc_conf")]
 static OPTIONS: &[u8; 16] = b"narenas_ratio:1\0";
 
-/// Sizes the pools by the limit, and returns freed memory to the kernel: every 10 s, or at once while more than a third is in use.
-/// Runs until the process exits.
+/// Publishes the memory limit, by which the server sizes its buffer pools and caches. Also returns
+/// freed memory to the kernel: every 10 s, or at every tick while more than a third of the limit is
+/// in use. Runs until the process exits.
 pub fn follow_limit() {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
     let mut total = usize::MAX;
@@ -97,6 +98,8 @@ mod tests {
 
     #[test]
     fn the_lowest_limit_of_the_machine_and_the_cgroups_applies() {
+        // The columns are the text of /proc/self/cgroup, a file below /sys/fs/cgroup, its content,
+        // and the expected limit. The machine has 4096 bytes.
         #[rustfmt::skip]
         let cases = [
             ("0::/a/b", "a/b/memory.max", "max\n", 4096),

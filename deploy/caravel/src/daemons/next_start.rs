@@ -1,6 +1,7 @@
 //! Checks for `caravel doctor` whether this daemon's next start would succeed (ADR 71).
 //!
-//! The check runs in a new process of the program on disk, as the next start does, so it leaves nothing behind in this one.
+//! The check runs the binary on disk in a new process, as the next start would. It therefore has no
+//! side effects on the running daemon.
 
 use anyhow::Context as _;
 use caravel_client::describe;
@@ -9,7 +10,7 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// Shorter than the 5 seconds that `doctor` waits for a daemon.
+/// The check's timeout. It is shorter than the 5 seconds that `doctor` waits for a daemon.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
 pub fn check_on_request() {
@@ -37,7 +38,7 @@ async fn warning() -> Option<Warning> {
 
 async fn check() -> anyhow::Result<()> {
     static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
-    let _turn = ONE_AT_A_TIME.lock().await;
+    let _guard = ONE_AT_A_TIME.lock().await;
     caravel_host::blocking(caravel_server::preflight::check_open_store)?;
     let program = caravel_lab::daemon::program()?;
     let mut command = tokio::process::Command::new(&program);

@@ -1,4 +1,9 @@
-//! `caravel node`: joins the cluster and runs the node agent with the configuration that the flags give.
+//! `caravel node`: joins the cluster and runs the node agent, Caravel's kubelet, with the
+//! configuration that the flags give.
+//!
+//! The node's *identity* is the certificates and cluster settings that it gets when it joins. A
+//! *component* is a supervised task of this daemon. A *resident* is a helper process that outlives
+//! the daemon, such as the DNS server or the node's local API load balancer.
 
 pub mod inputs;
 mod offline;
@@ -42,7 +47,8 @@ pub async fn run(mut args: NodeArgs, state: DaemonState) -> anyhow::Result<()> {
     );
     tokio::select! {
         result = join_and_run(args.settings, &args.server, token, drain, &state, shutdown.clone()) => result,
-        // A backstop for a start that is stuck. A running daemon shuts down by itself.
+        // Exit even if the start is stuck and ignores `shutdown`. A running daemon exits before
+        // this.
         () = shutdown_deadline(shutdown) => Ok(()),
     }
 }
@@ -114,6 +120,7 @@ pub async fn join_and_run(
             () = shutdown.cancelled() => return Ok(()),
         };
         let ranges = identity.cluster_cidr.parse::<Cidrs>().ok();
+        // In a dual-stack cluster, the address of the other IP family is detected unless it is set.
         let detects = settings.node_ip.len() < 2
             && ranges.is_some_and(|ranges| ranges.of(Family::of(address).other()).is_some());
         let second_ip = (settings.node_ip.get(1).copied())
@@ -162,7 +169,8 @@ pub async fn join_and_run(
                 describe(&error)
             );
         }
-        // Both triggers may have fired.
+        // The certificates and the address may both have changed, so a second reload is applied
+        // too.
         for reload in std::iter::once(next).chain(reloads.try_recv()) {
             match reload {
                 Reload::Identity(new) => identity = *new,
@@ -172,7 +180,8 @@ pub async fn join_and_run(
     }
 }
 
-/// Supervises `components` while `work` runs. If an essential component exits, `work` is cancelled.
+/// Supervises `components` while `work` runs. If a component that is marked as essential exits,
+/// `work` is cancelled.
 pub async fn beside<T>(
     components: Vec<Component>,
     statuses: &Statuses,
@@ -207,7 +216,7 @@ async fn run_as(
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
     let tls = settings.node_data_dir.join("tls");
-    let way = SocketAddr::from(([127, 0, 0, 1], settings.balancer_port));
+    let balancer_address = SocketAddr::from(([127, 0, 0, 1], settings.balancer_port));
     let (services, limits) = (identity.services.clone(), &settings.memory_limits);
     let has_offline_cache = settings.offline_cache;
     let statuses = config.daemon.statuses.clone();
@@ -216,9 +225,12 @@ async fn run_as(
     }
     caravel_agent::close_directories(&config)?;
     let servers = Servers::open(&tls, &config.client.servers);
-    let direct = std::mem::replace(&mut config.client.servers, vec![format!("https://{way}")]);
+    let direct = std::mem::replace(
+        &mut config.client.servers,
+        vec![format!("https://{balancer_address}")],
+    );
     let (client, port) = (config.client.clone(), config.listen.port());
-    let balancer = balancer(&config, way, &servers);
+    let balancer = balancer(&config, balancer_address, &servers);
     let balancer_status = config.run_dir.join("balancer.status");
     let [dns_client, ingress_client] = match services {
         Some(own) => [own.dns, own.ingress].map(|pair| Config {
@@ -227,15 +239,15 @@ async fn run_as(
         }),
         None => [client.clone(), client.clone()],
     };
-    if crate::daemons::balancer::is_port_taken(way, &config.run_dir) {
+    if crate::daemons::balancer::is_port_taken(balancer_address, &config.run_dir) {
         // Bypass the load balancer, so that the node can still report why it is not Ready.
         config.client.servers = direct;
     }
     if !has_offline_cache {
         offline::delete_cache(&config.data_dir);
     }
-    // This must follow `delete_cache`, which uses a partly written cache file to detect that the
-    // cache's key must be deleted.
+    // This must follow `delete_cache`. It removes partly written files, and `delete_cache` needs to
+    // see a partly written cache to know that there is a key to delete.
     caravel_agent::remove_leftovers(&config.data_dir);
     let parts = Parts {
         agent: config,
@@ -247,7 +259,7 @@ async fn run_as(
     let mut components = vec![balancer];
     components.extend(servers.components(&client, port, balancer_status));
     let clients = async {
-        wait_for_balancer(way).await;
+        wait_for_balancer(balancer_address).await;
         if has_offline_cache {
             Box::pin(offline::run(parts, pinned, shutdown.clone())).await
         } else {
@@ -257,7 +269,8 @@ async fn run_as(
     beside_until(&shutdown, components, &statuses, Box::pin(clients)).await
 }
 
-/// The clients of the API on a node: the agent, the DNS server and the Ingress proxy.
+/// The configuration of a node's three API clients: the agent, the DNS server and the Ingress
+/// proxy.
 #[derive(Clone)]
 struct Parts {
     agent: NodeConfig,
@@ -288,10 +301,10 @@ impl Parts {
     }
 }
 
-fn balancer(config: &NodeConfig, way: SocketAddr, servers: &Servers) -> Component {
+fn balancer(config: &NodeConfig, balancer_address: SocketAddr, servers: &Servers) -> Component {
     const SERVERS: &str = "servers.json";
     let arguments = vec![
-        format!("--listen={way},{}", config.api_for_pods),
+        format!("--listen={balancer_address},{}", config.api_for_pods),
         format!("--servers={SERVERS}"),
     ];
     let resident = Resident {
@@ -323,14 +336,14 @@ fn balancer(config: &NodeConfig, way: SocketAddr, servers: &Servers) -> Componen
 
 /// Waits until the load balancer listens, so that the daemon's first request does not fail and back
 /// off.
-async fn wait_for_balancer(way: SocketAddr) {
+async fn wait_for_balancer(balancer_address: SocketAddr) {
     let open = async {
-        while caravel_host::net::connect(way).await.is_err() {
+        while caravel_host::net::connect(balancer_address).await.is_err() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
     if tokio::time::timeout(BALANCER_TIMEOUT, open).await.is_err() {
-        tracing::warn!(%way, "the API server load balancer is not listening yet");
+        tracing::warn!(way = %balancer_address, "the API server load balancer is not listening yet");
     }
 }
 
@@ -433,7 +446,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn components_end_at_the_stop_token_while_the_work_goes_on() {
+    async fn components_stop_at_the_stop_token_while_the_work_continues() {
         let (stop, statuses) = (CancellationToken::new(), Statuses::default());
         let (alive, mut ended) = tokio::sync::mpsc::channel::<()>(1);
         let dns = Component::restarting("dns", alive, |_| std::future::pending::<()>());

@@ -1,11 +1,13 @@
-//! Runs the steps of a daemon's start that change nothing, for `install`, `doctor` and `upgrade apply` (ADR 71).
+//! Checks whether a daemon would start, by running the steps of its start that change nothing.
+//! `install`, `doctor` and `upgrade apply` use this (ADR 71).
 
 use crate::cli::Command;
 use crate::daemons::node::{self, inputs};
 use crate::daemons::{server, up};
 use caravel_server::ServerConfig;
 
-/// Fails as the start would. Returns the server's configuration, if the daemon has a server.
+/// Returns the error that the start would fail with. Otherwise returns the server's configuration,
+/// if the daemon has a server.
 pub async fn check(daemon: &Command) -> anyhow::Result<Option<ServerConfig>> {
     let config = match daemon {
         Command::Server(args) => server::start_config(args.as_ref().clone())?,
@@ -47,7 +49,8 @@ mod tests {
         format!("K10{}::id:secret", "a".repeat(64))
     }
 
-    /// `@` stands for `root`.
+    /// Creates `files` below `root`, and parses the command `line`. In the line, `@` stands for
+    /// `root`, `JOIN` for a node's name and server, and `TOKEN` for a valid token.
     fn daemon(root: &Path, line: &str, files: &[File]) -> Command {
         for (name, text) in files {
             let path = root.join(name);
@@ -72,6 +75,7 @@ mod tests {
     #[tokio::test]
     async fn the_reason_of_a_failing_start_is_found() {
         let saved = format!("\u{feff}{}\r\n", token());
+        // The columns are the command line, the existing files, and a part of the error, if any.
         #[rustfmt::skip] // a table
         let cases: &[(&str, &[File], &str)] = &[
             ("server", &[], ""),

@@ -20,7 +20,7 @@ pub fn drop_unneeded(command: &Command) -> anyhow::Result<()> {
     let tcp = |address: &SocketAddr| (*address, Type::STREAM);
     match command {
         Command::Server(args) => {
-            if let Err(error) = caravel_privileges::restrict(&of_server(args)) {
+            if let Err(error) = caravel_privileges::restrict(&server_capabilities(args)) {
                 tracing::warn!(%error, "the server keeps privileges that it does not need");
             }
             Ok(())
@@ -38,8 +38,9 @@ pub fn drop_unneeded(command: &Command) -> anyhow::Result<()> {
         ),
         Command::Ingress(args) => {
             if OwnFiles(&args.kubeconfig).predecessor().is_some() {
-                // When the predecessor closes its listeners, their queued connections then migrate
-                // to ours (Linux 5.14 and later).
+                // This proxy is replacing an older process. With this sysctl, the connections that
+                // are queued on the old listeners migrate to ours when those close (Linux 5.14 and
+                // later).
                 _ = std::fs::write("/proc/sys/net/ipv4/tcp_migrate_req", "1");
             }
             let listeners = INGRESS_PORTS.map(|port| tcp(&(args.listen, port.number).into()));
@@ -49,13 +50,15 @@ pub fn drop_unneeded(command: &Command) -> anyhow::Result<()> {
     }
 }
 
-fn of_server(args: &ServerArgs) -> Vec<Capability> {
-    // Its kubeconfig, backups and audit log may be in any user's directory.
+fn server_capabilities(args: &ServerArgs) -> Vec<Capability> {
+    // The server's kubeconfig, backups and audit log may be in any user's directory.
     let mut keep = vec![Capability::CAP_DAC_OVERRIDE, Capability::CAP_FOWNER];
     keep.extend(args.write_kubeconfig_group.map(|_| Capability::CAP_CHOWN));
-    keep.extend(to_bind([args.https_listen_port, args.peer_port]));
+    keep.extend(capability_to_bind([args.https_listen_port, args.peer_port]));
     let data_dir = &args.server_data_dir;
-    // A joining server restarts as soon as it knows whether the cluster has an API address.
+    // Holding the API's virtual IP needs network capabilities, and a server may inherit
+    // `--api-address` from its cluster. A server that is about to join cannot know that yet, so it
+    // keeps them, and restarts once it knows.
     let may_inherit = caravel_server::settings::cached_api_address(data_dir).is_some()
         || (!args.join.is_empty() && caravel_server::is_first_join(data_dir, &args.etc_dir));
     if args.cluster.api_address().is_some() || may_inherit {
@@ -66,7 +69,7 @@ fn of_server(args: &ServerArgs) -> Vec<Capability> {
 
 /// Returns the capability that binding `ports` needs, if any. Port 0 lets the kernel choose, and
 /// needs none.
-fn to_bind(ports: impl IntoIterator<Item = u16>) -> Option<Capability> {
+fn capability_to_bind(ports: impl IntoIterator<Item = u16>) -> Option<Capability> {
     let is_privileged = |port| (1..FIRST_UNPRIVILEGED_PORT).contains(&port);
     ports
         .into_iter()
@@ -74,6 +77,8 @@ fn to_bind(ports: impl IntoIterator<Item = u16>) -> Option<Capability> {
         .then_some(Capability::CAP_NET_BIND_SERVICE)
 }
 
+/// Confines a helper process of the node, such as the DNS server. It enters its cgroup, creates the
+/// sockets for `listeners`, and switches to an unprivileged user.
 pub(super) fn confine(
     service: Service,
     args: &ConfinementArgs,
@@ -97,7 +102,7 @@ pub(super) fn confine(
         sockets::reserve(*address, *kind)
             .with_context(|| format!("create a socket for {address}"))?;
     }
-    let keep = to_bind(listeners.iter().map(|(address, _)| address.port()));
+    let keep = capability_to_bind(listeners.iter().map(|(address, _)| address.port()));
     let keep = Vec::from_iter(keep.into_iter().chain(also_keep));
     let user = service.user();
     if user.is_none() {
@@ -119,7 +124,7 @@ fn enter_cgroup(cgroup: &str, memory_limit: Option<i64>) -> std::io::Result<()> 
             ..Resources::default()
         },
     );
-    // Together, the resident processes get the same CPU weight as all pods.
+    // Together, the node's helper processes get the same CPU weight as all pods.
     let cpu_shares = Some(caravel_host::cores() as u64 * SHARES_PER_CPU);
     let services = cgroup.rsplit_once('/').map_or(cgroup, |(parent, _)| parent);
     let weighed = hierarchy.limit(
@@ -163,7 +168,7 @@ mod tests {
             else {
                 unreachable!()
             };
-            assert_eq!(format!("{:?}", &of_server(&args)[2..]), expected);
+            assert_eq!(format!("{:?}", &server_capabilities(&args)[2..]), expected);
         }
     }
 }

@@ -48,6 +48,8 @@ pub fn start_config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
     Ok(config)
 }
 
+/// Builds the server's configuration. An unreadable token file is ignored, because commands that do
+/// not start the server need no token.
 pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
     let advertise = match args.advertise_address {
         Some(address) => address,

@@ -1,6 +1,7 @@
 //! Distinguishes a shutdown of the machine from a stop of the daemon. Only the first stops pods.
 //!
-//! systemd sends SIGTERM for both, so its state is queried. Other init systems, and the lab, send SIGPWR for a shutdown.
+//! systemd sends SIGTERM for both, so its state is queried. Other init systems, and `caravel lab`,
+//! send SIGPWR for a shutdown.
 
 use caravel_agent::Drain;
 use caravel_bootstrap::signals;
@@ -13,7 +14,8 @@ const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time that the daemon needs to exit after its pods' grace period.
 const EXIT_TIME: Duration = Duration::from_secs(30);
 
-/// Returns when the daemon is to exit. If the machine shuts down, its pods have stopped by then.
+/// Returns when the daemon should exit. If the machine is shutting down, it first stops the node's
+/// pods.
 pub async fn requested(drain: Drain) {
     let machine_stops = tokio::select! {
         signal = signals::terminated_by() => signal == Signal::SIGPWR || systemd_is_stopping().await,

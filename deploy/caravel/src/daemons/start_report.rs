@@ -1,6 +1,7 @@
 //! Reports a daemon's start to the `caravel install` that waits for it, over a Unix socket (ADR 71).
 //!
-//! Without an installer there is no socket, and nothing here runs. A send never blocks.
+//! If no `caravel install` is waiting, the socket does not exist and nothing is reported. Sending a
+//! report never blocks.
 
 use caravel_exporter::warnings::{self, Entry};
 use k8s_openapi::api::core::v1::{Node, Taint};
@@ -17,21 +18,22 @@ const PERIOD: Duration = Duration::from_millis(200);
 
 #[derive(Serialize, Deserialize)]
 pub enum Report {
-    /// The process has begun, with these settings in its flags and its environment.
+    /// The daemon has started, with these settings in its flags and its environment.
     Started(serde_json::Map<String, serde_json::Value>),
-    /// It has logged a warning or an error.
+    /// The daemon has logged a warning or an error.
     Logged(String),
     Status(Status),
-    /// It exits with this error.
+    /// The daemon is exiting with this error.
     Failed(String),
 }
 
 #[derive(Default, Serialize, Deserialize)]
 pub struct Status {
     pub is_serving: bool,
-    /// The cluster's values of the settings that the server's configuration contradicts.
+    /// The cluster-wide settings for which the server's own configuration differs from the
+    /// cluster's, with the cluster's values.
     pub overruled: caravel_server::settings::Values,
-    /// Present once the API has accepted this process's status of its Node.
+    /// The node's state. It is `None` until the API has accepted a Node status from this process.
     pub node: Option<NodeStatus>,
     pub warnings: Vec<Entry>,
 }
@@ -68,7 +70,8 @@ impl From<Node> for NodeStatus {
     }
 }
 
-/// Only root can create or reach this socket.
+/// Returns the path of the socket on which `caravel install` listens. Only root can create or reach
+/// it.
 pub fn socket_path(role: &str) -> PathBuf {
     format!("/run/caravel/install-{role}.sock").into()
 }
@@ -78,8 +81,9 @@ fn installer() -> MutexGuard<'static, Option<UnixDatagram>> {
     INSTALLER.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Connects to a waiting installer, and returns whether there is one. Call it before the
-/// configuration is read, so that a process with an older configuration never reports.
+/// Connects to a waiting `caravel install`, and returns whether there is one. Call it before the
+/// configuration is read. `install` writes the file before it listens, so a process that has
+/// connected is sure to read the new file.
 pub fn connect(role: &str) -> bool {
     let socket = UnixDatagram::unbound().and_then(|socket| {
         socket.set_nonblocking(true)?;

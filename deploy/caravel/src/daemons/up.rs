@@ -1,4 +1,5 @@
-//! `caravel up`: a server and a node on this machine, in one process. The node joins like any other, by a token.
+//! `caravel up`: runs a server and a node on this machine, in one process. The node joins like any
+//! other, with a token.
 
 use crate::cli::UpArgs;
 use crate::{daemons::node, daemons::server};
@@ -22,8 +23,9 @@ pub async fn server_config(args: &UpArgs) -> anyhow::Result<caravel_server::Serv
     let mut args = args.clone();
     let detects = server::detects_address(&args.server);
     if let Some(name) = args.node.node_interface.as_deref().filter(|_| detects) {
-        // The address must be of the primary IP family, which may be inherited from the cluster.
-        // Building the configuration reveals it, but needs a provisional address first.
+        // The address must be of the cluster's primary IP family, which this server may inherit
+        // from the cluster. Only a complete configuration shows that family, and building one needs
+        // an address. So it is first built with a provisional address.
         args.server.advertise_address = Some(of_interface(name, false).await?);
         let services = server::config(args.server.clone())?.cluster.service_cidr;
         let address = of_interface(name, services.primary().addr().is_ipv6()).await?;
@@ -128,8 +130,9 @@ pub async fn run(mut args: UpArgs, state: DaemonState) -> anyhow::Result<()> {
     .await
 }
 
-/// The notice for a `detected` address that k3s would have replaced with `node-ip`. Earlier releases advertise the
-/// detected one, and other machines may depend on that.
+/// Returns a warning if the server advertises a `detected` address that is not its `node-ip`. k3s
+/// would advertise `node-ip`. Caravel does not, because earlier releases advertised the detected
+/// address, and other machines may depend on it.
 fn other_than_node_ip(detected: Option<IpAddr>, node_ips: &[IpAddr]) -> Option<String> {
     let node_ip = node_ips.first()?;
     let detected = detected.filter(|address| !node_ips.contains(address))?;
@@ -138,7 +141,8 @@ fn other_than_node_ip(detected: Option<IpAddr>, node_ips: &[IpAddr]) -> Option<S
     ))
 }
 
-/// Waits for the server, and reads the join token that it keeps for its machine.
+/// Waits until this machine's server responds at the URL `own`, and then reads the join token that
+/// the server has written to the file `token`.
 async fn server_and_token(kubeconfig: &Path, own: &str, token: &Path) -> anyhow::Result<JoinToken> {
     let cause = tokio::sync::watch::Sender::new("it has not responded".to_owned());
     let wait = async {
@@ -174,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_detected_address_that_differs_from_node_ip_draws_a_notice() {
+    fn only_a_detected_address_that_differs_from_node_ip_is_reported() {
         let [one, other] = [1, 2].map(|host| IpAddr::from([192, 0, 2, host]));
         assert!(other_than_node_ip(Some(one), &[other]).is_some());
         assert_eq!(other_than_node_ip(Some(one), &[other, one]), None);

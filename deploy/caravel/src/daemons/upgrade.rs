@@ -1,5 +1,8 @@
-//! Connects a server or node daemon to `caravel upgrade apply`. The daemon accepts a new binary,
-//! and shuts down to run it on trial: it rolls back unless the upgrade is confirmed in time.
+//! Connects a server or node daemon to `caravel upgrade apply`.
+//!
+//! The daemon accepts a new binary, and shuts down to run it *on trial*. The old process then
+//! becomes a *supervisor*: it runs the new binary as its child, and starts the old one again unless
+//! the upgrade is confirmed in time.
 
 use crate::cli::Command;
 use anyhow::Context as _;
@@ -35,12 +38,13 @@ pub fn start(command: &Command) -> anyhow::Result<Option<&'static Installer>> {
     })))
 }
 
-/// Runs a daemon, which shuts down on [`installer::restart_requested`]. It then becomes the new program's supervisor, unless it
-/// was also terminated.
+/// Runs a daemon, which shuts down on [`installer::restart_requested`]. This process then becomes
+/// the supervisor of the new binary, unless it has also received a shutdown signal.
 pub async fn run(
     installer: &Installer,
     daemon: impl Future<Output = anyhow::Result<ExitCode>>,
 ) -> anyhow::Result<ExitCode> {
+    // These are the children from before this process last executed a binary. They must be reaped.
     let inherited = caravel_upgrade::children::inherited();
     let daemon = async {
         let reap = async {
@@ -58,6 +62,7 @@ pub async fn run(
         _ = signals::received() => return daemon.await,
         result = &mut daemon => result,
     };
+    // There is an order only if the daemon has shut down for an upgrade.
     let Some(order) = installer.order() else {
         return result;
     };
@@ -68,7 +73,7 @@ pub async fn run(
     Err(order.execute()).context("start the new binary's supervisor")
 }
 
-/// Completes when a server is to shut down.
+/// Completes when a server should shut down: at a signal, or for an upgrade.
 pub async fn terminated_or_upgraded() {
     tokio::select! {
         () = signals::terminated() => {}

@@ -1,4 +1,6 @@
-//! `caravel wireguard`: the process for encrypted pod traffic, which outlives the node daemon, and its supervisor in that daemon.
+//! `caravel wireguard`: the process that encrypts pod traffic. It is a *resident* process, which
+//! means that it outlives the node daemon. This file also has the task in that daemon that keeps it
+//! running.
 
 use crate::cli::WireGuardArgs;
 use anyhow::Context as _;
@@ -16,7 +18,7 @@ use std::time::Duration;
 /// The file names of the configuration and the key in the process's working directory.
 const CONFIG: &str = "config.json";
 const KEY: &str = "key";
-/// The process's buffers take at most 30 MiB, and each peer about 4 KiB.
+/// The process's memory limit in bytes. Its buffers take at most 30 MiB, and each peer about 4 KiB.
 const MEMORY_LIMIT: u64 = 512 << 20;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -31,7 +33,8 @@ pub fn run(args: &WireGuardArgs) -> anyhow::Result<()> {
         key.public() == config.key,
         "the node's WireGuard key has changed"
     );
-    // Two processes cannot share WireGuard sessions, so the predecessor must exit first.
+    // Two processes cannot share WireGuard sessions, so the process that this one replaces must
+    // exit first.
     if let Some(predecessor) = files.predecessor() {
         predecessor.end(Signal::SIGKILL, EXIT_TIMEOUT)?;
     }
@@ -58,7 +61,8 @@ pub fn component(config: &NodeConfig) -> Component {
         arguments: Box::new(Vec::new),
         program: config.program.clone(),
         run_dir: config.run_dir.clone(),
-        // It does not use the API, so new certificates do not replace it.
+        // The process does not use the API. It gets a constant dummy configuration, so that it is
+        // not replaced when the node's certificates change.
         client: Config {
             servers: vec!["https://127.0.0.1".to_owned()],
             ca: String::new(),

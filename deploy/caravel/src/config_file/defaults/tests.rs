@@ -1,4 +1,4 @@
-//! The kubeconfig and the paths that each command gets.
+//! Tests which kubeconfig and which default paths each command gets.
 
 use super::*;
 use clap::CommandFactory as _;
@@ -6,14 +6,16 @@ use clap::CommandFactory as _;
 const SERVER: &str = "/etc/caravel/kubeconfig.yaml";
 const HOME: &str = "/home/.kube/config";
 
-/// Keeps a KUBECONFIG of the test's own environment out.
+/// Makes clap ignore environment variables, so that a KUBECONFIG in the test's own environment has
+/// no effect.
 fn without_variables(command: Command) -> Command {
     command
         .mut_args(|arg| arg.env(None))
         .mut_subcommands(without_variables)
 }
 
-/// The flags that are added, followed by the warnings.
+/// Returns the flags that `apply` adds to the command `line`, followed by its warnings. `config` is
+/// the text of the configuration file, and `readable` lists the paths that the user can read.
 fn added(line: &str, config: &str, readable: &[&str]) -> String {
     let given = Vec::from_iter(format!("caravel {line}").split(' ').map(OsString::from));
     let host = Host {
@@ -31,7 +33,7 @@ fn added(line: &str, config: &str, readable: &[&str]) -> String {
 }
 
 #[test]
-fn root_on_a_server_stays_with_its_cluster() {
+fn root_on_a_server_gets_the_kubeconfig_of_that_server() {
     let moved = "write-kubeconfig: /k";
     for (line, config, readable, expected) in [
         ("doctor", "", &[SERVER, HOME][..], SERVER),

@@ -1,10 +1,16 @@
-//! Applies the table to one key of k3s, down to the entries of `kubelet-arg` and the gates of `feature-gates`.
+//! Translates one key of k3s's configuration, by the table in `docs/reference/k3s.md`.
+//!
+//! Each row of the table gives a key its *fate*: it is kept, mapped or converted to a Caravel key,
+//! ignored as harmless, or refused. Some keys hold *entries* of the form `name=value`, which are
+//! looked up in turn, in the part of the table whose *scope* is that key. For example,
+//! `kubelet-arg: max-pods=250` looks up `max-pods` in the scope `kubelet-arg`.
 
 use super::table::{self, Fate, KEYS};
 use caravel_api::cron::Schedule;
 use serde_json::{Map, Value};
 
-/// What becomes of a key or an entry. A subject names it, and never quotes a value that may be secret.
+/// The result of translating a key or an entry. A `subject` names the key or entry in a message,
+/// and never quotes a value that may be secret.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome {
     Set { key: String, value: String },
@@ -17,7 +23,7 @@ pub fn is_foreign(key: &str) -> bool {
     table::about(KEYS, key).is_some_and(|row| row.fate != Fate::Same)
 }
 
-/// The outcomes of a key that [`is_foreign`].
+/// Translates a key for which [`is_foreign`] is true.
 pub fn judge(key: &str, value: &Value) -> Vec<Outcome> {
     match value {
         Value::Null => Vec::new(),
@@ -30,7 +36,8 @@ pub fn judge(key: &str, value: &Value) -> Vec<Outcome> {
     }
 }
 
-/// `parent` is the subject of the key or entry that contains this one.
+/// Translates the key or entry `name` by its row in `scope`. `parent` is the subject of the key or
+/// entry that contains it, and is empty for a key.
 pub(super) fn apply(scope: &str, parent: &str, name: &str, value: &str) -> Vec<Outcome> {
     let Some((row, matched)) = table::find(scope, name, value) else {
         return Vec::new();
@@ -49,7 +56,9 @@ pub(super) fn apply(scope: &str, parent: &str, name: &str, value: &str) -> Vec<O
             vec![set(key, fixed.unwrap_or(value))]
         }
         (Fate::Entries, _) => {
-            // An entry of `kubelet-arg` may contain commas, but the items within one are separated by them.
+            // Each value of a key such as `kubelet-arg` is one entry, even if it has commas. Only
+            // within an entry, such as `feature-gates=A=true,B=false`, do commas separate further
+            // entries.
             let entries = value.split(|letter: char| letter == ',' && scope != KEYS);
             let entries = entries.filter(|entry| !entry.trim().is_empty()).map(split);
             let outcomes = entries.flat_map(|(entry, value)| apply(name, &subject, entry, value));
@@ -66,7 +75,8 @@ pub(super) fn apply(scope: &str, parent: &str, name: &str, value: &str) -> Vec<O
                 vec![Outcome::Refused { subject, remedy }]
             }
         },
-        // These change the meaning of other keys, which `translate` sees to.
+        // The other converted keys, such as `etcd-s3`, only change the meaning of further keys.
+        // `super::translate` handles that.
         (Fate::Converted, _) => Vec::new(),
         (Fate::Harmless, _) => vec![Outcome::Harmless {
             subject,
@@ -86,17 +96,20 @@ fn set(key: &str, value: &str) -> Outcome {
     }
 }
 
-/// Splits `name=value`. k3s also takes `--name`, a name alone for `true`, and `+=` and `-=` to extend its own value.
+/// Splits `name=value`. k3s also accepts `--name`, a name alone for `true`, and `name+=` or
+/// `name-=`, which add to k3s's own value.
 fn split(entry: &str) -> (&str, &str) {
     let entry = entry.trim().trim_start_matches('-');
     let (name, value) = entry.split_once('=').unwrap_or((entry, "true"));
     (name.trim_end_matches(['+', '-']), value)
 }
 
+/// Translates the fields of the KubeletConfiguration file that `kubelet-arg: config=FILE` names.
 fn kubelet_file(subject: &str, path: &str) -> anyhow::Result<Vec<Outcome>> {
     let text = caravel_yaml::read_file(path)?;
     let mut fields: Map<String, Value> = caravel_yaml::from_str(&text)?;
-    // `config` is not a field, and would make a file read itself.
+    // A field named `config` is dropped too. It is not valid, and could make the file include
+    // itself.
     fields.retain(|name, value| {
         !value.is_null() && !["apiVersion", "kind", "config"].contains(&name.as_str())
     });
@@ -108,7 +121,8 @@ fn kubelet_file(subject: &str, path: &str) -> anyhow::Result<Vec<Outcome>> {
     Ok(outcomes.collect())
 }
 
-/// A field's value as the kubelet's flag would have it.
+/// Formats a field's value as the kubelet's flag would have it. `sign` separates a map's keys from
+/// their values.
 fn as_flag(value: &Value, sign: char) -> String {
     let items: Vec<String> = match value {
         Value::String(text) => return text.clone(),

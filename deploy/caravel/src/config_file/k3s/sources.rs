@@ -1,4 +1,6 @@
-//! Collects the settings that are given as k3s's flags and variables.
+//! Collects the settings that are given as k3s's command-line flags and `K3S_*` environment
+//! variables. They are later translated like keys of k3s's configuration file, by the table in
+//! `docs/reference/k3s.md`.
 
 use super::fate::{self, is_foreign};
 use super::table::{self, ALIASES};
@@ -26,12 +28,12 @@ pub(in crate::config_file) fn take_flags(
         let next = next.filter(|next| inline.is_none() && !next.starts_with('-'));
         let has_next = next.is_some();
         let value = inline.or(next).unwrap_or("true").to_owned();
-        let needs_table = match flag(daemon, key) {
+        let needs_translation = match flag(daemon, key) {
             Some(_) if key == "disable" => value.split(',').any(|item| !unneeded(item).is_empty()),
             Some(arg) => inline.is_some() && !arg.get_action().takes_values(),
             None => is_foreign(key),
         };
-        if !needs_table {
+        if !needs_translation {
             let inline = inline.map(|value| format!("={value}")).unwrap_or_default();
             args.push(format!("--{key}{inline}").into());
             continue;
@@ -61,19 +63,22 @@ fn long_flag<'a>(word: &'a str, daemon: &Command) -> Option<(&'a str, Option<&'a
         None if name.starts_with('-') => table::about(ALIASES, name)?.target().0,
         None => return None,
     };
+    // k3s's `--server` is `--join` for a Caravel server, which has no flag `--server`.
     let is_join = key == "server" && flag(daemon, key).is_none();
     Some((if is_join { "join" } else { key }, inline))
 }
 
-/// The notice for a value of `disable` that names nothing in Caravel. It is empty for any other value.
+/// Returns the notice for a `component` in `disable` that k3s has and Caravel does not. The result
+/// is empty for any other component.
 pub(super) fn unneeded(component: &str) -> Vec<fate::Outcome> {
     let mut outcomes = fate::apply("disable", "disable", component.trim(), "");
     outcomes.retain(|outcome| matches!(outcome, fate::Outcome::Harmless { .. }));
     outcomes
 }
 
-/// The settings of the `K3S_*` variables whose keys are not `is_set`. A token and its file count as one key, and so
-/// do `cluster-init` and `join`. `K3S_CONFIG_FILE` is left to the caller.
+/// Returns the settings of the `K3S_*` variables, except for keys that `is_set` reports as already
+/// set. A token and its file count as one key, and so do `cluster-init` and `join`.
+/// `K3S_CONFIG_FILE` is left to the caller.
 pub fn variables(
     lookup: &dyn Fn(&str) -> Option<String>,
     is_set: &dyn Fn(&str) -> bool,

@@ -1,22 +1,32 @@
-//! The fate of each setting of k3s. The table is the manual's page itself, so the two cannot disagree.
+//! Parses the table that says how each setting of k3s is translated. The table is read from the
+//! manual's page `docs/reference/k3s.md`, so the manual and the program cannot disagree.
 //!
-//! A row has patterns, a fate and a text. A pattern is `name`, `name=value` or `prefix*`. The names in a heading are the
-//! *scopes* of its rows, such as `kubelet-arg`. The rows under other headings are about keys, whose scope is [`KEYS`].
+//! A row has patterns, a [`Fate`] and a text. A pattern is `name`, `name=value` or `prefix*`. A
+//! row's *scopes* are the names in backticks in its heading. For example, the rows in the scope
+//! `kubelet-arg` match the entries of that key. Rows under a heading without such a name match the
+//! keys of the configuration file.
 
 use std::sync::LazyLock;
 
 const PAGE: &str = include_str!("../../../../../docs/reference/k3s.md");
+/// The scope of the configuration file's keys.
 pub(super) const KEYS: &str = "";
 /// The scope of variables and short flags, which are other names of keys.
 pub(super) const ALIASES: &str = "K3S_*";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
+    /// Caravel has a setting of the same name.
     Same,
+    /// The setting becomes the Caravel key in the row's text.
     Mapped,
+    /// The setting is translated by code of its own.
     Converted,
+    /// The value consists of entries, each of which has a row in the scope of that name.
     Entries,
+    /// The setting has no effect, for the reason in the row's text.
     Harmless,
+    /// The daemon does not start. The row's text says what to do.
     Refused,
 }
 
@@ -78,7 +88,8 @@ pub(super) fn rows(scope: &str) -> impl Iterator<Item = &'static Row> {
     ROWS.iter().filter(move |row| row.scopes.contains(&scope))
 }
 
-/// The first row that matches, and the value in its pattern, if that has one.
+/// Returns the first row that matches `name` and `value`. If the matching pattern is `name=value`,
+/// its value is returned too.
 pub(super) fn find(
     scope: &str,
     name: &str,
@@ -92,7 +103,7 @@ pub(super) fn find(
     for row in rows(scope) {
         for pattern in row.patterns.iter().copied() {
             let wanted = pattern.split_once('=').map(|(_, wanted)| wanted);
-            if names(pattern, name) && wanted.is_none_or(|wanted| wanted == value) {
+            if matches_name(pattern, name) && wanted.is_none_or(|wanted| wanted == value) {
                 return Some((row, wanted));
             }
         }
@@ -102,10 +113,14 @@ pub(super) fn find(
 
 /// The first row that is about `name`, whatever its value.
 pub(super) fn about(scope: &str, name: &str) -> Option<&'static Row> {
-    rows(scope).find(|row| row.patterns.iter().any(|pattern| names(pattern, name)))
+    rows(scope).find(|row| {
+        row.patterns
+            .iter()
+            .any(|pattern| matches_name(pattern, name))
+    })
 }
 
-fn names(pattern: &str, name: &str) -> bool {
+fn matches_name(pattern: &str, name: &str) -> bool {
     let pattern = pattern.split('=').next().unwrap_or_default();
     match pattern.strip_suffix('*') {
         Some(prefix) => name.starts_with(prefix),

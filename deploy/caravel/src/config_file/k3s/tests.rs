@@ -1,4 +1,5 @@
-//! Checks the table against the flags, and what becomes of settings as k3s's users write them.
+//! Tests the translation of k3s's settings to Caravel's flags. The *table* is that in
+//! `docs/reference/k3s.md`, and a row's *fate* says how its setting is translated.
 
 use super::table::{ALIASES, Fate, KEYS, ROWS, about};
 use super::variables;
@@ -14,7 +15,8 @@ fn merged(line: &str, text: &str) -> Result<Merged, String> {
     merged.map_err(|error| error.to_string())
 }
 
-/// The daemon's flags, which must parse.
+/// Returns the daemon's flags for the command `line` and the configuration file `text`, and checks
+/// that they parse.
 fn flags(line: &str, text: &str) -> String {
     let merged = merged(line, text).unwrap();
     Cli::try_parse_from(&merged.args).unwrap();
@@ -25,7 +27,7 @@ fn flags(line: &str, text: &str) -> String {
 #[test]
 fn the_table_agrees_with_the_flags() {
     let cli = Cli::command();
-    let is_own = |key: &str| {
+    let is_caravel_flag = |key: &str| {
         daemons(&cli)
             .chain([&cli])
             .any(|command| flag(command, key).is_some())
@@ -41,9 +43,9 @@ fn the_table_agrees_with_the_flags() {
                 _ if scope == ALIASES => {
                     about(KEYS, target).is_some() || ["config", "cluster-reset"].contains(&target)
                 }
-                Fate::Same => scope == "disable" || name.ends_with('*') || is_own(name),
-                _ if scope == KEYS && is_own(name) => false,
-                Fate::Mapped => is_own(target),
+                Fate::Same => scope == "disable" || name.ends_with('*') || is_caravel_flag(name),
+                _ if scope == KEYS && is_caravel_flag(name) => false,
+                Fate::Mapped => is_caravel_flag(target),
                 // An entry without a row would be dropped silently.
                 Fate::Entries => about(name, "unknown").is_some(),
                 _ => !row.text.is_empty(),
@@ -98,7 +100,7 @@ fn flags_become_their_equivalents_and_override_the_file() {
 }
 
 #[test]
-fn what_guards_access_is_refused_by_name() {
+fn unsupported_settings_are_refused_by_name_without_their_secrets() {
     #[rustfmt::skip] // a table
     let cases = [
         ("selinux: true", "selinux"),
@@ -125,7 +127,7 @@ fn what_guards_access_is_refused_by_name() {
 }
 
 #[test]
-fn a_harmless_setting_draws_a_notice() {
+fn a_setting_without_effect_produces_a_notice() {
     let text = "secrets-encryption: true\nkubelet-arg: [feature-gates=ImageVolume=true]";
     let notices = merged("up", text).unwrap().notices;
     let expected = [
@@ -139,7 +141,7 @@ fn a_harmless_setting_draws_a_notice() {
 }
 
 #[test]
-fn the_kubelets_file_is_read() {
+fn a_kubelet_configuration_file_is_translated() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let text = "kind: KubeletConfiguration\nevictionHard: {memory.available: 1Gi}\nmaxPods: 250";
     std::fs::write(file.path(), text).unwrap();
@@ -153,7 +155,7 @@ fn the_kubelets_file_is_read() {
 }
 
 #[test]
-fn a_variable_yields_to_any_other_source() {
+fn any_other_source_overrides_a_k3s_variable() {
     let lookup = |name: &str| match name {
         "K3S_URL" | "K3S_TOKEN" | "K3S_AGENT_TOKEN" | "K3S_AGENT_TOKEN_FILE" => {
             Some("x".to_owned())

@@ -1,5 +1,6 @@
-//! Reads and validates a node's start-up inputs, and changes nothing. Once the node has joined, its
-//! stored identity replaces the hostname, the server's URL and the token.
+//! Reads and validates a node's start-up inputs, and changes nothing. A node that has joined has a
+//! stored *identity*: its name, its certificates and the servers' URLs. It then no longer needs the
+//! hostname, `--server` or the token.
 
 use crate::cli::{NodeArgs, NodeSettings};
 use crate::daemons::join_token;
@@ -17,7 +18,8 @@ pub const KUBELET_DIR: &str = "/var/lib/kubelet";
 pub struct Inputs {
     pub name: String,
     pub address: IpAddr,
-    /// The URL of the server whose route selects the address.
+    /// The URL of a server. The node's address is detected as the source address of the route to
+    /// it.
     pub route: Option<String>,
 }
 
@@ -126,7 +128,8 @@ pub fn sysctls(settings: &NodeSettings) -> anyhow::Result<Sysctls> {
     Sysctls::allowing(&settings.allowed_unsafe_sysctls).context("--allowed-unsafe-sysctls")
 }
 
-/// A stored server that this machine reaches from the address in its certificate.
+/// Returns a stored server URL whose route has a source address that the node's certificate is
+/// valid for. Detecting the address by that route keeps it unchanged.
 fn stored_route(identity: &Identity) -> Option<String> {
     let keeps_address = |url: &&String| {
         own_address(socket_of(url))

@@ -1,8 +1,10 @@
 //! `--offline-cache`: runs the node from the API servers or from its local cache, and restarts the
-//! agent to switch between the two (ADR 55).
+//! node agent to switch between the two (ADR 55). The *recorder* keeps a copy of the API objects
+//! that the node's pods need. While the node is offline, a local API server serves that copy.
 //!
-//! A node that has synchronized with a server does not switch to the cache in a later outage, and
-//! so keeps the endpoints on other nodes.
+//! The cache is used only if no server responds at the start. A node that has synchronized with a
+//! server does not switch to it in a later outage, because the cache lacks the Service endpoints on
+//! other nodes, which may still work.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,16 +25,16 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Parts, beside};
 
-/// How long to wait for a server after a boot. It is shorter than the wait of static pods, so that
-/// they start with the environment variables of Services.
+/// How long to wait for a server after a boot. Static pods wait longer than this before they start
+/// without a server, so they get the environment variables of Services from the cache.
 const WAIT_AT_BOOT: Duration = Duration::from_secs(8);
 /// How long to wait for a server after a restart of only the daemon. It is long because the
 /// existing firewall rules still reach pods on other nodes, which the cache does not.
 const WAIT_AFTER_RESTART: Duration = Duration::from_secs(300);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(7);
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
-/// A marker file in the run directory. It exists while the node's firewall rules come from a
-/// server.
+/// A marker file in the run directory, which a reboot removes. It exists while the node's firewall
+/// rules were built from a server's data and not from the cache.
 const SYNCED: &str = "offline-cache.synced";
 
 fn cache_file(data_dir: &Path) -> CacheFile {
@@ -49,6 +51,7 @@ pub(super) fn delete_cache(data_dir: &Path) {
     }
 }
 
+/// The state that is needed to run the node in either mode.
 struct Switch {
     parts: Parts,
     file: CacheFile,
@@ -125,7 +128,7 @@ impl Switch {
             },
         );
         let recording = vec![recording.graceful().auxiliary()];
-        let patience = if self.synced_marker.exists() {
+        let max_wait = if self.synced_marker.exists() {
             WAIT_AFTER_RESTART
         } else {
             WAIT_AT_BOOT
@@ -133,7 +136,7 @@ impl Switch {
         let lost = async {
             loop {
                 sleep(WAIT_AT_BOOT).await;
-                if timeout(patience, self.until_reachable()).await.is_err() {
+                if timeout(max_wait, self.until_reachable()).await.is_err() {
                     break;
                 }
             }
@@ -201,9 +204,9 @@ impl Switch {
         stop.cancel();
     }
 
-    async fn cache_unless_reachable(&self, patience: Duration) -> Option<Snapshot> {
+    async fn cache_unless_reachable(&self, max_wait: Duration) -> Option<Snapshot> {
         let snapshot = self.load().await?;
-        let is_reachable = timeout(patience, self.until_reachable()).await.is_ok();
+        let is_reachable = timeout(max_wait, self.until_reachable()).await.is_ok();
         (!is_reachable).then_some(snapshot)
     }
 
@@ -220,8 +223,8 @@ impl Switch {
         })
     }
 
-    /// Waits until a server responds. A response that refuses the node also counts, because the
-    /// cache must not override it.
+    /// Waits until a server responds. A response that refuses the node also counts, because a
+    /// revoked or deleted node must not keep running its pods from the cache.
     async fn until_reachable(&self) {
         let nodes = Api::<Node>::all(self.probe.clone());
         loop {

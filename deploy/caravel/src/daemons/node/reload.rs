@@ -1,4 +1,5 @@
-//! The components that make the daemon start a new agent in its process: with new certificates, or at a new address.
+//! Two supervised tasks that make the node daemon restart its agent within the same process: one
+//! when the node gets new certificates, and one when its IP address changes.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -61,13 +62,15 @@ impl CertificateRotation {
 pub(super) struct AddressWatch {
     pub address: IpAddr,
     pub second_ip: Option<IpAddr>,
-    /// Whether each address was detected rather than configured. Only detected ones are watched.
+    /// Whether `address` was detected rather than configured. Only a detected address is watched.
     pub detects_address: bool,
+    /// The same for `second_ip`, a dual-stack node's address of the other IP family.
     pub detects_second_ip: bool,
     /// The address with which the process started.
     pub first: IpAddr,
     pub interface: Option<String>,
-    /// The URL of the server whose route selects the address.
+    /// The URL of a server. The node's address is detected as the source address of the route to
+    /// it.
     pub route: Option<String>,
     pub reload: Sender<Reload>,
 }
@@ -80,7 +83,7 @@ impl AddressWatch {
     }
 
     async fn run(self) {
-        // This may resolve a name.
+        // `socket_of` may block on a DNS lookup.
         let towards = || caravel_host::blocking(|| self.route.as_deref().and_then(socket_of));
         let moved = moved(self.address, self.first, self.interface.as_deref(), towards);
         let address = tokio::select! {
