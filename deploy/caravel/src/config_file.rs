@@ -46,6 +46,9 @@ pub enum FileError {
 }
 
 pub const DEFAULT: &str = "/etc/caravel/config.yaml";
+/// Joins a key and its file in an error. `caravel install` finds the refused keys by it, because it
+/// gets a daemon's error only as text.
+pub const IS_SET_IN: &str = " is set in ";
 const DAEMONS: [&str; 3] = ["server", "node", "up"];
 /// Flags that are not keys. In the file, `cluster-reset` would take effect at every start.
 const COMMAND_LINE_ONLY: [&str; 2] = ["config", "cluster-reset"];
@@ -127,7 +130,7 @@ impl Merged {
             .iter()
             .filter(|setting| setting.applies && is_named(&setting.key));
         let places: Vec<String> = named
-            .map(|setting| format!("{} is set in {}", setting.key, setting.place))
+            .map(|setting| format!("{}{IS_SET_IN}{}", setting.key, setting.place))
             .collect();
         if places.is_empty() {
             return message.to_owned();

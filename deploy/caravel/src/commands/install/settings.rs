@@ -162,7 +162,7 @@ pub fn new_in(before: &str, settings: &Mapping) -> Mapping {
 pub fn without_refused(settings: &Mapping, error: &str) -> Mapping {
     let mut kept = settings.clone();
     kept.retain(|key, _| {
-        let place = format!("{key} is set in ");
+        let place = format!("{key}{}", config_file::IS_SET_IN);
         !error
             .split(['(', ','])
             .any(|part| part.trim_start().starts_with(&place))

@@ -137,8 +137,15 @@ async fn send(
     let body = body.await.map_err(anyhow::Error::from_boxed)?.to_bytes();
     // A 404 for a deleted Node becomes a 409, so that it is not mistaken for a server without this
     // API.
-    let is_gone = code == 404 && message(&body).ends_with("\" not found");
+    let is_gone = code == 404 && names_an_object(&body);
     Ok((if is_gone { 409 } else { code }, body.into()))
+}
+
+/// Whether `body` is a Status about one object, as opposed to one about an unknown path.
+fn names_an_object(body: &[u8]) -> bool {
+    let status = serde_json::from_slice::<kube::core::Status>(body);
+    let details = status.ok().and_then(|status| status.details);
+    details.is_some_and(|details| !details.name.is_empty())
 }
 
 fn interpret(code: u16, body: &[u8]) -> Result<Status, Failure> {
