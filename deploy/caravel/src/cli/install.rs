@@ -2,7 +2,7 @@
 
 use clap::{Args, ValueEnum};
 
-/// What a machine shall be.
+/// The role of a machine: a server, a node, or both.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     /// A server (control plane): API server, datastore, controllers and scheduler.

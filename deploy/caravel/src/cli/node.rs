@@ -38,7 +38,7 @@ pub struct NodeArgs {
     pub settings: NodeSettings,
 }
 
-/// What a node is told beside whom to join.
+/// A node's settings, other than the server that it joins.
 #[derive(Args, Debug, Clone)]
 pub struct NodeSettings {
     /// Name of this node. Default: the hostname at the first start.
@@ -111,7 +111,7 @@ pub struct NodeSettings {
         default_value = "/etc/caravel/registries.yaml"
     )]
     pub registries: PathBuf,
-    /// From the flag of `node` or of `up`.
+    /// The value of `--embedded-registry`, which `node` and `up` each declare themselves.
     #[arg(skip)]
     pub embedded_registry: bool,
     #[command(flatten)]
