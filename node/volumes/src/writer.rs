@@ -28,10 +28,11 @@ pub(crate) fn is_written(dir: &Path) -> bool {
 /// Makes the directory hold exactly `files`. Returns whether anything changed.
 pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<bool, Cause> {
     let current = fs::read_link(dir.join(DATA)).ok();
+    let wanted: BTreeSet<&str> = files.keys().filter_map(|p| p.split('/').next()).collect();
     if let Some(current) = &current
         && has_same_content(&dir.join(current), files)
     {
-        return Ok(false);
+        return create_missing_links(dir, &wanted);
     }
     if let Some(group) = group {
         set_group(dir, group).map_err(failed("set the group of", dir))?;
@@ -61,7 +62,6 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
     symlink(&stamp, &link).map_err(failed("link", &link))?;
     let data = dir.join(DATA);
     caravel_host::files::rename(&link, &data).map_err(failed("replace", &data))?;
-    let wanted: BTreeSet<&str> = files.keys().filter_map(|p| p.split('/').next()).collect();
     for name in &wanted {
         let visible = dir.join(name);
         let to = Path::new(DATA).join(name);
@@ -87,6 +87,20 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
         }
     }
     Ok(true)
+}
+
+/// Creates the visible symlinks that are missing because a write was interrupted after it had
+/// replaced `..data`. Returns whether any was missing.
+fn create_missing_links(dir: &Path, names: &BTreeSet<&str>) -> Result<bool, Cause> {
+    let mut has_changed = false;
+    for name in names {
+        let visible = dir.join(name);
+        if fs::symlink_metadata(&visible).is_err() {
+            symlink(Path::new(DATA).join(name), &visible).map_err(failed("link", &visible))?;
+            has_changed = true;
+        }
+    }
+    Ok(has_changed)
 }
 
 /// Sets the directory's group to the `fsGroup`. With the setgid bit, the directories and links
@@ -225,5 +239,15 @@ mod tests {
             let mode = fs::metadata(dir.path().join(name)).unwrap().mode();
             assert_eq!(mode & 0o2050, 0o2050, "{name}");
         }
+    }
+
+    #[test]
+    fn missing_links_are_created_although_the_content_is_unchanged() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = files(&[("a", "1"), ("sub/b", "2")]);
+        write(dir.path(), &files, None).unwrap();
+        fs::remove_file(dir.path().join("sub")).unwrap();
+        assert!(write(dir.path(), &files, None).unwrap());
+        assert_eq!(visible(dir.path()), "a=1 sub=dir");
     }
 }
