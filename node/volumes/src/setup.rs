@@ -189,6 +189,9 @@ fn empty_dir(
         .map_err(Cause::Field)?;
     // After a reboot the directory still exists, but the file system that is mounted on it is new.
     let needs_mount = page_size.is_some() || source.medium.as_deref() == Some("Memory");
+    if is_first_setup && !needs_mount {
+        return create_on_disk(dir, source, group);
+    }
     let is_new = is_first_setup
         || needs_mount
             && !mounter
@@ -211,19 +214,42 @@ fn empty_dir(
             .map_err(io("mount tmpfs on", dir))?;
     }
     if is_new {
-        // As upstream, the directory is world-writable by default. With an `fsGroup`, the setgid
-        // bit makes new files inherit the group.
-        let is_tmpfs = source.medium.as_deref() == Some("Memory");
-        let default = if is_tmpfs { 0o1777 } else { 0o777 };
-        let mode = source
-            .mode
-            .map_or(default, |mode| mode.unsigned_abs() & 0o1777);
-        let group_bits = if group.is_some() { 0o2770 } else { 0 };
-        fs::set_permissions(dir, Permissions::from_mode(mode | group_bits))
-            .map_err(io("set permissions of", dir))?;
-        if let Some(group) = group {
-            chown(dir, None, Some(group)).map_err(io("set the group of", dir))?;
-        }
+        set_mode_and_group(dir, source, group)?;
+    }
+    Ok(())
+}
+
+/// Creates an emptyDir on disk. It gets its name only when it has its mode and group, because a
+/// later setup must leave an existing directory alone: the pod may have changed its mode.
+fn create_on_disk(
+    dir: &Path,
+    source: &EmptyDirVolumeSource,
+    group: Option<u32>,
+) -> Result<(), Cause> {
+    // The name of a volume cannot contain a dot, so this is not another volume's directory.
+    let unfinished = dir.with_extension("new");
+    create(&unfinished)?;
+    set_mode_and_group(&unfinished, source, group)?;
+    caravel_host::files::rename(unfinished.as_path(), dir).map_err(io("create", dir))
+}
+
+/// As upstream, an emptyDir is world-writable by default. With an `fsGroup`, the setgid bit makes
+/// new files inherit the group.
+fn set_mode_and_group(
+    dir: &Path,
+    source: &EmptyDirVolumeSource,
+    group: Option<u32>,
+) -> Result<(), Cause> {
+    let is_tmpfs = source.medium.as_deref() == Some("Memory");
+    let default = if is_tmpfs { 0o1777 } else { 0o777 };
+    let mode = source
+        .mode
+        .map_or(default, |mode| mode.unsigned_abs() & 0o1777);
+    let group_bits = if group.is_some() { 0o2770 } else { 0 };
+    fs::set_permissions(dir, Permissions::from_mode(mode | group_bits))
+        .map_err(io("set permissions of", dir))?;
+    if let Some(group) = group {
+        chown(dir, None, Some(group)).map_err(io("set the group of", dir))?;
     }
     Ok(())
 }
@@ -483,5 +509,23 @@ mod tests {
                 "{limit} {size_limit}"
             );
         }
+    }
+
+    #[test]
+    fn an_interrupted_empty_dir_is_finished_and_a_finished_one_keeps_its_mode() {
+        let top = tempfile::tempdir().unwrap();
+        let dir = top.path().join("v");
+        let mode_after_setup = || {
+            let source = EmptyDirVolumeSource::default();
+            let mounter = FakeMounter::default();
+            empty_dir(&dir, &source, &Pod::default(), &Facts::default(), &mounter).unwrap();
+            fs::metadata(&dir).unwrap().permissions().mode() & 0o777
+        };
+        // A crash just after the creation leaves this directory.
+        create(&top.path().join("v.new")).unwrap();
+        assert_eq!(mode_after_setup(), 0o777);
+        assert_eq!(fs::read_dir(top.path()).unwrap().count(), 1);
+        fs::set_permissions(&dir, Permissions::from_mode(0o755)).unwrap();
+        assert_eq!(mode_after_setup(), 0o755);
     }
 }
