@@ -152,8 +152,11 @@ pub fn resource(
     let pod_resources = spec
         .and_then(|spec| spec.resources.as_ref())
         .filter(|_| kind == "limits");
+    // As upstream, a limit of 0 counts as not set, except for huge pages.
+    let is_set = |quantity: &Quantity| !quantity.is_zero() || resource.starts_with("hugepages-");
     let found = amount(container.resources.as_ref(), kind, resource)
-        .or_else(|| amount(pod_resources, kind, resource));
+        .filter(is_set)
+        .or_else(|| amount(pod_resources, kind, resource).filter(is_set));
     let amount_or = |fallback: i64| {
         found.as_ref().map_or(fallback, |q| {
             if resource == "cpu" {
@@ -167,7 +170,7 @@ pub fn resource(
         if by <= 0 {
             value
         } else {
-            (value + by - 1) / by
+            value / by + i64::from(value % by > 0)
         }
     };
     match (kind, resource) {
@@ -272,5 +275,30 @@ mod tests {
             quoted("\0\x07\x08\t\n\x0b\x0c\r\x1b\x7f\"\\\u{85}\u{a0}\u{200d}\u{e0001}"),
             r#""\x00\a\b\t\n\v\f\r\x1b\x7f\"\\\u0085\u00a0\u200d\U000e0001""#
         );
+    }
+
+    #[test]
+    fn a_limit_of_zero_is_not_set_and_a_huge_one_does_not_overflow() {
+        let facts = Facts {
+            allocatable_memory: 1 << 30,
+            ..Facts::default()
+        };
+        let selector = json!({"resource": "limits.memory", "divisor": "1Mi"});
+        let selector: ResourceFieldSelector = serde_json::from_value(selector).unwrap();
+        // The container's limit, the pod's limit, and the value in MiB.
+        for (of_container, of_pod, expected) in [
+            ("0", "0", "1024"),
+            ("0", "64Mi", "64"),
+            ("9223372036854775807", "0", "8796093022208"),
+        ] {
+            let container = json!({"name": "c", "resources": {"limits": {"memory": of_container}}});
+            let spec =
+                json!({"containers": [container], "resources": {"limits": {"memory": of_pod}}});
+            let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
+            assert_eq!(
+                resource(&pod, Some("c"), &selector, &facts).unwrap(),
+                expected
+            );
+        }
     }
 }
