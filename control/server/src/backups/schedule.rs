@@ -65,7 +65,8 @@ pub(crate) async fn follow(api: Arc<ApiServer>, schedule: Schedule) {
         return std::future::pending().await;
     }
     let (dir, cluster) = (schedule.dir.clone(), api.store().identity().cluster);
-    let earlier = caravel_host::try_spawn_blocking(move || upload::newest(&dir, cluster));
+    let server = api.store().identity().node;
+    let earlier = caravel_host::try_spawn_blocking(move || upload::newest(&dir, cluster, server));
     let mut earlier = earlier.await.unwrap_or_default();
     // The newest snapshot of an earlier run may not be uploaded yet. Its name in the bucket says
     // whether it is proven, so run its trial restore first if it has not had one.
