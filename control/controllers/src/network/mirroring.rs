@@ -81,15 +81,22 @@ fn reconcile(
     }
     // The loop below pops slices from the end.
     wanted.values_mut().for_each(|slices| slices.reverse());
+    // All updates share one copy of the labels, for the reason that `create` gives.
+    let labels = Arc::new(endpoints.as_deref().map(slice_labels));
     let mut plan = Plan::nothing();
     for slice in service_slices::managed(cluster, key, MANAGER) {
         match wanted.get_mut(&shape(&slice)).and_then(Vec::pop) {
             Some(new)
                 if new.endpoints.as_deref().unwrap_or_default()
-                    == slice.endpoints.as_deref().unwrap_or_default() => {}
-            Some(new) => plan.push(Action::update_later(slice.clone(), move |slice| {
-                slice.endpoints.clone_from(&new.endpoints);
-            })),
+                    == slice.endpoints.as_deref().unwrap_or_default()
+                    && slice.metadata.labels == *labels => {}
+            Some(new) => {
+                let labels = labels.clone();
+                plan.push(Action::update_later(slice.clone(), move |slice| {
+                    slice.endpoints.clone_from(&new.endpoints);
+                    slice.metadata.labels.clone_from(&*labels);
+                }));
+            }
             None => plan.push(Action::delete(&*slice)),
         }
     }
@@ -135,13 +142,18 @@ fn shape(slice: &EndpointSlice) -> Shape {
 /// labels of the Endpoints, which could take much memory if all were built at once.
 fn create(endpoints: Arc<Endpoints>, slice: EndpointSlice) -> Action {
     Action::create_later(move || {
-        let inherited = endpoints.metadata.labels.clone().unwrap_or_default();
-        let labels = service_slices::labels(inherited, endpoints.metadata.name(), MANAGER);
+        let labels = slice_labels(&endpoints);
         Action::create(&EndpointSlice {
             metadata: service_slices::metadata(&*endpoints, labels),
             ..slice.clone()
         })
     })
+}
+
+/// The labels of every slice that mirrors `endpoints`.
+fn slice_labels(endpoints: &Endpoints) -> BTreeMap<String, String> {
+    let inherited = endpoints.metadata.labels.clone().unwrap_or_default();
+    service_slices::labels(inherited, endpoints.metadata.name(), MANAGER)
 }
 
 /// Builds a slice, without metadata, for each subset and IP family.
@@ -256,6 +268,15 @@ mod tests {
             (
                 "another address",
                 vec![service(""), endpoints(""), slice("192.0.2.8")],
+                "update endpointslice a/x\n",
+            ),
+            (
+                "a new label",
+                vec![
+                    service(""),
+                    endpoints(", labels: {tier: db}"),
+                    slice("192.0.2.7"),
+                ],
                 "update endpointslice a/x\n",
             ),
             (
