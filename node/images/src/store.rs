@@ -276,13 +276,19 @@ impl ImageStore {
     /// Removes one reference, and returns whether it existed. The next `gc` deletes an image that
     /// has none left.
     pub fn remove(&self, reference: &str) -> Result<bool, StoreError> {
-        let name = if is_digest(reference) {
-            reference.to_owned()
+        let keys = if is_digest(reference) {
+            vec![reference.to_owned()]
         } else {
-            Reference::parse(reference)?.to_string()
+            // `NAME:TAG@DIGEST` is stored as `NAME@DIGEST`, unless an earlier release stored it.
+            let name = Reference::parse(reference)?;
+            let without_tag = name.digest.iter().map(|digest| name.at(digest));
+            std::iter::once(name.to_string())
+                .chain(without_tag)
+                .collect()
         };
         let mut removed = false;
-        self.inner.change(|index| removed = index.remove(&name))?;
+        self.inner
+            .change(|index| removed = keys.iter().any(|key| index.remove(key)))?;
         Ok(removed)
     }
 }

@@ -139,6 +139,8 @@ async fn docker_archives_and_layouts_are_imported() {
 
     let by_digest = format!("other:3@sha256:{}", sha(&manifest));
     assert_eq!(fixture.store.get(&by_digest).unwrap().as_ref(), Some(other));
+    assert!(fixture.store.remove(&by_digest).unwrap());
+    assert_eq!(fixture.store.get(&by_digest).unwrap(), None);
 
     // A second process sees the image, and garbage collection deletes only what is unreferenced.
     let second_store = ImageStore::open(
