@@ -227,12 +227,17 @@ impl Recorder {
                 .request(events.patch(&name, &PatchParams::default(), &Patch::Merge(&patch)))
                 .await;
             match patched {
-                Ok(_) => drop(self.known.insert(key, (name, count + 1))),
-                // The Event has expired, so the next occurrence creates a new one.
+                Ok(_) => {
+                    self.known.insert(key, (name, count + 1));
+                    return;
+                }
+                // The Event has expired, so a new one is created below.
                 Err(error) if code(&error) == Some(404) => drop(self.known.remove(&key)),
-                Err(error) => tracing::debug!(%error, reason, "event not counted"),
+                Err(error) => {
+                    tracing::debug!(%error, reason, "event not counted");
+                    return;
+                }
             }
-            return;
         }
         let name = generate::event_name(
             about.name.as_deref().unwrap_or_default(),
@@ -284,7 +289,62 @@ impl Recorder {
 
 #[cfg(test)]
 mod tests {
+    use kube::client::Body;
+
     use super::*;
+    use crate::api::{Connector, Transport};
+
+    /// A mock server on which every Event expires at once. It records the requests' methods.
+    #[derive(Clone, Default)]
+    struct Server(Arc<parking_lot::Mutex<Vec<String>>>);
+
+    impl Server {
+        async fn respond(self, method: String) -> http::Result<http::Response<Body>> {
+            let (status, body): (u16, &str) = if method == "PATCH" {
+                (
+                    404,
+                    r#"{"status":"Failure","message":"expired","reason":"NotFound","code":404}"#,
+                )
+            } else {
+                (201, r#"{"metadata":{},"involvedObject":{}}"#)
+            };
+            self.0.lock().push(method);
+            http::Response::builder()
+                .status(status)
+                .body(body.as_bytes().to_vec().into())
+        }
+    }
+
+    #[async_trait::async_trait]
+    impl Connector for Server {
+        async fn connect(
+            &self,
+            _: Transport,
+        ) -> Result<kube::Client, caravel_client::ConnectError> {
+            let server = self.clone();
+            let respond = move |request: http::Request<Body>| {
+                server.clone().respond(request.method().to_string())
+            };
+            Ok(kube::Client::new(tower::service_fn(respond), "default"))
+        }
+
+        fn has_several_servers(&self) -> bool {
+            false
+        }
+    }
+
+    #[tokio::test]
+    async fn a_repetition_of_an_expired_event_creates_a_new_one() {
+        let server = Server::default();
+        let api = Api::connect(Arc::new(server.clone()), Transport::Multiplexed).await;
+        let (events, mut queue) = Events::new();
+        let mut recorder = Recorder::default();
+        for _ in 0..2 {
+            events.warn_node("n", "Reason", "message".into());
+            recorder.record(&api, "n", queue.try_recv().unwrap()).await;
+        }
+        assert_eq!(server.0.lock().join(" "), "POST PATCH POST");
+    }
 
     #[test]
     fn the_rate_limit_allows_a_burst_and_then_one_event_in_each_period() {
