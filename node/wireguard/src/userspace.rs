@@ -30,8 +30,8 @@ const HANDSHAKES_PER_SECOND: u64 = 200;
 /// The most handshakes from one address between two ticks, which are 250 ms apart. Each costs the
 /// receiving thread a key exchange.
 const HANDSHAKES_PER_SOURCE: u32 = 64;
-/// The most addresses whose handshakes are counted between two ticks. At this limit, all handshakes
-/// are refused.
+/// The most addresses whose handshakes are counted between two ticks. At this limit, handshakes from
+/// other addresses are refused.
 const MAX_SOURCES: usize = 1024;
 /// The most segments in a burst: 64 KiB at TCP's smallest usual segment size.
 const MAX_BURST: usize = 128;
@@ -46,6 +46,16 @@ pub fn create_tun() -> io::Result<()> {
 fn attach() -> io::Result<SyncDevice> {
     let builder = DeviceBuilder::new().name(crate::LINK).offload(true);
     builder.inherit_enable_state().build_sync()
+}
+
+/// Counts a handshake from `source`, and returns whether it is within the limits.
+fn count_handshake(counts: &mut HashMap<IpAddr, u32>, source: IpAddr) -> bool {
+    if counts.len() == MAX_SOURCES && !counts.contains_key(&source) {
+        return false;
+    }
+    let count = counts.entry(source).or_default();
+    *count += 1;
+    *count <= HANDSHAKES_PER_SOURCE
 }
 
 pub(crate) struct UserSpace {
@@ -70,13 +80,7 @@ impl UserSpace {
     }
 
     fn admit_handshake(&self, source: IpAddr) -> bool {
-        let mut counts = self.handshakes.lock();
-        if counts.len() == MAX_SOURCES {
-            return false;
-        }
-        let count = counts.entry(source).or_default();
-        *count += 1;
-        *count <= HANDSHAKES_PER_SOURCE
+        count_handshake(&mut self.handshakes.lock(), source)
     }
 
     /// Encrypts and sends the segments of one burst. They have the same destination, and all but
@@ -164,5 +168,22 @@ impl Device for UserSpace {
     fn receiver<'a>(&'a self, underlay: &'a Underlay) -> Receiver<'a> {
         let mut receiver = receiver::Decrypter::new(self, underlay);
         Box::new(move |messages| receiver.deliver(messages))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_on_addresses_refuses_only_new_ones() {
+        let address = |number: usize| IpAddr::from(u32::try_from(number).unwrap().to_be_bytes());
+        let mut counts = HashMap::new();
+        for number in 0..MAX_SOURCES {
+            assert!(count_handshake(&mut counts, address(number)));
+        }
+        assert!(!count_handshake(&mut counts, address(MAX_SOURCES)));
+        assert!(count_handshake(&mut counts, address(0)));
+        assert_eq!(counts.len(), MAX_SOURCES);
     }
 }
