@@ -116,18 +116,37 @@ pub(crate) async fn begin(store: &Store) -> Result<u32, BeginError> {
         }
     };
     let next = new_key(store, min_id).await.map_err(failed)?;
+    record_next(store, current, next, expect).await
+}
+
+/// Records `next` as the next key and returns its ID, unless another rotation began first.
+async fn record_next(
+    store: &Store,
+    current: KeyRef,
+    next: KeyRef,
+    expect: Expect,
+) -> Result<u32, BeginError> {
     let id = next.id;
     let cluster_keys = ClusterKeys {
         current,
         next: Some(next),
     };
-    let txn = write(&cluster_keys, expect).map_err(failed)?;
+    let txn = write(&cluster_keys, expect).map_err(BeginError::Failed)?;
     match store.commit(txn).await {
         Ok(_) => Ok(id),
         // Another rotation began first. The new key stays here unused, and is retired with the current one.
-        Err(CommitError::Conflict(..)) => Err(BeginError::UnderWay(id)),
-        Err(error) => Err(failed(error.into())),
+        Err(CommitError::Conflict(..)) => {
+            let winner = newest_key_id(store).await.map_err(BeginError::Failed)?;
+            Err(BeginError::UnderWay(winner))
+        }
+        Err(error) => Err(BeginError::Failed(error.into())),
     }
+}
+
+async fn newest_key_id(store: &Store) -> Result<u32> {
+    let snapshot = store.fresh_snapshot().await?;
+    let (keys, _) = cluster_keys(&snapshot)?.context("no rotation is recorded")?;
+    Ok(keys.next.unwrap_or(keys.current).id)
 }
 
 /// Generates and saves a key whose ID is at least `min_id`.
@@ -506,6 +525,9 @@ mod tests {
         let membership = Membership::new(store.clone(), caravel_peers::GrpcTransport::new());
         assert_eq!(begin(&store).await.unwrap(), 2);
         assert!(matches!(begin(&store).await, Err(BeginError::UnderWay(2))));
+        // The loser of a race reports the winner's key.
+        let lost = record_next(&store, named(1), named(9), Expect::Absent).await;
+        assert!(matches!(lost, Err(BeginError::UnderWay(2))));
         for _ in 0..4 {
             reconcile(&membership).await.unwrap();
         }
