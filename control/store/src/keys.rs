@@ -44,6 +44,8 @@ pub enum KeyError {
     Unknown(u32),
     #[error("the key ring has a different key {0}")]
     Other(u32),
+    #[error("key {0} cannot be retired yet, because records may still need it")]
+    InUse(u32),
 }
 
 struct LoadedKey {
@@ -155,7 +157,10 @@ impl KeyRing {
 
     /// Moves a key that no record needs to `retired/`.
     pub fn retire(&mut self, id: u32) -> Result<(), KeyError> {
-        if id == self.current || !self.keys.contains_key(&id) {
+        if id == self.current {
+            return Err(KeyError::InUse(id));
+        }
+        if !self.keys.contains_key(&id) {
             return Err(KeyError::Unknown(id));
         }
         if let Some(dir) = &self.dir {

@@ -57,7 +57,7 @@ impl Store {
     /// The key is the current one, records may still need it, or the key ring cannot be written.
     pub fn retire_key(&self, id: u32) -> Result<(), KeyError> {
         if self.encryption_status().is_reencrypting() {
-            return Err(KeyError::Unknown(id));
+            return Err(KeyError::InUse(id));
         }
         self.inner.encryptor.retire(id)
     }

@@ -54,9 +54,10 @@ async fn a_replaced_key_is_not_needed_any_more() {
     store.hold_key(2, caravel_store::keys::random()).unwrap();
     assert_eq!(store.encryption_status().key, 1);
     store.use_key(2).await.unwrap();
-    assert!(store.retire_key(1).is_err());
+    assert!(matches!(store.retire_key(1), Err(KeyError::InUse(1))));
     fill(&store, "after").await;
     wait_until_reencrypted(&store).await;
+    assert!(matches!(store.retire_key(2), Err(KeyError::InUse(2))));
     store.retire_key(1).unwrap();
     assert_eq!(store.encryption_status().holds, [2]);
     store.shutdown().await;
