@@ -264,14 +264,23 @@ async fn requests_get_503_without_a_reachable_leader() {
         let last = groups["items"].as_array().unwrap().last().unwrap();
         assert_eq!(last["versions"][0]["freshness"], "Stale");
     }
-    // This header marks a request that another server has forwarded here, taking this server for
-    // the leader. It must not be forwarded a second time.
-    let api = server(&store, &authority, "other", LeaderLocation::At(dead_leader));
-    let request = Request::get(format!("{ROOT}/toys"))
-        .header("caravel-handed-over", "1")
-        .extension(UserInfo::apiserver());
-    let response = api.handle(request.body(full_body("")).unwrap()).await;
-    assert_eq!(response.status(), 503);
+}
+
+#[tokio::test]
+async fn a_request_is_not_forwarded_twice() {
+    let stop = CancellationToken::new();
+    let _end = stop.clone().drop_guard();
+    let [_leader, follower] = leader_and_follower(&stop).await;
+    for (is_forwarded, expected) in [(false, 200), (true, 503)] {
+        let admin = UserInfo::new("admin", &["system:masters", "system:authenticated"]);
+        let mut request = Request::get(format!("{ROOT}/toys")).extension(admin);
+        if is_forwarded {
+            // Another server sets this header when it takes this server for the leader.
+            request = request.header("caravel-handed-over", "1");
+        }
+        let response = follower.handle(request.body(full_body("")).unwrap()).await;
+        assert_eq!(response.status().as_u16(), expected);
+    }
 }
 
 /// An add-on, such as metrics-server, may replace the built-in APIService of a computed group. The

@@ -181,23 +181,34 @@ async fn an_infinite_body_is_refused_without_being_read_to_the_end() {
     assert!(read < 40 << 20, "{read} bytes were read");
 }
 
-#[tokio::test(start_paused = true)]
+/// The clock runs in this test, so that no timeout of the server closes the connection first.
+#[tokio::test]
 async fn a_connection_that_closes_during_a_body_creates_nothing() {
     let served = served().await;
-    let head = "POST /api/v1/namespaces HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\n{\"a\"";
-    let mut stream = served.connect().await;
-    stream.write_all(head.as_bytes()).await.unwrap();
-    stream.flush().await.unwrap();
-    drop(stream);
-    served.assert_still_serving().await;
-    assert!(
-        served
-            .api
-            .store()
-            .snapshot()
-            .entry(&caravel_api::Key::from("/registry/core/namespaces/a"))
-            .is_none()
-    );
+    let key = caravel_api::Key::from("/registry/core/namespaces/half");
+    // Both requests send a complete object, but the first announces one more byte. The second
+    // shows that nothing else prevents the creation.
+    for missing in [1, 0] {
+        let admin = served.authority.issue_admin().unwrap();
+        let mut stream = served.connect_as(Some(admin), b"http/1.1").await;
+        let length = NAMESPACE.len() + missing;
+        let head = "POST /api/v1/namespaces HTTP/1.1\r\nHost: x\r\nConnection: close\r\n";
+        let request = format!(
+            "{head}Content-Type: application/json\r\nContent-Length: {length}\r\n\r\n{NAMESPACE}"
+        );
+        stream.write_all(request.as_bytes()).await.unwrap();
+        stream.flush().await.unwrap();
+        if missing > 0 {
+            stream.shutdown().await.unwrap();
+        }
+        let mut response = Vec::new();
+        let closed = tokio::time::timeout(SOCKET_TIMEOUT, stream.read_to_end(&mut response)).await;
+        assert!(closed.is_ok(), "the server closes the connection");
+        let response = String::from_utf8_lossy(&response);
+        let exists = served.api.store().snapshot().entry(&key).is_some();
+        assert_eq!(exists, missing == 0, "{response}");
+        assert_eq!(response.starts_with("HTTP/1.1 201"), exists, "{response}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
