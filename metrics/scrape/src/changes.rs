@@ -1,5 +1,8 @@
-//! The protobuf messages of the leader's long poll for changes in a node's load between scrapes
-//! (ADR 62). It is a `POST` to [`PATH`].
+//! The protobuf messages by which a node tells the leader about changes in load between two
+//! scrapes, so that the autoscaler can react sooner (ADR 62).
+//!
+//! The leader sends a [`Poll`] as a `POST` to [`PATH`]. It is a long poll: the node responds with
+//! [`Changes`] when it has something to report, or when the wait has expired.
 //!
 //! Fields may only be added, because servers and nodes are upgraded one by one.
 
@@ -12,7 +15,7 @@ pub const PATH: &str = "/metrics/changes";
 pub const LONGEST_POLL: Duration = Duration::from_secs(15);
 /// The size limit of a request and of a response.
 pub const MAX_BYTES: usize = 2 << 20;
-/// The length limit of each list.
+/// The maximum length of each list in a message.
 pub const MAX_ITEMS: usize = 4096;
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -20,8 +23,8 @@ pub struct Poll {
     /// The UIDs of the node's pods that are autoscaled by their CPU.
     #[prost(string, repeated, tag = "1")]
     pub pods: Vec<String>,
-    /// Requests an immediate response, because the leader has no earlier one or may have missed
-    /// one.
+    /// Whether the node should respond immediately. The leader sets it if it has no earlier
+    /// response from this node, or may have missed one.
     #[prost(bool, tag = "2")]
     pub is_first: bool,
     /// How long to wait if nothing changes, up to [`LONGEST_POLL`].
@@ -58,6 +61,7 @@ pub struct ServiceInUse {
     pub is_waiting: bool,
 }
 
+/// A measurement of the CPU usage of a pod's containers, taken after that usage rose sharply.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct PodRise {
     #[prost(string, tag = "1")]
@@ -67,6 +71,7 @@ pub struct PodRise {
     /// The end of the measurement by the node's clock, in milliseconds since 1970.
     #[prost(int64, tag = "3")]
     pub at: i64,
+    /// The duration of the measurement.
     #[prost(uint32, tag = "4")]
     pub window_ms: u32,
     #[prost(message, repeated, tag = "5")]
@@ -84,6 +89,7 @@ pub struct ContainerCpu {
     pub after: u64,
 }
 
+/// A reference to a Service or a route.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct Object {
     #[prost(string, tag = "1")]

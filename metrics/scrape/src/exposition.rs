@@ -1,8 +1,9 @@
 //! Parses a *page*, the response of a pod's metrics endpoint. Its content type selects Prometheus'
 //! text format, OpenMetrics or protobuf.
 //!
-//! An error discards the whole page, as in Prometheus. Timestamps only decide between the samples of
-//! a repeated series: a pod's clock may be wrong, so the node's is used.
+//! An error discards the whole page, as in Prometheus. The timestamps in a page are not stored,
+//! because a pod's clock may be wrong. They only decide which sample is kept if a page has the same
+//! series more than once.
 
 pub(crate) mod protobuf;
 mod text;
@@ -17,13 +18,14 @@ use crate::{MetricType, NAME, Sample, Samples, Series, TARGET_LABELS};
 pub const ACCEPT: &str = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5,\
     application/vnd.google.protobuf;proto=io.prometheus.client.MetricFamily;encoding=delimited;q=0.3,*/*;q=0.1";
 
-/// The limit on the names and labels of the series that are kept of a page.
+/// The limit on the total size of the names and labels of the series that are kept from one page.
 pub const MOST_BYTES: usize = 8 << 20;
-/// The same for all samples, including repeated and dropped ones. Protobuf states labels once for
-/// many samples, so the page's size alone would not bound the time of parsing.
+/// The limit on the total size of the names and labels of all samples in a page, including repeated
+/// and dropped ones. In protobuf, many samples can share one copy of their labels, so the size of
+/// the page alone would not bound the time that parsing takes.
 const MAX_PARSED_BYTES: usize = 32 << 20;
-/// The most labels of one series.
-const MOST_LABELS: usize = 1024;
+/// The maximum number of labels of one series.
+const MAX_LABELS: usize = 1024;
 /// The length limit of an error message, which may quote the page.
 const MAX_MESSAGE: usize = 512;
 
@@ -51,19 +53,24 @@ impl Format {
     }
 }
 
-/// Parses a page of at most `most` series.
+/// Parses a page, which may have at most `max_series` series.
 ///
-/// `whole` is true if HTTP framing proves that the body is complete. Otherwise a text page must end
+/// `is_complete` is true if HTTP framing proves that the body is complete. Otherwise a text page must end
 /// with a newline, since a pod that was killed while writing could have sent half a number.
 ///
 /// # Errors
 /// The first problem, with its line.
-pub fn parse(format: Format, body: &[u8], whole: bool, most: usize) -> Result<Samples, BadPage> {
+pub fn parse(
+    format: Format,
+    body: &[u8],
+    is_complete: bool,
+    max_series: usize,
+) -> Result<Samples, BadPage> {
     let mut keep = |name: &str, labels: Exposed<'_>| series(name, &labels).map(Some);
-    parse_with(format, body, whole, most, &mut keep)
+    parse_with(format, body, is_complete, max_series, &mut keep)
 }
 
-/// The labels of a sample as its page has them. They may have empty values.
+/// The labels of a sample as the pod exposed them, before any relabeling. Values may be empty.
 pub type Exposed<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
 
 /// Maps a sample's name and labels to its series, or to `None` to drop it.
@@ -73,21 +80,21 @@ type Relabel<'a> = &'a mut dyn FnMut(&str, Exposed<'_>) -> Result<Option<Series>
 pub(crate) fn parse_with(
     format: Format,
     body: &[u8],
-    whole: bool,
-    most: usize,
+    is_complete: bool,
+    max_series: usize,
     relabel: Relabel<'_>,
 ) -> Result<Samples, BadPage> {
     let mut page = Page {
         samples: HashMap::new(),
         relabel,
-        most,
+        max_series,
         parsed_bytes: 0,
         kept_bytes: 0,
     };
     match format {
         Format::Protobuf => protobuf::parse(body, &mut page),
         Format::Text | Format::OpenMetrics => {
-            text::parse(body, format == Format::OpenMetrics, whole, &mut page)
+            text::parse(body, format == Format::OpenMetrics, is_complete, &mut page)
         }
     }
     .map_err(|BadPage(why)| BadPage(why[..why.floor_char_boundary(MAX_MESSAGE)].to_owned()))?;
@@ -107,7 +114,8 @@ struct Stamped {
 impl Stamped {
     /// A sample without a timestamp is newer than any that has one.
     fn new(value: f64, metric_type: MetricType, timestamp: Option<f64>) -> Self {
-        // A page's NaN must not have the bits of the staleness marker.
+        // Prometheus marks a stale series with a special NaN. Replace any NaN from the page with
+        // the ordinary one, so that it cannot be mistaken for that marker.
         let value = if value.is_nan() { f64::NAN } else { value };
         Self {
             sample: Sample { value, metric_type },
@@ -116,16 +124,18 @@ impl Stamped {
     }
 }
 
+/// The samples that have been parsed from a page so far, and the counters for its limits.
 struct Page<'a> {
     samples: HashMap<Series, Stamped>,
     relabel: Relabel<'a>,
-    most: usize,
+    max_series: usize,
     parsed_bytes: usize,
     kept_bytes: usize,
 }
 
 impl Page<'_> {
-    /// Adds a sample. Of several for one series, the newest is kept, or else the first.
+    /// Adds a sample. If the page already has a sample of the same series, the one with the newer
+    /// timestamp is kept, and on a tie the earlier one in the page.
     fn add(&mut self, name: &str, mut labels: Exposed<'_>, new: Stamped) -> Result<(), BadPage> {
         let too_large =
             |most: usize| BadPage(format!("more than {} MiB of names and labels", most >> 20));
@@ -136,29 +146,31 @@ impl Page<'_> {
         if self.parsed_bytes > MAX_PARSED_BYTES {
             return Err(too_large(MAX_PARSED_BYTES));
         }
-        // An empty label yields to another of the same name.
+        // If a label occurs both with a value and empty, drop the empty one.
         labels.sort_unstable_by(|one, other| one.0.cmp(&other.0).then(other.1.cmp(&one.1)));
         labels.dedup_by(|later, earlier| later.0 == earlier.0 && later.1.is_empty());
         if labels.windows(2).any(|pair| pair[0].0 == pair[1].0) {
             return Err(BadPage(format!("series {name} has a label twice")));
         }
-        if has(&labels, NAME) {
+        if has_label(&labels, NAME) {
             return Err(BadPage(format!("label {NAME} is reserved")));
         }
+        // The node sets `namespace`, `node` and `pod` itself, so rename the page's labels of these
+        // names.
         for label in TARGET_LABELS {
             export(&mut labels, label);
         }
         let Some(series) = (self.relabel)(name, labels).map_err(BadPage)? else {
             return Ok(());
         };
-        let full = self.samples.len() >= self.most;
+        let full = self.samples.len() >= self.max_series;
         match self.samples.entry(series) {
             Entry::Occupied(mut kept) if new.timestamp > kept.get().timestamp => {
                 kept.insert(new);
             }
             Entry::Occupied(_) => {}
             Entry::Vacant(_) if full => {
-                return Err(BadPage(format!("more than {} series", self.most)));
+                return Err(BadPage(format!("more than {} series", self.max_series)));
             }
             Entry::Vacant(free) => {
                 self.kept_bytes += free.key().size();
@@ -187,16 +199,16 @@ fn push_label<'a>(
     name: Cow<'a, str>,
     value: Cow<'a, str>,
 ) -> Result<(), BadPage> {
-    if labels.len() >= MOST_LABELS {
+    if labels.len() >= MAX_LABELS {
         return Err(BadPage(format!(
-            "a series has more than {MOST_LABELS} labels"
+            "a series has more than {MAX_LABELS} labels"
         )));
     }
     labels.push((name, value));
     Ok(())
 }
 
-fn has(labels: &Exposed<'_>, name: &str) -> bool {
+fn has_label(labels: &Exposed<'_>, name: &str) -> bool {
     labels
         .iter()
         .any(|(label, value)| label == name && !value.is_empty())
@@ -204,16 +216,16 @@ fn has(labels: &Exposed<'_>, name: &str) -> bool {
 
 /// Renames a label to the first unused of `exported_<name>`, `exported_exported_<name>`, ...
 pub(crate) fn export(labels: &mut Exposed<'_>, name: &str) {
-    if !has(labels, name) {
+    if !has_label(labels, name) {
         return;
     }
-    let mut free = format!("exported_{name}");
-    while has(labels, &free) {
-        free.insert_str(0, "exported_");
+    let mut new_name = format!("exported_{name}");
+    while has_label(labels, &new_name) {
+        new_name.insert_str(0, "exported_");
     }
-    labels.retain(|(label, _)| *label != free);
+    labels.retain(|(label, _)| *label != new_name);
     if let Some((label, _)) = labels.iter_mut().find(|(label, _)| label == name) {
-        *label = free.into();
+        *label = new_name.into();
     }
 }
 

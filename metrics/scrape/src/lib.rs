@@ -2,9 +2,9 @@
 //!
 //! - [`Target`] finds a pod's metrics endpoint.
 //! - [`exposition`] parses the endpoint's response, which is called a *page*.
-//! - [`page`] decompresses, parses and relabels it.
-//! - [`Windows`] stores each page's recent samples on the node.
-//! - [`wire`] defines the messages in which the leader collects them.
+//! - [`page`] decompresses a page, calls the parser, and applies relabeling rules.
+//! - [`Windows`] stores each endpoint's recent samples on the node.
+//! - [`wire`] defines the messages in which the leader collects those samples.
 //!
 //! This crate does no I/O: the node daemon sends the requests, and `caravel-adapter` turns the
 //! series into metrics. Whatever a pod sends, memory and time stay within the limits that are

@@ -1,5 +1,5 @@
-//! Prometheus' classic metric and label names. Only such names are stored, so a name can never
-//! inject syntax into a query.
+//! Validates and escapes metric and label names. Only names in Prometheus' classic syntax, which
+//! needs no quotes, are stored, so a name can never inject syntax into a query.
 
 use std::borrow::Cow;
 
@@ -13,26 +13,27 @@ pub fn is_label_name(name: &str) -> bool {
     is_name(name, false)
 }
 
-fn is_name(name: &str, colons: bool) -> bool {
+fn is_name(name: &str, allow_colons: bool) -> bool {
     let mut characters = name.chars().enumerate();
-    !name.is_empty() && characters.all(|(at, character)| fits(at, character, colons))
+    !name.is_empty()
+        && characters.all(|(index, character)| is_allowed_at(index, character, allow_colons))
 }
 
-fn fits(at: usize, character: char, colons: bool) -> bool {
+fn is_allowed_at(index: usize, character: char, allow_colons: bool) -> bool {
     character.is_ascii_alphabetic()
         || character == '_'
-        || (character == ':' && colons)
-        || (character.is_ascii_digit() && at > 0)
+        || (character == ':' && allow_colons)
+        || (character.is_ascii_digit() && index > 0)
 }
 
 /// Replaces each invalid character with `_`, like Prometheus' default escaping: `http.requests`
 /// becomes `http_requests`.
-pub(crate) fn escaped(name: &str, colons: bool) -> Cow<'_, str> {
-    if is_name(name, colons) {
+pub(crate) fn escaped(name: &str, allow_colons: bool) -> Cow<'_, str> {
+    if is_name(name, allow_colons) {
         return name.into();
     }
-    let keep = |(at, character)| {
-        if fits(at, character, colons) {
+    let keep = |(index, character)| {
+        if is_allowed_at(index, character, allow_colons) {
             character
         } else {
             '_'

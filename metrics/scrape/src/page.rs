@@ -1,5 +1,6 @@
-//! Turns the response of a metrics endpoint into the samples that a node keeps: it is decompressed,
-//! parsed and relabeled. Limits on series count only those that the relabeling keeps.
+//! Turns a *page*, the response of a pod's metrics endpoint, into the samples that a node keeps: it
+//! is decompressed, parsed and relabeled. Limits on series count only those that the relabeling
+//! keeps. A *monitor* is a ServiceMonitor or a PodMonitor.
 
 use std::borrow::Cow;
 use std::io::Read as _;
@@ -25,16 +26,19 @@ pub struct Response {
     pub is_complete: bool,
 }
 
-/// The pod that has sent a response, and the monitor that selects it.
+/// The pod that has sent a response.
 pub struct Origin<'a> {
-    /// The values of [`crate::TARGET_LABELS`].
+    /// The pod's namespace, node and name, in the order of [`crate::TARGET_LABELS`].
     pub owner: &'a [String; 3],
+    /// Whether any Service selects the pod.
     pub has_services: bool,
+    /// The settings of the monitor that selects the endpoint, or `None` if the pod's annotations
+    /// do.
     pub monitored: Option<&'a Monitored>,
 }
 
-/// Returns the samples of a response. `is_late` is called for each series of a monitor, and aborts
-/// the work if it returns true.
+/// Returns the samples of a response. If a monitor selects the endpoint, `is_late` is called before
+/// each series is relabeled, and parsing fails once it returns true.
 ///
 /// # Errors
 /// The page is invalid, a relabeling fails, or a limit is exceeded.
@@ -45,18 +49,19 @@ pub fn samples(
 ) -> Result<Samples, BadPage> {
     let body = decompressed(response)?;
     let format = Format::of(response.content_type.as_deref());
-    // A gzip stream ends with a checksum.
-    let whole = response.is_complete || response.is_gzip;
+    // A gzip stream ends with a checksum, so decompression would have noticed a truncation.
+    let is_complete = response.is_complete || response.is_gzip;
     let Some(monitored) = origin.monitored else {
         if !origin.has_services {
-            return exposition::parse(format, &body, whole, MAX_SERIES);
+            return exposition::parse(format, &body, is_complete, MAX_SERIES);
         }
-        // The label `service` names the Services that select the pod.
+        // The label `service` is reserved for the Services that select the pod, so the page's own
+        // label of that name becomes `exported_service`.
         let mut export = |name: &str, mut labels: Exposed<'_>| {
             exposition::export(&mut labels, "service");
             exposition::series(name, &labels).map(Some)
         };
-        return exposition::parse_with(format, &body, whole, MAX_SERIES, &mut export);
+        return exposition::parse_with(format, &body, is_complete, MAX_SERIES, &mut export);
     };
     let body_limit = monitored.limits.unwrap_or_default().body_bytes;
     if body_limit > 0 && body.len() as u64 >= body_limit {
@@ -71,7 +76,7 @@ pub fn samples(
         }
         relabeler.series(name, &labels)
     };
-    let samples = exposition::parse_with(format, &body, whole, MAX_SERIES, &mut relabel)?;
+    let samples = exposition::parse_with(format, &body, is_complete, MAX_SERIES, &mut relabel)?;
     match monitored.sample_limit {
         limit @ 1.. if samples.len() as u64 > limit => Err(BadPage(format!(
             "sample limit exceeded: more than {limit} series"
@@ -90,8 +95,10 @@ fn decompressed(response: &Response) -> Result<Cow<'_, [u8]>, BadPage> {
         .read_to_end(&mut body)
         .map_err(|error| BadPage(format!("cannot decompress the response: {error}")))?;
     if body.len() > MAX_BODY_BYTES {
-        let most = MAX_BODY_BYTES >> 20;
-        return Err(BadPage(format!("more than {most} MiB once decompressed")));
+        let max_mib = MAX_BODY_BYTES >> 20;
+        return Err(BadPage(format!(
+            "more than {max_mib} MiB once decompressed"
+        )));
     }
     Ok(body.into())
 }

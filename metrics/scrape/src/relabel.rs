@@ -1,4 +1,5 @@
-//! Prometheus' relabeling, of targets and of series. No rule can move a series to another pod, namespace or node.
+//! Prometheus' relabeling, of scrape targets and of series. No rule can change the labels
+//! `namespace`, `node` and `pod`, so a series cannot be attributed to another pod.
 
 mod go_regex;
 mod page;
@@ -16,11 +17,12 @@ pub(crate) use page::PageRelabeler;
 pub type Labels = BTreeMap<String, String>;
 
 /// The size limit of the labels of one series or target, while rules are applied to them.
-const MOST_BYTES: usize = 32 * 1024;
-/// The cost that is charged for case-folding one large character class, which takes as long as
-/// compiling an expression of this size.
+const MAX_LABEL_BYTES: usize = 32 * 1024;
+/// The bytes that are added to [`Relabeler::size`] for each large character class that a regular
+/// expression matches case-insensitively. Case-folding such a class takes as long as compiling an
+/// expression of this size.
 const FOLDED_CLASS_BYTES: usize = 256 << 10;
-const MOST_FOLDED_CLASSES: usize = 16;
+const MAX_FOLDED_CLASSES: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Action {
@@ -42,6 +44,7 @@ enum Action {
 pub struct Relabeler {
     action: Action,
     regex: Regex,
+    /// The rule as it was configured.
     pub written: Relabeling,
     /// The approximate memory of the compiled expression, in bytes.
     pub size: usize,
@@ -56,7 +59,7 @@ pub enum RuleError {
     Action(String),
     #[error("{0}: longer than {1}")]
     TooLong(&'static str, usize),
-    #[error("regex: ignores case in more than {MOST_FOLDED_CLASSES} Unicode classes")]
+    #[error("regex: ignores case in more than {MAX_FOLDED_CLASSES} Unicode classes")]
     TooManyClasses,
     #[error("regex: {0}")]
     Regex(#[source] regex::Error),
@@ -97,7 +100,7 @@ impl Relabeler {
         }
         let expression = go_regex::translate(&written.regex);
         let folded = caravel_cel::folded_classes(&expression, &["[^"]);
-        if folded > MOST_FOLDED_CLASSES {
+        if folded > MAX_FOLDED_CLASSES {
             return Err(RuleError::TooManyClasses);
         }
         let compile = |size| {
@@ -108,6 +111,8 @@ impl Relabeler {
                     .build(),
             )
         };
+        // Try a small size limit first. The limit that suffices is the estimate of the memory in
+        // use.
         let (size, regex) = match compile(8 << 10) {
             (_, Err(_)) => compile(512 << 10),
             small => small,
@@ -185,7 +190,8 @@ impl Relabeler {
     }
 }
 
-/// Sets a label under its classic name. An empty value removes it.
+/// Sets a label, with invalid characters in its name replaced by `_`. An empty value removes the
+/// label.
 fn set(labels: &mut Labels, name: &str, value: String) {
     let name = names::escaped(name, false);
     if value.is_empty() {
@@ -195,7 +201,7 @@ fn set(labels: &mut Labels, name: &str, value: String) {
     }
 }
 
-/// Go maps each character to exactly one.
+/// Maps a character to exactly one character, as Go does. Rust's mapping can yield several.
 fn lowercase(character: char) -> char {
     character.to_lowercase().next().unwrap_or(character)
 }
@@ -213,7 +219,7 @@ pub fn label_name(text: &str) -> String {
     text.replace(|c: char| !c.is_ascii_alphanumeric(), "_")
 }
 
-fn bytes(labels: &Labels) -> usize {
+fn total_bytes(labels: &Labels) -> usize {
     labels
         .iter()
         .map(|(name, value)| name.len() + value.len())
@@ -223,15 +229,16 @@ fn bytes(labels: &Labels) -> usize {
 /// Why the labels that the rules produce are rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum RelabelError {
-    #[error("labels of more than {MOST_BYTES} bytes")]
+    #[error("labels of more than {MAX_LABEL_BYTES} bytes")]
     TooLarge,
     #[error("changing the label {0} is not supported")]
     TargetLabel(&'static str),
 }
 
-/// Applies all rules, and returns the resulting labels, or `None` if a rule drops them. The rules
-/// see `owner` as the values of [`TARGET_LABELS`], which are removed from the result. The bytes
-/// that the rules read and leave are added to `work`.
+/// Applies all rules, and returns the resulting labels, or `None` if a rule drops the series or
+/// target. `owner` holds the pod's namespace, node and name. The rules see these as the labels
+/// [`TARGET_LABELS`], which are removed from the result. The number of bytes that the rules read
+/// and add is added to `work`, so that the caller can limit the total cost.
 ///
 /// # Errors
 /// The labels grow too large, or a rule changes one of the [`TARGET_LABELS`].
@@ -248,20 +255,20 @@ pub fn apply(
             .zip(owner.clone()),
     );
     labels.retain(|_, value| !value.is_empty());
-    let mut size = bytes(&labels);
+    let mut size = total_bytes(&labels);
     *work += size;
     for rule in rules {
-        if size > MOST_BYTES {
+        if size > MAX_LABEL_BYTES {
             break;
         }
         *work += rule.input_bytes(&labels);
         if !rule.apply(&mut labels) {
             return Ok(None);
         }
-        let before = std::mem::replace(&mut size, bytes(&labels));
+        let before = std::mem::replace(&mut size, total_bytes(&labels));
         *work += size.saturating_sub(before);
     }
-    if size > MOST_BYTES && !rules.is_empty() {
+    if size > MAX_LABEL_BYTES && !rules.is_empty() {
         return Err(RelabelError::TooLarge);
     }
     for (name, own) in TARGET_LABELS.iter().zip(owner) {

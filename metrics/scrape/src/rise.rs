@@ -2,9 +2,12 @@
 //! before the next scrape (ADR 62).
 //!
 //! A sample is a *rise* if it exceeds 1.5 times the recent peak, plus a margin. Using the peak, not
-//! the mean, ignores noise and repeating spikes. A rise that is over within seconds, such as a
-//! garbage collection, is a *burst*. Its peak is remembered for an hour, or each repetition would
-//! keep an autoscaler from scaling in.
+//! the mean, ignores noise and repeating spikes. After a rise, the caller measures the load for a
+//! few ticks and reports the result.
+//!
+//! A rise that is over within seconds, such as a garbage collection, is a *burst*. Its peak is
+//! remembered for an hour, and raises the threshold during that time. Otherwise each repetition
+//! would be reported, and would keep an autoscaler from scaling in.
 //!
 //! ```text
 //! samples   1.0  1.1  1.0  1.4  1.0  3.0
@@ -18,12 +21,13 @@ pub const TICK: Duration = Duration::from_millis(500);
 /// For how many ticks a load is measured after a rise. The sample that triggered the measurement is
 /// excluded, since it may be a spike.
 pub const MEASURED_TICKS: u32 = 2;
-/// The length of the history: a little more than the time between two scrapes.
+/// The number of samples from which the recent peak is taken. They cover a little more than the
+/// time between two scrapes.
 pub const REMEMBERED_TICKS: usize = 32;
 const FACTOR: f64 = 1.5;
 /// A rise that is over after this many ticks was a burst.
 const BURST_TICKS: u32 = 20;
-/// A little more than an hour.
+/// For how many ticks the peak of a burst is remembered: a little more than an hour.
 const BURST_REMEMBERED_TICKS: u32 = 7500;
 
 /// Detects rises in one load. The default value assumes that the load has been zero so far.
@@ -107,11 +111,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_is_one_rise_and_noise_is_none() {
+    fn a_step_counts_as_one_rise_and_noise_is_ignored() {
         let bursts = [[90.0, 0.0, 0.0, 0.0, 0.0]; 20].concat();
-        let twice = |first: &[f64], pause, second| [first, &vec![0.0; pause], &[second]].concat();
-        let every_minute = twice(&[90.0; 4], 115, 0.0).repeat(100);
-        for (story, first, samples, expected) in [
+        // Returns the samples `first`, then `pause` ticks without load, then the sample `second`.
+        let with_pause =
+            |first: &[f64], pause, second| [first, &vec![0.0; pause], &[second]].concat();
+        let every_minute = with_pause(&[90.0; 4], 115, 0.0).repeat(100);
+        // The columns are the case, the initial load, the samples, and the indexes of those that
+        // are rises.
+        for (case, first, samples, expected) in [
             ("steady", 50.0, &[50.0; 9][..], &[][..]),
             ("noise", 50.0, &[30.0, 70.0, 20.0, 75.0, 95.0], &[]),
             ("below the margin", 0.0, &[0.0, 4.0, 0.0], &[]),
@@ -121,19 +129,29 @@ mod tests {
             ("two steps", 0.0, &[20.0, 20.0, 20.0, 20.0, 90.0], &[0, 4]),
             ("bursts that repeat", 0.0, &bursts, &[0]),
             ("a burst every minute", 0.0, &every_minute, &[0]),
-            ("rare bursts", 0.0, &twice(&[90.0], 8000, 90.0), &[0, 8001]),
-            ("a higher step", 0.0, &twice(&[90.0], 40, 150.0), &[0, 41]),
             (
-                "rises that last",
+                "rare bursts",
                 0.0,
-                &twice(&[9.0; 30], 40, 9.0),
+                &with_pause(&[90.0], 8000, 90.0),
+                &[0, 8001],
+            ),
+            (
+                "a higher step",
+                0.0,
+                &with_pause(&[90.0], 40, 150.0),
+                &[0, 41],
+            ),
+            (
+                "a lasting rise is not remembered as a burst",
+                0.0,
+                &with_pause(&[9.0; 30], 40, 9.0),
                 &[0, 70],
             ),
         ] {
             let mut detector = Detector::starting_at(first);
             let ticks = 0..samples.len();
             let rises = ticks.filter(|tick| detector.observe(samples[*tick], 5.0).is_some());
-            assert_eq!(Vec::from_iter(rises), expected, "{story}");
+            assert_eq!(Vec::from_iter(rises), expected, "{case}");
         }
     }
 }

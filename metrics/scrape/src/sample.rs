@@ -1,11 +1,11 @@
-//! A series' value in one scrape, with the type that its page declares.
+//! A series' value in one scrape, with the metric type that the endpoint declares for it.
 
 use std::collections::HashMap;
 
 use crate::Series;
 
-/// The label by which a rule's `seriesQuery` selects a type. Prometheus 3 has it too, with the
-/// feature `type-and-unit-labels`.
+/// The label that holds a series' metric type, so that the `seriesQuery` of a custom metrics rule
+/// can select by type. Prometheus 3 has it too, with the feature `type-and-unit-labels`.
 pub const TYPE: &str = "__type__";
 
 /// The samples of one scrape.
@@ -29,7 +29,8 @@ pub enum MetricType {
 }
 
 impl MetricType {
-    /// The value of the label [`TYPE`]. An unknown type has none, like all series of an older node.
+    /// The value of the label [`TYPE`]. It is empty for an unknown type, and so for every series
+    /// from a node of an older release, which records no types.
     pub fn label(self) -> &'static str {
         match self {
             Self::Unknown => "",

@@ -27,35 +27,35 @@ pub struct Matcher {
     pub label: String,
     pub operator: Operator,
     pub value: String,
-    test: Test,
+    pattern: Pattern,
 }
 
 #[derive(Clone, Debug)]
-enum Test {
+enum Pattern {
     /// A set of literal values. It is faster than a regular expression, and a query may name
     /// thousands of pods.
-    Names(HashSet<String>),
+    Literals(HashSet<String>),
     Regex(Regex),
 }
 
 /// Returns the alternatives of an expression that is only a list of literals, such as `a|b\.c`.
-fn names(expression: &str) -> Option<HashSet<String>> {
+fn literals(expression: &str) -> Option<HashSet<String>> {
     let plain = expression.replace("\\.", "");
-    let name = |c: char| c.is_ascii_alphanumeric() || "-_|".contains(c);
-    let names = expression.split('|').map(|name| name.replace("\\.", "."));
-    plain.chars().all(name).then(|| names.collect())
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_|".contains(c);
+    let literals = expression.split('|').map(|name| name.replace("\\.", "."));
+    plain.chars().all(is_plain).then(|| literals.collect())
 }
 
 impl PartialEq for Matcher {
     fn eq(&self, other: &Self) -> bool {
-        let of = |matcher: &Self| {
+        let key = |matcher: &Self| {
             (
                 matcher.label.clone(),
                 matcher.operator,
                 matcher.value.clone(),
             )
         };
-        of(self) == of(other)
+        key(self) == key(other)
     }
 }
 
@@ -63,16 +63,16 @@ impl Matcher {
     /// # Errors
     /// The regular expression is invalid.
     pub fn new(label: &str, operator: Operator, value: &str) -> Result<Self, BadMatcher> {
-        let exactly = matches!(operator, Operator::Equal | Operator::NotEqual);
-        let test = match names(value) {
-            _ if exactly => Test::Names(HashSet::from([value.to_owned()])),
-            Some(names) => Test::Names(names),
+        let is_exact = matches!(operator, Operator::Equal | Operator::NotEqual);
+        let pattern = match literals(value) {
+            _ if is_exact => Pattern::Literals(HashSet::from([value.to_owned()])),
+            Some(literals) => Pattern::Literals(literals),
             // As in Prometheus, the expression is anchored, and a dot also matches a newline.
             None => {
                 let regex = RegexBuilder::new(&format!("^(?s:{value})$"))
                     .size_limit(1 << 20)
                     .build();
-                Test::Regex(regex.map_err(|error| BadMatcher {
+                Pattern::Regex(regex.map_err(|error| BadMatcher {
                     label: label.to_owned(),
                     error,
                 })?)
@@ -82,14 +82,14 @@ impl Matcher {
             label: label.to_owned(),
             operator,
             value: value.to_owned(),
-            test,
+            pattern,
         })
     }
 
     pub fn matches(&self, value: &str) -> bool {
-        let found = match &self.test {
-            Test::Names(names) => names.contains(value),
-            Test::Regex(regex) => regex.is_match(value),
+        let found = match &self.pattern {
+            Pattern::Literals(literals) => literals.contains(value),
+            Pattern::Regex(regex) => regex.is_match(value),
         };
         found == matches!(self.operator, Operator::Equal | Operator::Matches)
     }
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn matchers_as_prometheus_has_them() {
+    fn matchers_behave_as_in_prometheus() {
         use Operator::{Equal, Matches, NotEqual, NotMatches};
         for (operator, pattern, value, expected) in [
             (Equal, "a", "a", true),

@@ -49,7 +49,7 @@ impl Series {
         self.0.clone()
     }
 
-    /// Its length in bytes.
+    /// The length of the encoding in bytes.
     pub fn size(&self) -> usize {
         self.0.len()
     }
@@ -110,20 +110,20 @@ mod tests {
     use rand::{RngExt, SeedableRng};
 
     #[test]
-    fn order_does_not_matter_and_a_label_is_there_once() {
-        let one = Series::new("up", vec![("b", "2"), ("a", "1")]).unwrap();
+    fn label_order_is_ignored_and_duplicate_or_long_labels_are_rejected() {
+        let series = Series::new("up", vec![("b", "2"), ("a", "1")]).unwrap();
         assert_eq!(
-            one,
+            series,
             Series::new("up", vec![("a", "1"), ("b", "2")]).unwrap()
         );
-        assert_eq!(one.to_string(), r#"up{a="1",b="2"}"#);
-        assert_eq!((one.label("b"), one.label("c")), (Some("2"), None));
+        assert_eq!(series.to_string(), r#"up{a="1",b="2"}"#);
+        assert_eq!((series.label("b"), series.label("c")), (Some("2"), None));
         assert!(Series::new("up", vec![("a", "1"), ("a", "1")]).is_none());
         assert!(Series::new("up", vec![("a", &"x".repeat(4097))]).is_none());
     }
 
     #[test]
-    fn series_round_trip_and_no_bytes_panic_the_reader() {
+    fn series_round_trip_and_corrupt_bytes_cause_no_panic() {
         let random = &mut StdRng::seed_from_u64(1);
         for _ in 0..300 {
             let mut text = || -> String {
@@ -138,10 +138,13 @@ mod tests {
             let Some(series) = Series::new(&name, pairs) else {
                 continue;
             };
-            let back = Series::from_wire(series.to_wire()).unwrap();
-            assert_eq!((back.name(), back.labels().count()), (name.as_str(), 4));
+            let decoded = Series::from_wire(series.to_wire()).unwrap();
+            assert_eq!(
+                (decoded.name(), decoded.labels().count()),
+                (name.as_str(), 4)
+            );
             for (name, value) in &labels {
-                assert_eq!(back.label(name), Some(value.as_str()));
+                assert_eq!(decoded.label(name), Some(value.as_str()));
             }
             let mut broken = series.to_wire().to_vec();
             let at = random.random_range(0..broken.len());

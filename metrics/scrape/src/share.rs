@@ -1,5 +1,5 @@
-//! Max-min fair sharing of a byte budget: a namespace may use what the others leave, but each is
-//! guaranteed an equal share.
+//! Divides a budget of bytes among namespaces by max-min fairness: each namespace is guaranteed an
+//! equal share, and may also use what the other namespaces do not need.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,9 @@ pub fn split<T>(mut budget: usize, demands: Demands<'_, T>) -> (Vec<T>, Vec<T>) 
     let mut demands: Vec<_> = demands.into_values().collect();
     demands.sort_by_cached_key(|items| items.iter().map(|(size, _)| size).sum::<usize>());
     let (mut kept, mut dropped) = (Vec::new(), Vec::new());
-    for (waiting, mut items) in (1..=demands.len()).rev().zip(demands) {
-        let mut share = budget / waiting;
+    // The namespaces that need the least come first, so the later ones can use what they leave.
+    for (namespaces_left, mut items) in (1..=demands.len()).rev().zip(demands) {
+        let mut share = budget / namespaces_left;
         items.sort_by_key(|(size, _)| *size);
         for (size, item) in items {
             if size <= share {
@@ -35,7 +36,7 @@ mod tests {
     use rand::{RngExt, SeedableRng};
 
     #[test]
-    fn a_namespace_within_its_equal_part_loses_nothing() {
+    fn a_namespace_within_its_equal_share_loses_no_item() {
         for seed in 0..200 {
             let random = &mut StdRng::seed_from_u64(seed);
             let mut demands = Demands::new();
@@ -48,7 +49,7 @@ mod tests {
                         .push((size, (namespace, size)));
                 }
             }
-            let asked = |namespace| {
+            let demand_of = |namespace| {
                 demands[namespace]
                     .iter()
                     .map(|(size, _)| size)
@@ -60,11 +61,13 @@ mod tests {
                 "seed {seed}"
             );
             assert!(
-                dropped.iter().all(|(namespace, _)| asked(namespace) > 250),
+                dropped
+                    .iter()
+                    .all(|(namespace, _)| demand_of(namespace) > 250),
                 "seed {seed}"
             );
-            let all: usize = demands.keys().map(asked).sum();
-            assert_eq!(dropped.is_empty(), all <= 1000, "seed {seed}");
+            let total_demand: usize = demands.keys().map(demand_of).sum();
+            assert_eq!(dropped.is_empty(), total_demand <= 1000, "seed {seed}");
         }
     }
 }

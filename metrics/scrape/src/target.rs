@@ -10,7 +10,8 @@ use crate::wire::Monitored;
 
 /// The time limit of a scrape, from the first packet to the last byte. It is Prometheus' default.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest that a monitor can set. A rate over a minute needs two scrapes.
+/// The longest timeout that a ServiceMonitor or PodMonitor can set. With a longer one, a minute
+/// might not contain the two scrapes that a rate needs.
 pub const MAX_TIMEOUT: Duration = Duration::from_secs(30);
 
 const SCRAPE: &str = "prometheus.io/scrape";
@@ -40,6 +41,7 @@ pub struct Target {
 pub struct Refusal {
     annotation: &'static str,
     value: String,
+    /// What is wrong with the value, such as "neither http nor https".
     wrong: &'static str,
 }
 
@@ -70,7 +72,7 @@ impl Target {
         };
         let port = match annotation(PORT) {
             Some(text) => text.parse().ok().filter(|port| *port > 0),
-            None => Some(declared(pod).unwrap_or(match scheme {
+            None => Some(first_tcp_port(pod).unwrap_or(match scheme {
                 Scheme::Http => 80,
                 Scheme::Https => 443,
             })),
@@ -95,17 +97,17 @@ impl Target {
         }))
     }
 
-    /// Returns the endpoint that a monitor selects, on the pod at `ip`.
-    pub fn monitored(page: &Monitored, ip: IpAddr) -> Option<Self> {
+    /// Returns the endpoint that a ServiceMonitor or PodMonitor selects, on the pod at `ip`.
+    pub fn monitored(endpoint: &Monitored, ip: IpAddr) -> Option<Self> {
         Some(Self {
-            scheme: if page.https {
+            scheme: if endpoint.https {
                 Scheme::Https
             } else {
                 Scheme::Http
             },
             ip,
-            port: page.port.try_into().ok()?,
-            path: page.path.clone(),
+            port: endpoint.port.try_into().ok()?,
+            path: endpoint.path.clone(),
         })
     }
 
@@ -123,7 +125,7 @@ impl Target {
 }
 
 /// Returns the first TCP port that a container declares.
-fn declared(pod: &Pod) -> Option<u16> {
+fn first_tcp_port(pod: &Pod) -> Option<u16> {
     let containers = &pod.spec.as_ref()?.containers;
     let mut ports = containers.iter().flat_map(|c| c.ports.iter().flatten());
     let port = ports.find(|port| port.protocol.as_deref().unwrap_or("TCP") == "TCP")?;
@@ -165,15 +167,17 @@ mod tests {
 
     #[test]
     fn annotations() {
-        let asked = ("scrape", "true");
+        let opted_in = ("scrape", "true");
+        // The columns are the annotations, the container's port, and the URL or the error. `-`
+        // means that the pod is not scraped.
         for (annotations, port, expected) in [
             (&[][..], Some(8080), "-"),
             (&[("scrape", "false")], Some(8080), "-"),
-            (&[asked], None, "http://10.0.0.9:80/metrics"),
-            (&[asked], Some(8080), "http://10.0.0.9:8080/metrics"),
+            (&[opted_in], None, "http://10.0.0.9:80/metrics"),
+            (&[opted_in], Some(8080), "http://10.0.0.9:8080/metrics"),
             (
                 &[
-                    asked,
+                    opted_in,
                     ("port", "9102"),
                     ("path", "stats?format=prometheus"),
                     ("scheme", "https"),
@@ -182,30 +186,30 @@ mod tests {
                 "https://10.0.0.9:9102/stats?format=prometheus",
             ),
             (
-                &[asked, ("port", "web")],
+                &[opted_in, ("port", "web")],
                 None,
                 "annotation prometheus.io/port: \"web\" is not a valid port number",
             ),
             (
-                &[asked, ("path", "/a b")],
+                &[opted_in, ("path", "/a b")],
                 None,
                 "annotation prometheus.io/path: \"/a b\" is no path",
             ),
             (
-                &[asked, ("scheme", "ftp")],
+                &[opted_in, ("scheme", "ftp")],
                 None,
                 "annotation prometheus.io/scheme: \"ftp\" is neither http nor https",
             ),
         ] {
-            let told = match Target::of(&pod(annotations, port), "10.0.0.9".parse().ok()) {
+            let actual = match Target::of(&pod(annotations, port), "10.0.0.9".parse().ok()) {
                 Ok(target) => target.map_or("-".into(), |target| target.url()),
                 Err(refusal) => refusal.to_string(),
             };
-            assert_eq!(told, expected, "{annotations:?}");
+            assert_eq!(actual, expected, "{annotations:?}");
         }
-        let mut ended = pod(&[asked], None);
-        assert_eq!(Target::of(&ended, None), Ok(None));
-        ended.status = None;
-        assert_eq!(Target::of(&ended, "10.0.0.9".parse().ok()), Ok(None));
+        let mut not_running = pod(&[opted_in], None);
+        assert_eq!(Target::of(&not_running, None), Ok(None));
+        not_running.status = None;
+        assert_eq!(Target::of(&not_running, "10.0.0.9".parse().ok()), Ok(None));
     }
 }

@@ -1,7 +1,8 @@
 //! The samples that a node keeps of its pods' metrics.
 //!
-//! Each *page* (one metrics endpoint) has a *window*: its scrape times, as far back as the rules'
-//! longest range, and one value per time for each of its series.
+//! A *page* is one metrics endpoint of a pod. Each page has a *window*: the times of its recent
+//! scrapes, and for each of its series one value per time. A window reaches back as far as the
+//! longest range in the queries of the custom metrics rules, such as `[5m]`.
 //!
 //! ```text
 //! times          0 s   15 s      30 s
@@ -9,8 +10,8 @@
 //! queue_length   3     MISSING   1
 //! ```
 //!
-//! Times are milliseconds on a clock of the caller's choice. Memory is bounded: a page that does
-//! not fit is rejected as a whole.
+//! Times are milliseconds on a clock of the caller's choice. Memory is bounded: a scrape that would
+//! exceed the quota of series is rejected as a whole.
 
 mod answer;
 mod quota;
@@ -30,11 +31,13 @@ pub fn is_missing(value: f64) -> bool {
     value.to_bits() == MISSING.to_bits()
 }
 
-/// The most Services that are recorded for one pod, since each multiplies its series in queries.
+/// The maximum number of Services that are recorded for one pod. A query by Service copies each of
+/// the pod's series once for each of them.
 const MAX_SERVICES: usize = 100;
-/// The shortest window. It also applies until a server has sent its rules' longest range.
+/// The minimum length of a window. It also applies until the leader has sent the longest range of
+/// its rules.
 const KEEP_MS: u64 = 150_000;
-/// The longest window.
+/// The maximum length of a window.
 const MAX_KEEP_MS: u64 = 630_000;
 
 /// Identifies a page and the pod that it belongs to.
@@ -50,12 +53,12 @@ pub struct Recorded {
 
 #[derive(Debug, Default)]
 struct Window {
-    of: Recorded,
+    source: Recorded,
     times: VecDeque<u64>,
     series: HashMap<Series, History>,
     /// What the window counts toward the limits of [`quota`].
     cost: usize,
-    /// The page is no longer scraped. Its samples still count in rates.
+    /// Whether the page is no longer scraped. Its samples still count in rates.
     ended: bool,
 }
 
@@ -67,19 +70,24 @@ struct History {
     values: VecDeque<f64>,
 }
 
+/// The windows of all pages on one node.
 #[derive(Debug)]
 pub struct Windows {
     node: String,
+    /// The windows, by [`Recorded::key`].
     pods: HashMap<String, Window>,
+    /// The current length of each window.
     keep_ms: u64,
-    /// Incremented whenever the list of families may have changed.
+    /// A counter that is incremented whenever the list in `families` may be out of date.
     generation: u64,
     families: Families,
 }
 
-/// The cached list of families. `known` is its version.
+/// The cached list of families that is sent to the leader. A *family* is the series of one
+/// namespace that have the same name and the same label names.
 #[derive(Debug, Default)]
 struct Families {
+    /// The version of `list`.
     known: u64,
     list: Vec<Family>,
     hasher: RandomState,
@@ -102,35 +110,37 @@ impl Windows {
     /// The pod or its namespace would exceed its quota of series.
     pub fn record(
         &mut self,
-        mut of: Recorded,
+        mut source: Recorded,
         now: u64,
-        mut page: Samples,
+        mut samples: Samples,
     ) -> Result<(), QuotaError> {
-        of.services.truncate(MAX_SERVICES);
-        let room = self.make_room(&of, &page)?;
-        let window = self.pods.entry(of.key.clone()).or_default();
-        let old = window
+        source.services.truncate(MAX_SERVICES);
+        let capacity = self.make_room(&source, &samples)?;
+        let window = self.pods.entry(source.key.clone()).or_default();
+        let expired = window
             .times
             .iter()
             .take_while(|time| **time + self.keep_ms < now);
-        let old = old.count();
-        window.times.drain(..old);
+        let expired = expired.count();
+        window.times.drain(..expired);
         let before = window.series.len();
-        let mut changed = window.of != of;
+        let mut changed = window.source != source;
         window.series.retain(|series, history| {
-            let sample = page.remove(series);
+            let sample = samples.remove(series);
             if let Some(sample) = sample {
                 changed |= history.metric_type != sample.metric_type;
                 history.metric_type = sample.metric_type;
             }
             let values = &mut history.values;
-            values.drain(..old);
+            values.drain(..expired);
             values.push_back(sample.map_or(MISSING, |sample| sample.value));
+            // A series that this scrape lacks is kept while it has older values, unless the quota
+            // is too tight for such series.
             sample.is_some()
-                || (room == quota::Capacity::All && !values.iter().copied().all(is_missing))
+                || (capacity == quota::Capacity::All && !values.iter().copied().all(is_missing))
         });
-        changed |= before != window.series.len() || !page.is_empty();
-        for (series, sample) in page {
+        changed |= before != window.series.len() || !samples.is_empty();
+        for (series, sample) in samples {
             let mut values = VecDeque::from(vec![MISSING; window.times.len()]);
             values.push_back(sample.value);
             let history = History {
@@ -140,9 +150,9 @@ impl Windows {
             window.series.insert(series, history);
         }
         window.times.push_back(now);
-        window.cost = quota::cost(&of, window.series.keys());
+        window.cost = quota::cost(&source, window.series.keys());
         window.ended = false;
-        window.of = of;
+        window.source = source;
         self.generation += u64::from(changed);
         Ok(())
     }

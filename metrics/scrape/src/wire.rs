@@ -1,9 +1,12 @@
-//! The protobuf messages in which the leader collects a node's scraped series, by `POST
-//! /metrics/pods` on the kubelet API.
+//! The protobuf messages in which the leader collects a node's scraped series, by
+//! `POST /metrics/pods` on the kubelet API.
 //!
-//! Whole windows are sent each time, so a new leader has as much history as the previous one. Times
-//! are sent as ages, so that no two clocks are compared. Fields may only be added, because servers
-//! and nodes are upgraded one by one.
+//! The *rules* define custom metrics, in prometheus-adapter's format. A *monitor* is a
+//! ServiceMonitor or a PodMonitor.
+//!
+//! Each response has all recent samples of the requested series, so a new leader has as much
+//! history as the previous one. Times are sent as ages, so that no two clocks are compared. Fields
+//! may only be added, because servers and nodes are upgraded one by one.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +26,7 @@ pub struct SeriesRequest {
     /// The series whose values are needed now.
     #[prost(message, repeated, tag = "2")]
     pub wants: Vec<Want>,
-    /// The rules' `seriesQuery` selectors. The node lists the families that match them.
+    /// The rules' `seriesQuery` selectors. The node lists each [`Family`] that matches one of them.
     #[prost(message, repeated, tag = "3")]
     pub selectors: Vec<WireSelector>,
     /// The version of this node's list of families that the server already has: [`Answer::known`].
@@ -58,7 +61,7 @@ pub struct Monitored {
     pub honor_labels: bool,
     #[prost(message, repeated, tag = "8")]
     pub relabelings: Vec<Relabeling>,
-    /// The most series after relabeling, or 0 for no limit.
+    /// The maximum number of series after relabeling, or 0 for no limit.
     #[prost(uint64, tag = "9")]
     pub sample_limit: u64,
     /// The Service by which the pod was selected, if any.
@@ -75,7 +78,8 @@ pub struct Monitored {
     pub credentials: Option<Credentials>,
 }
 
-/// A monitor's further limits on a page. 0 means no limit.
+/// A monitor's `labelLimit`, `labelNameLengthLimit`, `labelValueLengthLimit` and `bodySizeLimit`. 0
+/// means no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Limits {
     #[prost(uint64, tag = "1")]
@@ -97,7 +101,8 @@ pub struct Credentials {
     pub authorization: Vec<u8>,
     #[prost(message, optional, tag = "2")]
     pub tls: Option<Tls>,
-    /// The request for an OAuth 2.0 token, which replaces `authorization`.
+    /// The request for an OAuth 2.0 token. If it is set, the token is sent instead of
+    /// `authorization`.
     #[prost(message, optional, tag = "3")]
     pub token_request: Option<TokenRequest>,
 }
@@ -119,7 +124,8 @@ pub struct Tls {
     pub server_name: String,
 }
 
-/// A client credentials grant (RFC 6749, section 4.4) at a pod of the monitor's namespace.
+/// A request for a token by the client credentials grant (RFC 6749, section 4.4). The token
+/// endpoint is a pod in the monitor's namespace.
 #[derive(Clone, PartialEq, Eq, Message)]
 #[prost(skip_debug)]
 pub struct TokenRequest {
@@ -134,9 +140,10 @@ pub struct TokenRequest {
     /// The form, without the client's ID and secret.
     #[prost(string, tag = "4")]
     pub form: String,
-    /// This and the next field are URL-encoded.
+    /// The client's ID, URL-encoded.
     #[prost(string, tag = "5")]
     pub client_id: String,
+    /// The client's secret, URL-encoded.
     #[prost(string, tag = "6")]
     pub client_secret: String,
 }
@@ -199,6 +206,7 @@ pub struct WireMatcher {
     pub value: String,
 }
 
+/// A node's response to a [`SeriesRequest`].
 #[derive(Clone, PartialEq, Message)]
 pub struct Answer {
     /// The version of the list of families. If the request has the same one, `families` is empty.
@@ -215,10 +223,10 @@ pub struct Answer {
 }
 
 /// The memory overhead in bytes of a decoded message and of a decoded string.
-const MESSAGE: usize = 128;
-const STRING: usize = 32;
-/// The limit on the total overhead of a response. A node within its limits needs little more than
-/// half of it.
+const MESSAGE_OVERHEAD: usize = 128;
+const STRING_OVERHEAD: usize = 32;
+/// The limit on the total memory overhead of a decoded response. The largest response that a
+/// correct node can send needs little more than half of it.
 const MAX_OVERHEAD: usize = 64 << 20;
 
 /// Why a node's response is rejected.
@@ -233,28 +241,30 @@ pub enum BadResponse {
 }
 
 impl Answer {
-    /// Decodes a response unless it has too many parts: two bytes on the wire can become a hundred
-    /// in memory.
+    /// Decodes a response, after checking that it does not have too many nested messages and
+    /// strings. An empty message takes two bytes on the wire, but over a hundred in memory.
     ///
     /// # Errors
     /// The response is invalid or has too many parts.
     pub fn decode_bounded(body: Bytes) -> Result<Self, BadResponse> {
         let mut overhead = 0;
-        // Reject what cannot be counted, since the decoder would skip it and continue.
+        // Fail on any field that `fields` cannot parse, such as a protobuf group. `prost` would
+        // skip it, and then decode the rest of the body, which has not been counted.
         for field in fields(&body) {
             let (outer, message) = field?;
             if !(2..=4).contains(&outer) {
                 continue;
             }
-            overhead += MESSAGE;
+            overhead += MESSAGE_OVERHEAD;
             for field in fields(message.bytes()) {
                 let (inner, part) = field?;
                 overhead += match (outer, inner) {
-                    // The pairs are field tags. These are a pod's series, then the packed selectors
-                    // and ages, then strings.
-                    (3, 5) => MESSAGE,
+                    // The pairs are (tag in `Answer`, tag in the nested message). In the order of
+                    // the arms: `PodSeries::series`; the packed lists `Family::selectors` and
+                    // `PodSeries::ages_ms`; the strings `Family::labels` and `PodSeries::services`.
+                    (3, 5) => MESSAGE_OVERHEAD,
                     (2, 3) | (3, 4) => 8 * (1 + part.bytes().len()),
-                    (2, 2) | (3, 3) => STRING,
+                    (2, 2) | (3, 3) => STRING_OVERHEAD,
                     _ => 0,
                 };
             }
@@ -276,7 +286,8 @@ pub struct Family {
     /// The indexes of the [`SeriesRequest::selectors`] that match at least one of the series.
     #[prost(uint32, repeated, tag = "3")]
     pub selectors: Vec<u32>,
-    /// Empty if unknown, since an older node does not send it.
+    /// The namespace of the series. It is empty if the node is of an older release, which does not
+    /// send it.
     #[prost(string, tag = "4")]
     pub namespace: String,
 }
@@ -284,7 +295,9 @@ pub struct Family {
 impl Family {
     /// The approximate memory in bytes.
     pub fn size(&self) -> usize {
-        self.encoded_len() + MESSAGE + STRING * (self.labels.len() + self.selectors.len())
+        self.encoded_len()
+            + MESSAGE_OVERHEAD
+            + STRING_OVERHEAD * (self.labels.len() + self.selectors.len())
     }
 }
 
@@ -306,11 +319,11 @@ pub struct PodSeries {
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Values {
-    /// [`crate::Series::to_wire`].
+    /// The series' name and labels, encoded by [`crate::Series::to_wire`].
     #[prost(bytes = "bytes", tag = "1")]
     pub series: Bytes,
-    /// One value for each of the pod's ages. It is [`crate::MISSING`] if that scrape lacked the
-    /// series.
+    /// One value for each of [`PodSeries::ages_ms`]. It is [`crate::MISSING`] if that scrape lacked
+    /// the series.
     #[prost(double, repeated, tag = "2")]
     pub values: Vec<f64>,
 }
@@ -356,7 +369,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_of_countless_empty_parts_is_refused() {
+    fn a_response_with_too_many_empty_messages_is_rejected() {
         let answer = Answer {
             pods: vec![PodSeries::default(); 3],
             ..Answer::default()
@@ -366,6 +379,7 @@ mod tests {
             Ok(answer)
         );
         let empty_pods = [0x1a, 0].repeat(600_000);
+        // These two bytes start and end an empty protobuf group.
         let behind_a_group = [&[0x7b, 0x7c], &empty_pods[..]].concat();
         assert!(Answer::decode_bounded(behind_a_group.into()).is_err());
         assert!(Answer::decode_bounded(empty_pods.into()).is_err());

@@ -1,4 +1,5 @@
-//! Pages that are built to be expensive, or to inject text into a query.
+//! Tests the parser's limits with *pages* (responses of a metrics endpoint) that are built to be
+//! expensive to parse, or to inject text into a query.
 
 use prost::encoding::encode_varint;
 use rand::rngs::StdRng;
@@ -7,17 +8,20 @@ use rand::{RngExt, SeedableRng};
 use super::*;
 use crate::{is_label_name, is_metric_name};
 
+/// Prefixes `bytes` with their length.
 fn delimited(bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     encode_varint(bytes.len() as u64, &mut out);
     [&out, bytes].concat()
 }
 
+/// Encodes a length-delimited protobuf field.
 fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
     [vec![number << 3 | 2], delimited(bytes)].concat()
 }
 
-/// One family of one metric, with `samples` after its labels.
+/// Encodes a protobuf `MetricFamily` that has one `Metric`. `samples` are the encoded fields that
+/// follow the metric's labels.
 fn page(name: &str, labels: &[(String, String)], samples: &[u8]) -> Vec<u8> {
     let label = |(name, value): &(String, String)| {
         field(
@@ -30,21 +34,23 @@ fn page(name: &str, labels: &[(String, String)], samples: &[u8]) -> Vec<u8> {
     delimited(&[field(1, name.as_bytes()), metric].concat())
 }
 
+/// Encodes the `histogram` field of a `Metric`, with `count` buckets.
 fn buckets(count: u32) -> Vec<u8> {
-    let bucket = |at: u32| field(3, &[&[0x11][..], &f64::from(at).to_le_bytes()].concat());
+    let bucket = |index: u32| field(3, &[&[0x11][..], &f64::from(index).to_le_bytes()].concat());
     field(7, &(0..count).flat_map(bucket).collect::<Vec<u8>>())
 }
 
+/// Returns `count` labels whose values have `size` bytes each.
 fn labels(count: usize, size: usize) -> Vec<(String, String)> {
     (0..count)
-        .map(|at| (format!("l{at}"), "x".repeat(size)))
+        .map(|index| (format!("l{index}"), "x".repeat(size)))
         .collect()
 }
 
 #[test]
 fn expensive_pages_are_refused() {
-    let (gauge, too_much) = (field(2, &[]), "more than 32 MiB of names and labels");
-    let twice = vec![("pod".to_owned(), "a".to_owned()); 1000];
+    let (gauge, parse_limit_error) = (field(2, &[]), "more than 32 MiB of names and labels");
+    let repeated_label = vec![("pod".to_owned(), "a".to_owned()); 1000];
     for (body, expected) in [
         (
             page("wide", &labels(10, 4000), &buckets(2500)),
@@ -52,18 +58,18 @@ fn expensive_pages_are_refused() {
         ),
         (
             page("repeated", &labels(10, 4000), &gauge.repeat(100_000)),
-            too_much,
+            parse_limit_error,
         ),
         (
             page("empty", &labels(1000, 0), &gauge.repeat(100_000)),
-            too_much,
+            parse_limit_error,
         ),
         (
             page("many", &labels(2000, 1), &gauge),
             "a series has more than 1024 labels",
         ),
         (
-            page("twice", &twice, &gauge),
+            page("twice", &repeated_label, &gauge),
             "series twice has a label twice",
         ),
         (
@@ -82,7 +88,7 @@ fn expensive_pages_are_refused() {
 }
 
 #[test]
-fn whatever_is_accepted_is_small_and_has_classic_names() {
+fn an_accepted_page_is_within_the_size_limit_and_has_only_valid_names() {
     let mut accepted = 0;
     for seed in 0..60 {
         let random = &mut StdRng::seed_from_u64(seed);

@@ -1,15 +1,15 @@
-//! The protobuf format: a sequence of length-delimited `io.prometheus.client.MetricFamily`
-//! messages.
+//! Parses a *page* (the response of a metrics endpoint) in Prometheus' protobuf format: a sequence
+//! of length-delimited `io.prometheus.client.MetricFamily` messages.
 //!
 //! Fields are decoded in place, because `prost` cannot bound its allocations: 4 MB of empty
-//! messages would decode to hundreds. Native histograms are skipped, and classic ones become the
-//! same series as in the text format. Upstream:
+//! messages would need hundreds of megabytes. Native histograms are skipped, and classic ones
+//! become the same series as in the text format. The field numbers are those of
 //! github.com/prometheus/client_model/io/prometheus/client/metrics.proto.
 
 use super::{BadPage, Exposed, Page, Stamped, push_label};
 use crate::{MetricType, Series, names};
 
-/// The value of `MetricFamily.type` for a histogram whose buckets can fall.
+/// The value of `MetricFamily.type` for a histogram whose bucket counts can decrease.
 const GAUGE_HISTOGRAM: u64 = 5;
 
 #[derive(Clone, Copy)]
@@ -47,12 +47,12 @@ fn invalid(what: &str) -> BadPage {
 
 pub(super) fn parse(mut body: &[u8], page: &mut Page<'_>) -> Result<(), BadPage> {
     while !body.is_empty() {
-        family(delimited(&mut body)?, page)?;
+        parse_family(delimited(&mut body)?, page)?;
     }
     Ok(())
 }
 
-fn family(message: &[u8], page: &mut Page<'_>) -> Result<(), BadPage> {
+fn parse_family(message: &[u8], page: &mut Page<'_>) -> Result<(), BadPage> {
     let (mut name, mut histogram_type) = ("", MetricType::Histogram);
     // Find the name first. It usually precedes the metrics, but protobuf does not guarantee that.
     for field in fields(message) {
@@ -107,7 +107,7 @@ impl<'a> Metric<'a> {
         Ok(Self {
             name,
             labels,
-            timestamp: first(message, 6)?.filter(|time| *time != 0.0),
+            timestamp: numeric_field(message, 6)?.filter(|time| *time != 0.0),
             message,
         })
     }
@@ -125,14 +125,15 @@ impl<'a> Metric<'a> {
             };
             let mut add = |suffix: &str, bound: Option<(&'static str, f64)>, value: f64| {
                 let mut labels = self.labels.clone();
-                labels.extend(bound.map(|(label, bound)| (label.into(), formatted(bound).into())));
+                labels
+                    .extend(bound.map(|(label, bound)| (label.into(), format_bound(bound).into())));
                 let sample = Stamped::new(value, metric_type, self.timestamp);
                 page.add(&format!("{}{suffix}", self.name), labels, sample)
             };
             match number {
                 4 => summary(field.bytes(), &mut add)?,
                 7 => histogram(field.bytes(), &mut add)?,
-                _ => add("", None, first(field.bytes(), 1)?.unwrap_or(0.0))?,
+                _ => add("", None, numeric_field(field.bytes(), 1)?.unwrap_or(0.0))?,
             }
         }
         Ok(())
@@ -145,38 +146,40 @@ type Add<'a> = &'a mut dyn FnMut(&str, Option<(&'static str, f64)>, f64) -> Resu
 fn summary(message: &[u8], add: Add<'_>) -> Result<(), BadPage> {
     for field in fields(message) {
         if let (3, field) = field? {
-            let quantile = first(field.bytes(), 1)?.unwrap_or(0.0);
-            let value = first(field.bytes(), 2)?.unwrap_or(0.0);
+            let quantile = numeric_field(field.bytes(), 1)?.unwrap_or(0.0);
+            let value = numeric_field(field.bytes(), 2)?.unwrap_or(0.0);
             add("", Some(("quantile", quantile)), value)?;
         }
     }
-    add("_count", None, first(message, 1)?.unwrap_or(0.0))?;
-    add("_sum", None, first(message, 2)?.unwrap_or(0.0))
+    add("_count", None, numeric_field(message, 1)?.unwrap_or(0.0))?;
+    add("_sum", None, numeric_field(message, 2)?.unwrap_or(0.0))
 }
 
 fn histogram(message: &[u8], add: Add<'_>) -> Result<(), BadPage> {
     for field in fields(message) {
         if let (3, field) = field? {
-            let bound = first(field.bytes(), 2)?.unwrap_or(0.0);
+            let bound = numeric_field(field.bytes(), 2)?.unwrap_or(0.0);
             add("_bucket", Some(("le", bound)), count(field.bytes())?)?;
         }
     }
-    // The last bucket is optional. If the page has it, this one is a repetition and is dropped.
+    // A page may omit the `+Inf` bucket, so always add it. If the page has it too, `add` drops this
+    // duplicate.
     add("_bucket", Some(("le", f64::INFINITY)), count(message)?)?;
     add("_count", None, count(message)?)?;
-    add("_sum", None, first(message, 2)?.unwrap_or(0.0))
+    add("_sum", None, numeric_field(message, 2)?.unwrap_or(0.0))
 }
 
-/// Returns the count of a histogram or a bucket: the float if it is set, and otherwise the integer.
+/// Returns the count of a histogram or a bucket. Both messages have a float count (field 4), which
+/// is used if it is set, and an integer count (field 1).
 fn count(message: &[u8]) -> Result<f64, BadPage> {
-    match first(message, 4)? {
+    match numeric_field(message, 4)? {
         Some(counted) if counted > 0.0 => Ok(counted),
-        _ => Ok(first(message, 1)?.unwrap_or(0.0)),
+        _ => Ok(numeric_field(message, 1)?.unwrap_or(0.0)),
     }
 }
 
 /// Formats a bound as Prometheus does: `0.5`, `1.0`, `1e+06`, `+Inf`.
-fn formatted(bound: f64) -> String {
+fn format_bound(bound: f64) -> String {
     let scientific = format!("{bound:e}");
     let Some((digits, exponent)) = scientific.split_once('e') else {
         return format!("{bound:+}").replace("inf", "Inf");
@@ -187,7 +190,8 @@ fn formatted(bound: f64) -> String {
     }
 }
 
-fn first(message: &[u8], wanted: u64) -> Result<Option<f64>, BadPage> {
+/// Returns the value of the first field with the number `wanted`, as a float.
+fn numeric_field(message: &[u8], wanted: u64) -> Result<Option<f64>, BadPage> {
     for field in fields(message) {
         let (number, field) = field?;
         if number == wanted {
@@ -197,6 +201,7 @@ fn first(message: &[u8], wanted: u64) -> Result<Option<f64>, BadPage> {
     Ok(None)
 }
 
+/// Iterates over the fields of a message, each with its number. It stops after the first error.
 pub(crate) fn fields(
     mut message: &[u8],
 ) -> impl Iterator<Item = Result<(u64, Field<'_>), BadPage>> {

@@ -1,12 +1,13 @@
-//! Valid and invalid pages, as pods send them.
+//! Tests the parser with valid and invalid *pages* (responses of a pod's metrics endpoint).
 
 use super::*;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-/// Returns the page's series, sorted and one per line, or the error.
-fn read(format: Format, body: &[u8], whole: bool) -> String {
-    match parse(format, body, whole, 5) {
+/// Parses a page with a limit of five series. Returns the series, sorted and one per line, or the
+/// error after a `!`.
+fn read(format: Format, body: &[u8], is_complete: bool) -> String {
+    match parse(format, body, is_complete, 5) {
         Ok(samples) => {
             let mut lines: Vec<String> = samples
                 .iter()
@@ -79,8 +80,8 @@ fn text() {
             "{page}"
         );
     }
-    let cut = read(Format::Text, b"a 12\nb 34", false);
-    assert_eq!(cut, "! line 2: the response is truncated");
+    let truncated = read(Format::Text, b"a 12\nb 34", false);
+    assert_eq!(truncated, "! line 2: the response is truncated");
     let binary = read(Format::Text, b"# \xff\na{b=\"\xff\"} 1\n", true);
     assert_eq!(binary, "! line 2: the value of label b is not valid UTF-8");
 }
@@ -110,6 +111,8 @@ fn open_metrics() {
 
 #[test]
 fn a_series_has_the_type_of_its_family() {
+    // The columns are the text after `# TYPE`, the series that follows it, and the series' type
+    // (empty if unknown).
     for (declaration, series, expected) in [
         ("a counter", "a", "counter"),
         ("a counter", "a_total", "counter"),
@@ -132,7 +135,7 @@ fn a_series_has_the_type_of_its_family() {
 }
 
 #[test]
-fn a_content_type_names_the_format() {
+fn the_content_type_selects_the_format() {
     for (content_type, format) in [
         (None, Format::Text),
         (Some("text/plain; version=0.0.4"), Format::Text),
@@ -190,16 +193,19 @@ fn protobuf() {
         let found = read(Format::Protobuf, &page, true);
         assert!(found.contains(&format!("le=\"{text}\"")), "{found}");
     }
-    let cut = read(Format::Protobuf, &page[..page.len() - 3], true);
-    assert_eq!(cut, "! invalid protobuf metrics: the message is truncated");
+    let truncated = read(Format::Protobuf, &page[..page.len() - 3], true);
+    assert_eq!(
+        truncated,
+        "! invalid protobuf metrics: the message is truncated"
+    );
 }
 
-/// Returns a random string of the characters in `of`.
-fn some(random: &mut StdRng, of: &str, most: usize) -> String {
-    let of: Vec<char> = of.chars().collect();
-    let length = random.random_range(1..=most);
+/// Returns a random string of the characters in `alphabet`.
+fn random_string(random: &mut StdRng, alphabet: &str, max_length: usize) -> String {
+    let alphabet: Vec<char> = alphabet.chars().collect();
+    let length = random.random_range(1..=max_length);
     (0..length)
-        .map(|_| of[random.random_range(0..of.len())])
+        .map(|_| alphabet[random.random_range(0..alphabet.len())])
         .collect()
 }
 
@@ -209,10 +215,10 @@ fn text_pages_round_trip() {
         let random = &mut StdRng::seed_from_u64(seed);
         let (mut page, mut expected) = (String::new(), HashMap::new());
         for _ in 0..random.random_range(0..5) {
-            let name = some(random, "abc_:", 6);
+            let name = random_string(random, "abc_:", 6);
             let label = (
-                some(random, "xyz_", 4),
-                some(random, "a\\\"\n{}=, \u{e9}\u{1f600}", 8),
+                random_string(random, "xyz_", 4),
+                random_string(random, "a\\\"\n{}=, \u{e9}\u{1f600}", 8),
             );
             let value = f64::from_bits(random.random());
             let quoted = label
@@ -234,12 +240,11 @@ fn text_pages_round_trip() {
     }
 }
 
-/// Garbage results in series or an error, never in a panic.
 #[test]
-fn garbage_is_survived() {
+fn random_input_never_causes_a_panic() {
     for seed in 0..2000 {
         let random = &mut StdRng::seed_from_u64(seed);
-        let text = some(random, "ab{}=\", \\#01\n", 40);
+        let text = random_string(random, "ab{}=\", \\#01\n", 40);
         let bytes: Vec<u8> = (0..random.random_range(0..60))
             .map(|_| random.random())
             .collect();

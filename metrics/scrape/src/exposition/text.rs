@@ -1,9 +1,10 @@
-//! Parses Prometheus' text format and OpenMetrics. They differ only in details: OpenMetrics ends
-//! with `# EOF`, has timestamps in seconds, and allows an exemplar after a value. Upstream:
+//! Parses a *page* (the response of a metrics endpoint) in Prometheus' text format or in
+//! OpenMetrics. They differ only in details: OpenMetrics ends with `# EOF`, has timestamps in
+//! seconds, and allows an exemplar after a value. Upstream:
 //! github.com/prometheus/prometheus/model/textparse (promlex.l, openmetricslex.l).
 //!
-//! The page is read as bytes, since a comment need not be UTF-8, and not by lines, since a label's
-//! value may contain a newline.
+//! The page is read as bytes, since a comment need not be UTF-8. It is not split into lines first,
+//! since a label's value may contain a newline.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -11,13 +12,16 @@ use std::collections::HashMap;
 use super::{BadPage, Exposed, Page, Stamped, push_label};
 use crate::{MetricType, names};
 
-/// The most `# TYPE` lines that are remembered. Each usually precedes its series directly.
+/// The maximum number of `# TYPE` lines that are remembered. At this limit all are forgotten, which
+/// is usually harmless because each directly precedes its series.
 const MAX_TYPES: usize = 10_000;
 
+/// Adds the samples in `body` to `page`. `is_complete` is true if the HTTP framing proves that the
+/// body was not truncated.
 pub(super) fn parse(
     body: &[u8],
     open_metrics: bool,
-    whole: bool,
+    is_complete: bool,
     page: &mut Page<'_>,
 ) -> Result<(), BadPage> {
     let mut parser = Parser {
@@ -25,25 +29,26 @@ pub(super) fn parse(
         open_metrics,
         types: HashMap::new(),
     };
-    let at = |rest: &[u8], what: String| {
+    let error_at = |rest: &[u8], what: String| {
         let before = &body[..body.len() - rest.len()];
         let line = before.split(|byte| *byte == b'\n').count();
         BadPage(format!("line {line}: {what}"))
     };
-    // `# EOF` shows that an OpenMetrics page is complete.
-    if !whole && !open_metrics && body.last().is_some_and(|last| *last != b'\n') {
-        return Err(at(&[], "the response is truncated".into()));
+    // A text page without a final newline may have been cut off in the middle of a number.
+    // OpenMetrics needs no such check, since it must end with `# EOF`.
+    if !is_complete && !open_metrics && body.last().is_some_and(|last| *last != b'\n') {
+        return Err(error_at(&[], "the response is truncated".into()));
     }
     let mut ended = false;
     while !parser.rest.is_empty() {
         let line = parser.rest;
         if ended {
-            return Err(at(line, "unexpected data after # EOF".into()));
+            return Err(error_at(line, "unexpected data after # EOF".into()));
         }
         if parser.consume(b'#') {
             ended = parser.comment();
         } else if !parser.is_at_end_of_line() {
-            parser.sample(page).map_err(|what| at(line, what))?;
+            parser.sample(page).map_err(|what| error_at(line, what))?;
         }
         parser.take_while(|byte| byte != b'\n');
         parser.consume(b'\n');
@@ -57,7 +62,8 @@ pub(super) fn parse(
 struct Parser<'a> {
     rest: &'a [u8],
     open_metrics: bool,
-    /// The word of each `# TYPE` line, by the family's name.
+    /// The type that each `# TYPE` line declares, such as `counter`, by the name of the metric
+    /// family.
     types: HashMap<Cow<'a, str>, &'a [u8]>,
 }
 
@@ -72,7 +78,7 @@ impl<'a> Parser<'a> {
         false
     }
 
-    /// An invalid declaration counts as a comment.
+    /// Parses the rest of a `# TYPE` line. An invalid one is ignored like a comment.
     fn declare_type(&mut self) {
         let (line, after) = self.rest.split_at(self.line().len());
         self.rest = line;
@@ -110,10 +116,10 @@ impl<'a> Parser<'a> {
         }
         let name = name.filter(|name| !name.is_empty());
         let name =
-            name.ok_or_else(|| format!("expected the name of a metric at {}", shown(line)))?;
+            name.ok_or_else(|| format!("expected the name of a metric at {}", excerpt(line)))?;
         let token = self.token();
         let value = number(token)
-            .ok_or_else(|| format!("expected the value of {name} at {}", shown(token)))?;
+            .ok_or_else(|| format!("expected the value of {name} at {}", excerpt(token)))?;
         let token = if self.is_at_end_of_sample() {
             None
         } else {
@@ -125,7 +131,7 @@ impl<'a> Parser<'a> {
         {
             return Err(format!(
                 "expected a timestamp or the end of the line after the value of {name}, not {}",
-                shown(token)
+                excerpt(token)
             ));
         }
         let sample = Stamped::new(value, self.type_of(&name), timestamp);
@@ -145,7 +151,7 @@ impl<'a> Parser<'a> {
     ) -> Result<(), String> {
         while !self.consume(b'}') {
             let Some((name, is_quoted)) = self.name(false)? else {
-                let line = shown(self.line());
+                let line = excerpt(self.line());
                 return Err(format!("expected the name of a label at {line}"));
             };
             let has_value = self.consume(b'=');
@@ -163,12 +169,12 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
-    /// Parses a classic or a quoted name, and returns whether it was quoted.
-    fn name(&mut self, colons: bool) -> Result<Option<(Cow<'a, str>, bool)>, String> {
+    /// Parses a name, which may be in quotes. Returns it, and whether it was quoted.
+    fn name(&mut self, allow_colons: bool) -> Result<Option<(Cow<'a, str>, bool)>, String> {
         if self.consume(b'"') {
             return Ok(Some((self.string(&"a name")?, true)));
         }
-        Ok(self.word(colons).map(|name| (name.into(), false)))
+        Ok(self.word(allow_colons).map(|name| (name.into(), false)))
     }
 
     /// Parses a string up to its closing quote.
@@ -186,14 +192,15 @@ impl<'a> Parser<'a> {
         Ok(unescaped(text))
     }
 
-    /// Parses a classic name: letters, `_`, digits except at the start, and perhaps colons.
-    fn word(&mut self, colons: bool) -> Option<&'a str> {
+    /// Parses an unquoted name: letters, `_`, digits except at the start, and colons if
+    /// `allow_colons`.
+    fn word(&mut self, allow_colons: bool) -> Option<&'a str> {
         self.take_while(is_blank);
         if self.rest.first()?.is_ascii_digit() {
             return None;
         }
         let word = self.take_while(|byte| {
-            byte.is_ascii_alphanumeric() || byte == b'_' || (colons && byte == b':')
+            byte.is_ascii_alphanumeric() || byte == b'_' || (allow_colons && byte == b':')
         });
         str::from_utf8(word).ok().filter(|word| !word.is_empty())
     }
@@ -238,10 +245,10 @@ fn is_blank(byte: u8) -> bool {
     byte == b' ' || byte == b'\t'
 }
 
-fn escaped(name: Cow<'_, str>, colons: bool) -> Cow<'_, str> {
+fn escaped(name: Cow<'_, str>, allow_colons: bool) -> Cow<'_, str> {
     match name {
-        Cow::Borrowed(name) => names::escaped(name, colons),
-        Cow::Owned(name) => names::escaped(&name, colons).into_owned().into(),
+        Cow::Borrowed(name) => names::escaped(name, allow_colons),
+        Cow::Owned(name) => names::escaped(&name, allow_colons).into_owned().into(),
     }
 }
 
@@ -275,6 +282,6 @@ fn number(token: &[u8]) -> Option<f64> {
 }
 
 /// Quotes the start of `text` for an error message.
-fn shown(text: &[u8]) -> String {
+fn excerpt(text: &[u8]) -> String {
     format!("{:?}", String::from_utf8_lossy(&text[..text.len().min(24)]))
 }

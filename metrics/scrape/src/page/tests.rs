@@ -1,4 +1,5 @@
-//! Responses with the relabelings and limits of their monitors.
+//! Tests how a scrape's response is decompressed, and how the relabelings and limits of a
+//! ServiceMonitor or PodMonitor apply to it.
 
 use std::io::Write as _;
 
@@ -7,7 +8,7 @@ use flate2::{Compression, write::GzEncoder};
 use super::*;
 use crate::wire::{Limits, Relabeling};
 
-fn plain(text: &str) -> Response {
+fn uncompressed(text: &str) -> Response {
     Response {
         content_type: None,
         body: text.to_owned().into(),
@@ -16,7 +17,8 @@ fn plain(text: &str) -> Response {
     }
 }
 
-/// Returns the sorted series with their values and without quotes, or the error.
+/// Returns the series that are kept, sorted and without quotes, or the error. Each series is
+/// directly followed by its value, as in `x{c=a}1`.
 fn outcome(monitored: Option<&Monitored>, response: &Response) -> String {
     let origin = Origin {
         owner: &["shop", "n1", "web"].map(String::from),
@@ -26,7 +28,8 @@ fn outcome(monitored: Option<&Monitored>, response: &Response) -> String {
     match samples(response, &origin, || false) {
         Ok(samples) => {
             let lines = samples.iter();
-            let mut lines = Vec::from_iter(lines.map(|(name, one)| format!("{name}{}", one.value)));
+            let mut lines =
+                Vec::from_iter(lines.map(|(name, sample)| format!("{name}{}", sample.value)));
             lines.sort();
             lines.join(" ").replace('"', "")
         }
@@ -34,9 +37,10 @@ fn outcome(monitored: Option<&Monitored>, response: &Response) -> String {
     }
 }
 
-/// A monitor with one rule: its action, source, regex, target and replacement.
+/// Builds a monitor with one relabeling rule. `rule` has five words: the action, the source label,
+/// the regex, the target label and the replacement. `-` fills a field that the action ignores.
 fn monitor(rule: &str) -> Monitored {
-    let word = |at| rule.split(' ').nth(at).unwrap().to_owned();
+    let word = |index| rule.split(' ').nth(index).unwrap().to_owned();
     let relabelings = vec![Relabeling {
         action: word(0),
         source_labels: vec![word(1)],
@@ -76,7 +80,7 @@ fn actions() {
         ),
         ("shuffle c - d -", "action: \"shuffle\" is not supported"),
     ] {
-        let page = plain("x{c=\"a\"} 1\nx{c=\"aB\"} 2\n");
+        let page = uncompressed("x{c=\"a\"} 1\nx{c=\"aB\"} 2\n");
         assert_eq!(outcome(Some(&monitor(rule)), &page), expected, "{rule}");
     }
 }
@@ -87,30 +91,34 @@ fn conflicts_with_the_labels_of_the_target() {
         labels: [("job".into(), "j".into())].into(),
         ..Monitored::default()
     };
-    let page = plain("x{job=\"own\"} 1\ny{job=\"\"} 2\n");
+    let page = uncompressed("x{job=\"own\"} 1\ny{job=\"\"} 2\n");
     let exported = "x{exported_job=own,job=j}1 y{job=j}2";
     assert_eq!(outcome(Some(&monitored), &page), exported);
     monitored.honor_labels = true;
     assert_eq!(outcome(Some(&monitored), &page), "x{job=own}1 y2");
     assert_eq!(
-        outcome(None, &plain("x{service=\"a\",exported_service=\"b\"} 1\n")),
+        outcome(
+            None,
+            &uncompressed("x{service=\"a\",exported_service=\"b\"} 1\n")
+        ),
         "x{exported_exported_service=a,exported_service=b}1"
     );
 }
 
 #[test]
-fn limits_count_what_is_kept() {
-    let many = String::from_iter((0..=MAX_SERIES).map(|at| format!("noise{{n=\"{at}\"}} 1\n")));
+fn limits_count_only_the_series_that_relabeling_keeps() {
+    let many =
+        String::from_iter((0..=MAX_SERIES).map(|index| format!("noise{{n=\"{index}\"}} 1\n")));
     let long = "v".repeat(20_000);
-    let page = plain(&format!("{many}noise{{n=\"{long}\"}} 1\nx 1\n"));
+    let page = uncompressed(&format!("{many}noise{{n=\"{long}\"}} 1\nx 1\n"));
     let mut monitored = monitor("keep __name__ x - -");
     monitored.sample_limit = 1;
     assert_eq!(outcome(Some(&monitored), &page), "x1");
     assert!(outcome(None, &page).ends_with("more than 10000 series"));
-    let two = plain("x 1\nx{a=\"b\"} 1\n");
-    assert!(outcome(Some(&monitored), &two).starts_with("sample limit exceeded"));
+    let two_series = uncompressed("x 1\nx{a=\"b\"} 1\n");
+    assert!(outcome(Some(&monitored), &two_series).starts_with("sample limit exceeded"));
 
-    let page = plain("x{long_label=\"value\"} 1\n");
+    let page = uncompressed("x{long_label=\"value\"} 1\n");
     for ([labels, name_length, value_length, body_bytes], expected) in [
         ([4, 10, 5, 25], "x{long_label=value}1"),
         ([3, 0, 0, 0], "line 1: labelLimit exceeded: x has 4"),
@@ -136,7 +144,7 @@ fn slow_relabeling_is_aborted() {
         has_services: false,
         monitored: Some(&Monitored::default()),
     };
-    let BadPage(why) = samples(&plain("x 1\n"), &origin, || true).unwrap_err();
+    let BadPage(why) = samples(&uncompressed("x 1\n"), &origin, || true).unwrap_err();
     assert!(why.contains("too long"), "{why}");
 }
 

@@ -62,8 +62,8 @@ fn escape<'a>(text: &'a str, out: &mut String) -> &'a str {
             // The braces of `\p{Greek}` and `\x{e9}` belong to the escape.
             let has_braces = matches!(name, "p" | "P" | "x") && after.starts_with('{');
             let end = text.find('}').filter(|_| has_braces);
-            let (whole, after) = text.split_at(end.map_or(name.len(), |end| end + 1));
-            out.extend(["\\", whole]);
+            let (sequence, after) = text.split_at(end.map_or(name.len(), |end| end + 1));
+            out.extend(["\\", sequence]);
             return after;
         }
     };
@@ -75,9 +75,9 @@ fn begins_repetition(text: &str) -> bool {
     let Some((bounds, _)) = text.split_once('}') else {
         return false;
     };
-    let (least, most) = bounds.split_once(',').unwrap_or((bounds, ""));
-    let mut digits = least.bytes().chain(most.bytes());
-    !least.is_empty() && digits.all(|byte| byte.is_ascii_digit())
+    let (min, max) = bounds.split_once(',').unwrap_or((bounds, ""));
+    let mut digits = min.bytes().chain(max.bytes());
+    !min.is_empty() && digits.all(|byte| byte.is_ascii_digit())
 }
 
 #[cfg(test)]

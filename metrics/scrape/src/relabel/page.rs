@@ -1,5 +1,6 @@
-//! Gives each series of a page the labels of its monitor, and applies the monitor's
-//! `metricRelabelings` and limits. Upstream: mutateSampleLabels and verifyLabelLimits in
+//! Applies the settings of a *monitor* (a ServiceMonitor or PodMonitor) to each series of one
+//! scrape: it adds the monitor's labels, applies its `metricRelabelings` and checks its limits.
+//! Upstream: mutateSampleLabels and verifyLabelLimits in
 //! github.com/prometheus/prometheus/scrape/scrape.go.
 
 use super::{Labels, Relabeler, apply};
@@ -10,7 +11,7 @@ use crate::{NAME, Series, names};
 /// The relabeling of one scrape's series.
 pub struct PageRelabeler<'a> {
     monitored: &'a Monitored,
-    /// The values of [`crate::TARGET_LABELS`].
+    /// The pod's namespace, node and name, in the order of [`crate::TARGET_LABELS`].
     owner: &'a [String; 3],
     rules: Vec<Relabeler>,
 }
@@ -33,14 +34,15 @@ impl<'a> PageRelabeler<'a> {
     ///
     /// # Errors
     /// A rule fails, or a limit is exceeded.
-    pub fn series(&self, name: &str, own: &Exposed<'_>) -> Result<Option<Series>, String> {
-        let labels = apply(&self.rules, self.owner, self.merged(name, own), &mut 0);
+    pub fn series(&self, name: &str, exposed: &Exposed<'_>) -> Result<Option<Series>, String> {
+        let labels = apply(&self.rules, self.owner, self.merged(name, exposed), &mut 0);
         let Some(mut labels) = labels.map_err(|why| format!("metricRelabelings: {why}"))? else {
             return Ok(None);
         };
         self.check_limits(name, &labels)?;
-        // A page is scraped once for all Services of its pod, and the server adds this label for
-        // each of them.
+        // An endpoint is scraped only once, even if several Services select its pod. So remove the
+        // monitor's `service` label here: the leader adds one for each Service when it evaluates a
+        // query.
         labels.retain(|label, value| label != "service" || *value != self.monitored.service);
         let new_name = labels.remove(NAME);
         let new_name =
@@ -52,10 +54,12 @@ impl<'a> PageRelabeler<'a> {
         exposition::series(&names::escaped(&new_name, true), &labels).map(Some)
     }
 
-    fn merged(&self, name: &str, own: &Exposed<'_>) -> Labels {
+    /// Combines the series' exposed labels with the monitor's. On a conflict, the exposed label
+    /// wins if `honorLabels` is set, and otherwise gets the prefix `exported_`.
+    fn merged(&self, name: &str, exposed: &Exposed<'_>) -> Labels {
         let mut labels = self.monitored.labels.clone();
         let mut conflicts = Vec::new();
-        for (label, value) in own {
+        for (label, value) in exposed {
             if self.monitored.honor_labels || !labels.contains_key(&**label) {
                 labels.insert(label.to_string(), value.to_string());
             } else if !value.is_empty() {
@@ -76,7 +80,8 @@ impl<'a> PageRelabeler<'a> {
 
     fn check_limits(&self, name: &str, labels: &Labels) -> Result<(), String> {
         let limits = self.monitored.limits.unwrap_or_default();
-        // In Prometheus, a target has these two labels, but no `node`.
+        // Count `namespace` and `pod` but not `node`, since Prometheus gives a target only those
+        // two.
         let [namespace, _, pod] = self.owner;
         let all = || {
             let own = labels.iter().map(|(label, value)| (label.as_str(), value));

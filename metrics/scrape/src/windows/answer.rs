@@ -1,5 +1,11 @@
-//! Builds a node's response to the leader: the families of series that exist, and the values of the
-//! wanted ones. Namespaces share its size fairly.
+//! Builds a node's response to the leader's request for scraped series. The response has two parts,
+//! each with a size limit that namespaces share fairly:
+//!
+//! - The *families* that exist. A family is the series of one namespace that have the same name and
+//!   the same label names.
+//! - The values of the *wanted* series, which are those that the leader's queries use.
+//!
+//! A `Window` holds the recent samples of one metrics endpoint.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::BuildHasher;
@@ -11,23 +17,26 @@ use crate::{MetricType, NAME, Selector, Series, TARGET_LABELS, TYPE};
 
 /// The size limit of the list of families, measured by [`Family::size`].
 const FAMILY_BYTES: usize = 16 << 20;
+/// The size limit of the wanted series and their values.
 const VALUE_BYTES: usize = 24 << 20;
 
 /// A namespace and a series name.
 type Group<'a> = (&'a str, &'a str);
 
 impl Windows {
-    pub fn answer(&mut self, ask: &SeriesRequest, now: u64) -> Answer {
-        self.keep_ms = ask.keep_ms.clamp(KEEP_MS, MAX_KEEP_MS);
+    /// Builds the response to `request`. The list of families is left out if the leader already has
+    /// its current version.
+    pub fn answer(&mut self, request: &SeriesRequest, now: u64) -> Answer {
+        self.keep_ms = request.keep_ms.clamp(KEEP_MS, MAX_KEEP_MS);
         let known = self
             .families
             .hasher
-            .hash_one((self.generation, &ask.selectors));
+            .hash_one((self.generation, &request.selectors));
         if self.families.known != known {
-            self.families.list = self.list(&ask.selectors);
+            self.families.list = self.list_families(&request.selectors);
             self.families.known = known;
         }
-        let (sent, omitted) = self.wanted(&ask.wants);
+        let (sent, omitted) = self.wanted(&request.wants);
         let sent: HashSet<Group<'_>> = sent.into_iter().collect();
         let omitted = omitted.into_iter().map(|(namespace, series)| Want {
             series: series.to_owned(),
@@ -41,7 +50,7 @@ impl Windows {
             known,
             pods: pods.collect(),
             omitted: omitted.collect(),
-            families: if ask.known == known {
+            families: if request.known == known {
                 Vec::new()
             } else {
                 self.families.list.clone()
@@ -58,7 +67,7 @@ impl Windows {
         let mut sizes: BTreeMap<Group<'_>, usize> = BTreeMap::new();
         for window in self.pods.values() {
             for (series, history) in &window.series {
-                let group = (&*window.of.namespace, series.name());
+                let group = (&*window.source.namespace, series.name());
                 if wants.contains(&group) || wants.contains(&("", group.1)) {
                     *sizes.entry(group).or_default() +=
                         series.size() + 8 * history.values.len() + 20;
@@ -72,16 +81,17 @@ impl Windows {
         share::split(VALUE_BYTES, demands)
     }
 
-    /// Returns a window's wanted series. An ended page gets a final staleness marker, as in
-    /// Prometheus: its gauges disappear at once, and its rates fade as its samples leave the range.
+    /// Returns a window's series that are in `sent`. If the endpoint is no longer scraped, each
+    /// series gets a final staleness marker, as in Prometheus: its gauges disappear at once, and
+    /// its rates fade as its samples leave the range.
     fn values(&self, window: &Window, sent: &HashSet<Group<'_>>, now: u64) -> Option<PodSeries> {
         let ages = window.times.iter().map(|time| now.saturating_sub(*time));
         let skipped = ages.clone().take_while(|age| *age > self.keep_ms).count();
-        let chosen = window
+        let selected = window
             .series
             .iter()
-            .filter(|(series, _)| sent.contains(&(&*window.of.namespace, series.name())));
-        let series: Vec<Values> = chosen
+            .filter(|(series, _)| sent.contains(&(&*window.source.namespace, series.name())));
+        let series: Vec<Values> = selected
             .map(|(series, history)| Values {
                 series: series.to_wire(),
                 values: history
@@ -95,9 +105,9 @@ impl Windows {
             .collect();
         let ages = ages.skip(skipped).chain(window.ended.then_some(0));
         (!series.is_empty() && skipped < window.times.len()).then(|| PodSeries {
-            namespace: window.of.namespace.clone(),
-            pod: window.of.pod.clone(),
-            services: window.of.services.clone(),
+            namespace: window.source.namespace.clone(),
+            pod: window.source.pod.clone(),
+            services: window.source.services.clone(),
             ages_ms: ages
                 .map(|age| u32::try_from(age).unwrap_or(u32::MAX))
                 .collect(),
@@ -105,8 +115,9 @@ impl Windows {
         })
     }
 
-    /// Lists the families of series that match the rules' selectors.
-    fn list(&self, selectors: &[WireSelector]) -> Vec<Family> {
+    /// Lists the families of series that match `selectors`, which are the `seriesQuery` fields of
+    /// the custom metrics rules.
+    fn list_families(&self, selectors: &[WireSelector]) -> Vec<Family> {
         // The server has validated the selectors. One that this node cannot compile matches
         // nothing.
         let selectors: Vec<Option<Selector>> =
@@ -114,24 +125,27 @@ impl Windows {
         let mut families: BTreeMap<(Group<'_>, Vec<&str>), BTreeSet<u32>> = BTreeMap::new();
         for window in self.pods.values() {
             for (series, history) in &window.series {
-                let chosen = (0u32..).zip(&selectors).filter(|(_, selector)| {
+                let selected = (0u32..).zip(&selectors).filter(|(_, selector)| {
                     selector.as_ref().is_some_and(|selector| {
-                        self.is_selected(selector, &window.of, series, history.metric_type)
+                        self.is_selected(selector, &window.source, series, history.metric_type)
                     })
                 });
-                let chosen: Vec<u32> = chosen.map(|(index, _)| index).collect();
-                if chosen.is_empty() {
+                let selected: Vec<u32> = selected.map(|(index, _)| index).collect();
+                if selected.is_empty() {
                     continue;
                 }
                 let mut labels: Vec<&str> = series.labels().map(|(name, _)| name).collect();
                 labels.extend(TARGET_LABELS);
-                labels.retain(|label| *label != "pod" || !window.of.pod.is_empty());
-                if !window.of.services.is_empty() && !labels.contains(&"service") {
+                labels.retain(|label| *label != "pod" || !window.source.pod.is_empty());
+                if !window.source.services.is_empty() && !labels.contains(&"service") {
                     labels.push("service");
                 }
                 labels.sort_unstable();
-                let group = (&*window.of.namespace, series.name());
-                families.entry((group, labels)).or_default().extend(chosen);
+                let group = (&*window.source.namespace, series.name());
+                families
+                    .entry((group, labels))
+                    .or_default()
+                    .extend(selected);
             }
         }
         let mut demands = Demands::new();
@@ -151,27 +165,31 @@ impl Windows {
     fn is_selected(
         &self,
         selector: &Selector,
-        of: &Recorded,
+        source: &Recorded,
         series: &Series,
         metric_type: MetricType,
     ) -> bool {
-        let with = |service: &str| {
+        let matches_with_service = |service: &str| {
             selector.matches(|label| match label {
                 NAME => series.name(),
                 TYPE => metric_type.label(),
-                "namespace" => &of.namespace,
+                "namespace" => &source.namespace,
                 "node" => &self.node,
-                "pod" => &of.pod,
+                "pod" => &source.pod,
                 label => match series.label(label) {
                     None if label == "service" => service,
                     value => value.unwrap_or_default(),
                 },
             })
         };
-        if of.services.is_empty() || selector.0.iter().all(|matcher| matcher.label != "service") {
-            with("")
+        if source.services.is_empty() || selector.0.iter().all(|matcher| matcher.label != "service")
+        {
+            matches_with_service("")
         } else {
-            of.services.iter().any(|service| with(service))
+            source
+                .services
+                .iter()
+                .any(|service| matches_with_service(service))
         }
     }
 }

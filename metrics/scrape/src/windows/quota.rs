@@ -1,4 +1,8 @@
-//! Limits the series of one pod, and of all pods of a node.
+//! Limits the number of series that a node keeps for one pod, and for all its pods.
+//!
+//! A *page* is one metrics endpoint of a pod, and its *window* holds its recent samples. The *cost*
+//! of a page is what it counts toward the limits, measured in series. A page is *ended* if it is no
+//! longer scraped.
 //!
 //! A namespace may use all of the node's free quota. When the node is full, a smaller namespace
 //! evicts pages of the largest one, so each can always get an equal share.
@@ -8,24 +12,24 @@ use std::collections::BTreeMap;
 use super::{Recorded, Windows};
 use crate::{Samples, Series};
 
-pub(super) const OF_NODE: usize = 100_000;
+pub(super) const MAX_PER_NODE: usize = 100_000;
 /// The limit for one pod, across all its pages. It includes series that have vanished but are still
 /// in a window.
-pub(super) const OF_POD: usize = 50_000;
-/// A series counts once more for each this many bytes of its name and labels.
-const BYTES: usize = 512;
+pub(super) const MAX_PER_POD: usize = 50_000;
+/// A series costs 1, plus 1 for each multiple of this many bytes in its name and labels.
+const BYTES_PER_COST: usize = 512;
 /// The fixed cost of a page, which also bounds the number of pages.
-const PAGE: usize = 50;
+const PAGE_COST: usize = 50;
 
 /// The quota that a page would exceed.
 #[derive(Debug, thiserror::Error)]
 pub enum QuotaError {
     #[error(
-        "the pod has more than {OF_POD} series (a series counts once more for every {BYTES} bytes)"
+        "the pod has more than {MAX_PER_POD} series (a series counts once more for every {BYTES_PER_COST} bytes)"
     )]
     Pod,
     #[error(
-        "the namespace has used up its share of this node's {OF_NODE} series (a series counts once more for every {BYTES} bytes)"
+        "the namespace has used up its share of this node's {MAX_PER_NODE} series (a series counts once more for every {BYTES_PER_COST} bytes)"
     )]
     Namespace,
 }
@@ -33,15 +37,17 @@ pub enum QuotaError {
 /// How much of a scrape fits into the quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Capacity {
-    /// The page fits together with the series that only its earlier scrapes had.
+    /// The new scrape fits, together with the series that only the page's earlier scrapes had.
     All,
+    /// Only the series of the new scrape fit, so the page's vanished series must be dropped.
     PageOnly,
 }
 
-pub(super) fn cost<'a>(of: &Recorded, series: impl Iterator<Item = &'a Series>) -> usize {
-    PAGE + of.services.len()
+pub(super) fn cost<'a>(source: &Recorded, series: impl Iterator<Item = &'a Series>) -> usize {
+    PAGE_COST
+        + source.services.len()
         + series
-            .map(|series| 1 + series.size() / BYTES)
+            .map(|series| 1 + series.size() / BYTES_PER_COST)
             .sum::<usize>()
 }
 
@@ -50,66 +56,73 @@ impl Windows {
     /// frees enough.
     pub(super) fn make_room(
         &mut self,
-        of: &Recorded,
+        source: &Recorded,
         page: &Samples,
     ) -> Result<Capacity, QuotaError> {
         let earlier = self
             .pods
-            .get(&of.key)
+            .get(&source.key)
             .into_iter()
             .flat_map(|window| window.series.keys());
         let vanished = earlier.filter(|series| !page.contains_key(series));
-        let (room, victims) = match self.victims(of, cost(of, page.keys().chain(vanished))) {
-            Ok(victims) => (Capacity::All, victims),
-            Err(_) => (Capacity::PageOnly, self.victims(of, cost(of, page.keys()))?),
-        };
+        let (capacity, victims) =
+            match self.victims(source, cost(source, page.keys().chain(vanished))) {
+                Ok(victims) => (Capacity::All, victims),
+                Err(_) => (
+                    Capacity::PageOnly,
+                    self.victims(source, cost(source, page.keys()))?,
+                ),
+            };
         for key in victims {
             self.pods.remove(&key);
             self.generation += 1;
         }
-        Ok(room)
+        Ok(capacity)
     }
 
-    /// Selects the pages to evict so that the page `of` fits with this cost.
-    fn victims(&self, of: &Recorded, cost: usize) -> Result<Vec<String>, QuotaError> {
+    /// Returns the keys of the pages to evict, so that the page `source` fits with the given cost.
+    fn victims(&self, source: &Recorded, cost: usize) -> Result<Vec<String>, QuotaError> {
         let mut others: Vec<_> = self
             .pods
             .values()
-            .filter(|window| window.of.key != of.key)
+            .filter(|window| window.source.key != source.key)
             .collect();
-        let (mut of_pod, mut used) = (cost, BTreeMap::from([(&*of.namespace, cost)]));
+        let (mut pod_cost, mut used) = (cost, BTreeMap::from([(&*source.namespace, cost)]));
         for window in &others {
-            *used.entry(&window.of.namespace).or_default() += window.cost;
-            if !window.ended && (&window.of.namespace, &window.of.pod) == (&of.namespace, &of.pod) {
-                of_pod += window.cost;
+            *used.entry(&window.source.namespace).or_default() += window.cost;
+            if !window.ended
+                && (&window.source.namespace, &window.source.pod)
+                    == (&source.namespace, &source.pod)
+            {
+                pod_cost += window.cost;
             }
         }
 
-        if of_pod > OF_POD {
+        if pod_cost > MAX_PER_POD {
             return Err(QuotaError::Pod);
         }
         let mut victims = Vec::new();
-        while used.values().sum::<usize>() > OF_NODE {
-            let own = used[&*of.namespace];
+        while used.values().sum::<usize>() > MAX_PER_NODE {
+            let own_cost = used[&*source.namespace];
             // A namespace may also evict its own ended pages in favour of a running one.
             let evictable = others.iter().enumerate().filter(|(_, window)| {
-                used[&*window.of.namespace] > own
-                    || (window.ended && window.of.namespace == of.namespace)
+                used[&*window.source.namespace] > own_cost
+                    || (window.ended && window.source.namespace == source.namespace)
             });
             let largest = evictable.max_by_key(|(_, window)| {
                 (
-                    used[&*window.of.namespace],
+                    used[&*window.source.namespace],
                     window.ended,
                     window.cost,
-                    &window.of.key,
+                    &window.source.key,
                 )
             });
-            let Some((at, _)) = largest else {
+            let Some((index, _)) = largest else {
                 return Err(QuotaError::Namespace);
             };
-            let victim = others.swap_remove(at);
-            *used.entry(&victim.of.namespace).or_default() -= victim.cost;
-            victims.push(victim.of.key.clone());
+            let victim = others.swap_remove(index);
+            *used.entry(&victim.source.namespace).or_default() -= victim.cost;
+            victims.push(victim.source.key.clone());
         }
         Ok(victims)
     }

@@ -1,4 +1,6 @@
-//! Windows over time, and the responses that a node builds from them.
+//! Tests how a node stores the recent samples of its pods' metrics endpoints (`Windows`), and the
+//! responses that it builds from them for the leader. A *family* is the series of one namespace
+//! that have the same name and the same label names.
 
 use super::*;
 use crate::exposition::{Format, parse};
@@ -16,11 +18,14 @@ fn pod(name: &str, services: &[&str]) -> Recorded {
     }
 }
 
-fn page(text: &str) -> Samples {
+fn samples(text: &str) -> Samples {
     parse(Format::Text, text.as_bytes(), true, 100).unwrap()
 }
 
-fn ask(series: &str, namespace: &str) -> SeriesRequest {
+/// Builds a request for the values of `series` in `namespace`, or in all namespaces if that is
+/// empty. Its selector 0 matches every series, and its selector 1 those of pods that a Service
+/// selects.
+fn request_for(series: &str, namespace: &str) -> SeriesRequest {
     let any = |label, operator| Matcher::new(label, operator, "").unwrap();
     let selectors = [
         Selector(vec![any("namespace", Operator::NotEqual)]),
@@ -41,32 +46,38 @@ fn values_are_aligned_with_their_times() {
     let mut windows = Windows::new("n1");
     let (a, b) = (pod("a", &["web"]), pod("b", &[]));
     windows
-        .record(a.clone(), 1_000, page("x 1\ny 1\n"))
+        .record(a.clone(), 1_000, samples("x 1\ny 1\n"))
         .unwrap();
-    windows.record(a.clone(), 16_000, page("x 2\n")).unwrap();
+    windows.record(a.clone(), 16_000, samples("x 2\n")).unwrap();
     windows
-        .record(a.clone(), 31_000, page("x 3\nz 1\n"))
+        .record(a.clone(), 31_000, samples("x 3\nz 1\n"))
         .unwrap();
-    windows.record(b, 31_000, page("x 9\n")).unwrap();
-    let answer = windows.answer(&ask("z", "shop"), 32_000);
+    windows.record(b, 31_000, samples("x 9\n")).unwrap();
+    let answer = windows.answer(&request_for("z", "shop"), 32_000);
     assert_eq!(answer.pods.len(), 1);
     assert_eq!(answer.pods[0].ages_ms, [31_000, 16_000, 1_000]);
     assert_eq!(answer.pods[0].services, ["web"]);
     let values = &answer.pods[0].series[0].values;
     assert!(is_missing(values[0]) && is_missing(values[1]) && values[2] == 1.0);
-    assert_eq!(windows.answer(&ask("x", ""), 32_000).pods.len(), 2);
-    assert!(windows.answer(&ask("x", "other"), 32_000).pods.is_empty());
+    assert_eq!(windows.answer(&request_for("x", ""), 32_000).pods.len(), 2);
+    assert!(
+        windows
+            .answer(&request_for("x", "other"), 32_000)
+            .pods
+            .is_empty()
+    );
 
     // Samples that have left the window are dropped, and so is a series that has none left.
-    windows.record(a, 170_000, page("x 4\n")).unwrap();
-    let answer = windows.answer(&ask("y", "shop"), 170_000);
+    windows.record(a, 170_000, samples("x 4\n")).unwrap();
+    let answer = windows.answer(&request_for("y", "shop"), 170_000);
     assert!(answer.pods.is_empty());
-    let answer = windows.answer(&ask("x", "shop"), 170_000);
-    let of_a = answer.pods.iter().find(|one| one.pod == "a").unwrap();
-    assert_eq!(of_a.ages_ms, [139_000, 0]);
+    let answer = windows.answer(&request_for("x", "shop"), 170_000);
+    let pod_a = answer.pods.iter().find(|one| one.pod == "a").unwrap();
+    assert_eq!(pod_a.ages_ms, [139_000, 0]);
     windows.retain(|uid| uid == "b", 170_000);
-    // An ended pod's samples stay for rates, followed by a staleness marker, until they leave the window.
-    let ended = &windows.answer(&ask("z", "shop"), 175_000).pods[0];
+    // Pod `a` is no longer scraped. Its samples are kept for rates until they leave the window, and
+    // are followed by a staleness marker.
+    let ended = &windows.answer(&request_for("z", "shop"), 175_000).pods[0];
     assert_eq!(ended.ages_ms, [144_000, 5_000, 0]);
     assert!(is_missing(ended.series[0].values[2]));
     windows.retain(|uid| uid == "b", 320_001);
@@ -74,46 +85,50 @@ fn values_are_aligned_with_their_times() {
 }
 
 #[test]
-fn the_list_of_what_exists_is_sent_when_it_changed() {
+fn the_list_of_families_is_sent_only_when_it_has_changed() {
     let mut windows = Windows::new("n1");
-    let of = pod("a", &["web"]);
+    let source = pod("a", &["web"]);
     windows
-        .record(of.clone(), 0, page("x{code=\"1\"} 1\nx{code=\"2\"} 1\n"))
+        .record(
+            source.clone(),
+            0,
+            samples("x{code=\"1\"} 1\nx{code=\"2\"} 1\n"),
+        )
         .unwrap();
     windows
-        .record(pod("b", &[]), 0, page("x{code=\"1\"} 1\n"))
+        .record(pod("b", &[]), 0, samples("x{code=\"1\"} 1\n"))
         .unwrap();
-    let mut ask = ask("", "");
-    let first = windows.answer(&ask, 0);
-    let told: Vec<String> = first
+    let mut request = request_for("", "");
+    let first = windows.answer(&request, 0);
+    let families: Vec<String> = first
         .families
         .iter()
         .map(|f| format!("{} {} {:?}", f.name, f.labels.join(","), f.selectors))
         .collect();
     assert_eq!(
-        told,
+        families,
         [
             "x code,namespace,node,pod [0]",
             "x code,namespace,node,pod,service [0, 1]"
         ]
     );
-    ask.known = first.known;
+    request.known = first.known;
     windows
         .record(
-            of.clone(),
+            source.clone(),
             15_000,
-            page("x{code=\"1\"} 2\nx{code=\"2\"} 1\n"),
+            samples("x{code=\"1\"} 2\nx{code=\"2\"} 1\n"),
         )
         .unwrap();
-    let second = windows.answer(&ask, 15_000);
+    let second = windows.answer(&request, 15_000);
     assert!(second.known == first.known && second.families.is_empty());
     windows
-        .record(of, 30_000, page("x{code=\"1\"} 3\ny 1\n"))
+        .record(source, 30_000, samples("x{code=\"1\"} 3\ny 1\n"))
         .unwrap();
-    assert_eq!(windows.answer(&ask, 30_000).families.len(), 3);
+    assert_eq!(windows.answer(&request, 30_000).families.len(), 3);
 }
 
-fn of(namespace: &str, name: &str) -> Recorded {
+fn pod_in(namespace: &str, name: &str) -> Recorded {
     Recorded {
         key: format!("{namespace}/{name}"),
         namespace: namespace.into(),
@@ -121,14 +136,14 @@ fn of(namespace: &str, name: &str) -> Recorded {
     }
 }
 
-/// Builds one series for each of `numbers`, with a label of `size` bytes. All are named `name`, or
-/// each differently if that is empty.
-fn many(name: &str, numbers: std::ops::Range<usize>, size: usize) -> Samples {
+/// Builds one series for each of `numbers`, with a label value of `size` bytes. All series are
+/// named `name`. If `name` is empty, each gets a different name.
+fn many_series(name: &str, numbers: std::ops::Range<usize>, size: usize) -> Samples {
     let value = "x".repeat(size);
     let series = numbers.map(|number| {
-        let own = format!("n{number}");
-        let name = if name.is_empty() { &own } else { name };
-        Series::new(name, vec![(&own, &value)]).unwrap()
+        let unique = format!("n{number}");
+        let name = if name.is_empty() { &unique } else { name };
+        Series::new(name, vec![(&unique, &value)]).unwrap()
     });
     let sample = Sample {
         value: 1.0,
@@ -137,22 +152,23 @@ fn many(name: &str, numbers: std::ops::Range<usize>, size: usize) -> Samples {
     series.map(|series| (series, sample)).collect()
 }
 
+/// A pod's quota counts the size of its labels, and also the series of its earlier scrapes.
 #[test]
 fn a_pod_is_limited_in_bytes_and_over_time() {
     let mut windows = Windows::new("n1");
     for round in 0..20 {
-        let changing = many("x", round * 1000..(round + 1) * 1000, 4000);
+        let changing = many_series("x", round * 1000..(round + 1) * 1000, 4000);
         windows
-            .record(of("a", "p"), round as u64, changing)
+            .record(pod_in("a", "p"), round as u64, changing)
             .unwrap();
-        assert!(windows.pods["a/p"].cost <= quota::OF_POD);
+        assert!(windows.pods["a/p"].cost <= quota::MAX_PER_POD);
     }
     let second = Recorded {
         key: "second".into(),
-        ..of("a", "p")
+        ..pod_in("a", "p")
     };
     let error = windows
-        .record(second, 0, many("x", 0..7000, 4000))
+        .record(second, 0, many_series("x", 0..7000, 4000))
         .unwrap_err();
     assert!(
         error
@@ -169,25 +185,25 @@ fn a_namespace_always_gets_its_equal_part_of_the_node() {
         let (random, mut windows) = (&mut StdRng::seed_from_u64(seed), Windows::new("n1"));
         let mut refused = 0;
         for step in 0..30 {
-            let greedy = of(["g1", "g2"][random.random_range(0..2)], &step.to_string());
-            let page = many("x", 0..random.random_range(500..2000), 4000);
-            refused += usize::from(windows.record(greedy, step, page).is_err());
+            let greedy = pod_in(["g1", "g2"][random.random_range(0..2)], &step.to_string());
+            let samples = many_series("x", 0..random.random_range(500..2000), 4000);
+            refused += usize::from(windows.record(greedy, step, samples).is_err());
             // This namespace starts late, when the node is already full.
             if step >= 20 {
                 windows
                     .record(
-                        of("modest", &step.to_string()),
+                        pod_in("modest", &step.to_string()),
                         step,
-                        many("y", 0..400, 4000),
+                        many_series("y", 0..400, 4000),
                     )
                     .unwrap();
             }
             let cost: usize = windows.pods.values().map(|window| window.cost).sum();
-            assert!(cost <= quota::OF_NODE, "seed {seed}");
+            assert!(cost <= quota::MAX_PER_NODE, "seed {seed}");
         }
         assert!(refused > 0, "seed {seed}");
         assert_eq!(
-            windows.answer(&ask("y", "modest"), 30).pods.len(),
+            windows.answer(&request_for("y", "modest"), 30).pods.len(),
             10,
             "seed {seed}"
         );
@@ -199,24 +215,24 @@ fn a_namespace_cannot_push_another_out_of_the_answer() {
     let mut windows = Windows::new("n1");
     for name in ["1", "2", "3", "4"] {
         windows
-            .record(of("greedy", name), 0, many("x", 0..2000, 4000))
+            .record(pod_in("greedy", name), 0, many_series("x", 0..2000, 4000))
             .unwrap();
     }
     windows
-        .record(of("greedy", "5"), 0, many("", 0..10_000, 1))
+        .record(pod_in("greedy", "5"), 0, many_series("", 0..10_000, 1))
         .unwrap();
     windows
-        .record(of("modest", "1"), 0, page("x 1\nzzz 1\n"))
+        .record(pod_in("modest", "1"), 0, samples("x 1\nzzz 1\n"))
         .unwrap();
-    let answer = windows.answer(&ask("x", ""), 0);
+    let answer = windows.answer(&request_for("x", ""), 0);
     let pods: Vec<&str> = answer.pods.iter().map(|pod| &*pod.namespace).collect();
     assert_eq!(pods, ["modest"]);
-    assert_eq!(answer.omitted, ask("x", "greedy").wants);
+    assert_eq!(answer.omitted, request_for("x", "greedy").wants);
     assert!(answer.families.iter().any(|family| family.name == "zzz"));
 }
 
 #[test]
-fn a_selector_sees_the_type_that_a_series_has_now() {
+fn a_selector_matches_the_latest_type_of_a_series() {
     let counters = Selector(vec![
         Matcher::new(TYPE, Operator::Equal, "counter").unwrap(),
     ]);
@@ -226,7 +242,7 @@ fn a_selector_sees_the_type_that_a_series_has_now() {
     };
     let mut windows = Windows::new("n1");
     for (text, families) in [("x 1\n", 0), ("# TYPE x counter\nx 1\n", 1)] {
-        windows.record(pod("a", &[]), 0, page(text)).unwrap();
+        windows.record(pod("a", &[]), 0, samples(text)).unwrap();
         let answer = windows.answer(&request, 0);
         assert_eq!(answer.families.len(), families, "{text}");
         request.known = answer.known;
