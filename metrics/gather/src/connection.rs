@@ -1,5 +1,5 @@
-//! An HTTP connection to a node, which stays open between rounds. It is polled only while a request
-//! is in flight.
+//! The leader's HTTP connection to a node, for scraping its metrics. It stays open between scrapes.
+//! No task drives it in the background: it is polled only while a request is in flight.
 
 use crate::{Answer, Dialer, Node};
 use bytes::Bytes;
@@ -73,12 +73,15 @@ impl Connection {
         self.open
     }
 
-    /// Sends one request: a `POST` if `question` is not empty, otherwise a `GET`. A permit is
-    /// acquired only when the response begins, so waiting for a slow node holds none.
-    pub(crate) async fn ask<'a>(
+    /// Sends one request: a `POST` if `request_body` is not empty, otherwise a `GET`.
+    ///
+    /// `permits` limits how many nodes' responses are read and processed at once. A permit is
+    /// acquired only when the response begins, so waiting for a slow node holds none. It is
+    /// returned with the response, for the caller to hold while processing it.
+    pub(crate) async fn send<'a>(
         &mut self,
         path: &str,
-        question: Bytes,
+        request_body: Bytes,
         max_bytes: usize,
         permits: &'a Semaphore,
     ) -> Result<(Answer, SemaphorePermit<'a>), ScrapeError> {
@@ -88,47 +91,47 @@ impl Connection {
             host,
             open,
         } = self;
-        let asked = async move {
-            let method = match question.is_empty() {
+        let exchange = async move {
+            let method = match request_body.is_empty() {
                 true => Method::GET,
                 false => Method::POST,
             };
-            let of = || format!("{method} {path}");
-            let failed = |error| ScrapeError::Http(of(), error);
+            let operation = || format!("{method} {path}");
+            let failed = |error| ScrapeError::Http(operation(), error);
             sender.ready().await.map_err(failed)?;
             let request = Request::builder()
                 .method(&method)
                 .uri(path)
                 .header(header::HOST, host.as_str())
                 .header(header::USER_AGENT, "caravel-gather")
-                .body(Full::new(question))
-                .map_err(|error| ScrapeError::Body(of(), error.into()))?;
+                .body(Full::new(request_body))
+                .map_err(|error| ScrapeError::Body(operation(), error.into()))?;
             let asked = Instant::now();
             let response = sender.send_request(request).await.map_err(failed)?;
             let heard = Instant::now();
             let status = response.status();
             let permit = permits.acquire().await;
-            let permit = permit.map_err(|closed| ScrapeError::Body(of(), closed.into()))?;
+            let permit = permit.map_err(|closed| ScrapeError::Body(operation(), closed.into()))?;
             let body = Limited::new(response.into_body(), max_bytes)
                 .collect()
                 .await;
             let body = body.map_err(|error| {
                 if error.is::<LengthLimitError>() {
-                    ScrapeError::TooLong(of(), max_bytes)
+                    ScrapeError::TooLong(operation(), max_bytes)
                 } else {
-                    ScrapeError::Body(of(), error)
+                    ScrapeError::Body(operation(), error)
                 }
             })?;
             if status != StatusCode::OK {
-                return Err(ScrapeError::Status(of(), status));
+                return Err(ScrapeError::Status(operation(), status));
             }
             let body = body.to_bytes();
             Ok((Answer { body, asked, heard }, permit))
         };
-        let mut asked = pin!(asked);
+        let mut exchange = pin!(exchange);
         loop {
             tokio::select! {
-                answer = &mut asked => {
+                answer = &mut exchange => {
                     // A response that was not read completely would block the next one.
                     *open &= matches!(answer, Ok(_) | Err(ScrapeError::Status(..)));
                     return answer;

@@ -1,9 +1,11 @@
-//! Scrapes every node's metrics every 15 seconds, over one persistent connection per node.
+//! Scrapes every node's metrics from the leader every 15 seconds, over one persistent connection
+//! per node.
 //!
 //! A [`Reading`] is an endpoint to scrape, together with the consumer of its responses. A *round*
 //! scrapes all readings of one node. Each node has its own task, so a dead or slow node delays no
-//! other, and all nodes' rounds begin within a few seconds. An *extra round* scrapes only the
-//! readings that [hurry](Reading::hurries), outside the schedule.
+//! other, and all nodes' rounds begin within a few seconds. An *extra round* runs outside the
+//! schedule, when new data is needed at once. It scrapes only the readings for which
+//! [`Reading::hurries`] is true.
 //!
 //! The duration of a round, the size of a response and the number of responses that are processed
 //! at once are all limited.
@@ -39,9 +41,9 @@ const MAX_CONCURRENT_READS: usize = 32;
 #[derive(Clone, Debug)]
 pub struct Answer {
     pub body: Bytes,
-    /// When the request was sent. The data was sampled between this and `heard`, when the response
-    /// began to arrive.
+    /// When the request was sent. The node sampled its data between `asked` and `heard`.
     pub asked: Instant,
+    /// When the response began to arrive.
     pub heard: Instant,
 }
 
@@ -56,7 +58,7 @@ pub trait Reading: Send + Sync + 'static {
         Bytes::new()
     }
 
-    /// Whether it is also scraped in extra rounds, such as those of [`Gatherer::hurry`].
+    /// Whether the endpoint is also scraped in extra rounds.
     fn hurries(&self) -> bool {
         false
     }
@@ -85,6 +87,7 @@ pub struct Gatherer {
     pub progress: Arc<Progress>,
     /// Notify this to start an extra round on all nodes, such as when a query needs new series.
     pub hurry: Arc<Notify>,
+    /// The long poll by which nodes report changes in load between rounds, if there is one.
     pub listener: Option<Arc<dyn Listener>>,
 }
 

@@ -1,5 +1,8 @@
-//! The long poll in which a node reports changes in load between rounds (ADR 62). It uses its own
-//! connection.
+//! The long poll in which a node reports changes in load to the leader (ADR 62).
+//!
+//! A *round* is one scrape of a node's metrics, which happens every 15 seconds. The poll covers the
+//! time between rounds, on its own connection. Its response can trigger an *extra round*, outside
+//! the schedule.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +18,10 @@ use crate::unreadable::Unreadable;
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_PER_BYTE: Duration = Duration::from_micros(1);
 /// The back-off after a failed poll. Polls of a node of an earlier release always fail.
-const FIRST_RETRY: Duration = Duration::from_millis(250);
-const LAST_RETRY: Duration = Duration::from_secs(8);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
 
-/// A callback that requests an extra round of a node, and runs after it.
+/// A callback that runs after the extra round that [`Listener::take`] has requested.
 pub type AfterRound = Box<dyn FnOnce() + Send>;
 
 /// Builds the poll requests, and consumes their responses. The methods must be quick.
@@ -48,8 +51,8 @@ pub(crate) trait Transport {
     fn close(&mut self);
 }
 
-/// Polls one node for as long as `is_needed` is true, and sends its requests for extra rounds to
-/// `rounds`. Never returns.
+/// Polls one node whenever `is_needed` is true, and sends the listener's requests for extra rounds
+/// to `rounds`. Never returns.
 pub(crate) async fn listen(
     listener: &Arc<dyn Listener>,
     node: &str,
@@ -59,7 +62,7 @@ pub(crate) async fn listen(
     rounds: mpsc::Sender<AfterRound>,
 ) {
     let mut is_first = true;
-    let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
+    let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
     loop {
         if !*is_needed.borrow() {
             transport.close();
@@ -71,12 +74,12 @@ pub(crate) async fn listen(
         let request = caravel_host::blocking(|| listener.request(node, is_first));
         let response = timeout(listener.limits().1, transport.post(request, permits)).await;
         let response = response.unwrap_or_else(|elapsed| Err(elapsed.to_string()));
-        let taken = response.and_then(|body| {
+        let result = response.and_then(|body| {
             let take = || listener.take(node, &body).map_err(|Unreadable(why)| why);
             Ok((body.len(), caravel_host::blocking(take)?))
         });
-        is_first = taken.is_err();
-        match taken {
+        is_first = result.is_err();
+        match result {
             Ok((size, after_round)) => {
                 // If the queue is full, the request is dropped, and the next regular round picks up
                 // the change.
@@ -114,6 +117,7 @@ mod tests {
         fn close(&mut self) {}
     }
 
+    /// Records the `is_first` of each poll.
     #[derive(Default)]
     struct Polls(Mutex<Vec<bool>>);
 

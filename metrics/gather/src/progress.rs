@@ -1,5 +1,6 @@
-//! Tracks whether the metrics are complete enough to serve. A rate needs two samples, so a new
-//! leader has none or only some until it has scraped every node twice.
+//! Tracks whether the metrics that the leader gathers from the nodes are complete enough to serve.
+//! A rate needs two samples, so a new leader lacks some rates until it has scraped every node
+//! twice.
 
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -10,11 +11,12 @@ pub struct Progress(Mutex<State>);
 
 #[derive(Default)]
 enum State {
+    /// This server is not gathering metrics.
     #[default]
     Idle,
-    /// These nodes have neither been scraped twice nor failed to respond.
-    Beginning(BTreeSet<String>),
-    Known,
+    /// Gathering has begun. The named nodes have neither been scraped twice nor failed to respond.
+    Waiting(BTreeSet<String>),
+    Complete,
 }
 
 impl Progress {
@@ -22,19 +24,19 @@ impl Progress {
     /// It is false while nothing is gathered.
     #[must_use]
     pub fn is_known(&self) -> bool {
-        matches!(&*self.0.lock(), State::Known)
+        matches!(&*self.0.lock(), State::Complete)
     }
 
     pub(crate) fn begin(&self, nodes: impl Iterator<Item = String>) {
-        *self.0.lock() = State::of(nodes.collect());
+        *self.0.lock() = State::waiting_for(nodes.collect());
     }
 
-    pub(crate) fn settled(&self, node: &str) {
+    pub(crate) fn stop_waiting_for(&self, node: &str) {
         let mut state = self.0.lock();
-        if let State::Beginning(waiting) = &mut *state {
+        if let State::Waiting(waiting) = &mut *state {
             waiting.remove(node);
             if waiting.is_empty() {
-                *state = State::Known;
+                *state = State::Complete;
             }
         }
     }
@@ -45,11 +47,11 @@ impl Progress {
 }
 
 impl State {
-    fn of(waiting: BTreeSet<String>) -> Self {
+    fn waiting_for(waiting: BTreeSet<String>) -> Self {
         if waiting.is_empty() {
-            Self::Known
+            Self::Complete
         } else {
-            Self::Beginning(waiting)
+            Self::Waiting(waiting)
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Computes when each node is scraped.
+//! Computes when the leader scrapes each node. One scrape of a node's endpoints is a *round*.
 
 use std::time::Duration;
 
@@ -6,11 +6,13 @@ use std::time::Duration;
 pub const PERIOD: Duration = Duration::from_secs(15);
 /// The minimum time between two rounds, since a rate over a shorter time would be noise.
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
-/// The second round comes sooner: a new leader has no rates until then, and nothing is autoscaled.
+/// The time between a node's first and second rounds. It is short, because a new leader has no
+/// rates until the second round, and nothing is autoscaled without them.
 pub(crate) const SECOND_ROUND: Duration = Duration::from_secs(3);
 
-/// Rounds are spread over a short time only, so that a Deployment's pods get new values together on
-/// all nodes. The figures are upstream's.
+/// The nodes' rounds are spread over this much time per node, up to [`MAX_SPREAD`]. The spread is
+/// short, so that a Deployment's pods on all nodes get new values at about the same time. The
+/// figures are those of metrics-server.
 const SPREAD_PER_NODE: Duration = Duration::from_millis(8);
 const MAX_SPREAD: Duration = Duration::from_secs(4);
 
@@ -51,20 +53,20 @@ mod tests {
     #[test]
     fn rounds_keep_their_phase() {
         let seconds = Duration::from_secs_f64;
-        for (phase, rounds, last, now, then) in [
+        for (phase, rounds, last, now, expected) in [
             (1.5, 0, 0.0, 0.0, 0.75),
             (1.5, 0, 0.0, 100.0, 100.75),
             (1.5, 1, 1.5, 1.6, 4.5),
             (1.5, 2, 6.5, 6.6, 16.5),
-            // The node was added late, and its next slot is too close to its second round, so it is
-            // skipped.
+            // The node was added late. The round at 16.5 would be too close to its second round, so
+            // it is skipped.
             (1.5, 2, 13.0, 13.1, 31.5),
             (1.5, 3, 16.5, 16.6, 31.5),
             // After a delay, missed rounds are skipped.
             (1.5, 4, 31.5, 60.0, 61.5),
         ] {
             let got = next(seconds(phase), rounds, seconds(last), seconds(now));
-            assert_eq!(got, seconds(then), "{phase} {rounds} {last} {now}");
+            assert_eq!(got, seconds(expected), "{phase} {rounds} {last} {now}");
         }
     }
 
@@ -76,13 +78,15 @@ mod tests {
 
     #[test]
     fn nodes_are_scraped_close_together_but_not_at_once() {
-        let mut slots = [0; 4];
+        let mut rounds_per_second = [0; 4];
         for node in 0..1500 {
-            slots[phase(&format!("node-{node}"), 1500).as_secs() as usize] += 1;
+            rounds_per_second[phase(&format!("node-{node}"), 1500).as_secs() as usize] += 1;
         }
         assert!(
-            slots.iter().all(|count| (300..450).contains(count)),
-            "{slots:?}"
+            rounds_per_second
+                .iter()
+                .all(|count| (300..450).contains(count)),
+            "{rounds_per_second:?}"
         );
         assert!(phase("node-1", 2) < Duration::from_millis(16));
     }

@@ -1,4 +1,9 @@
-//! One scrape task for each node, started and stopped as nodes are added and deleted.
+//! Runs one scrape task for each node, started and stopped as nodes are added and deleted.
+//!
+//! A [`Reading`] is an endpoint to scrape, together with the consumer of its responses. A *round*
+//! scrapes all readings of one node. An *extra round* runs outside the schedule, either for all
+//! nodes because a query needs new series, or for one node because it has reported a change in load
+//! through the [`Listener`]'s long poll.
 
 use crate::connection::Connection;
 use crate::listener::{self, AfterRound, Listener, Transport};
@@ -18,17 +23,21 @@ use tokio_util::task::AbortOnDropHandle;
 /// nodes.
 const EXTRA_INTERVAL_PER_NODE: Duration = Duration::from_millis(500);
 const EXTRA_INTERVAL_OVERALL: Duration = Duration::from_millis(10);
+/// How many requests for an extra round may be queued for one node.
 const QUEUED_EXTRA: usize = 4;
 
 /// The state that all nodes' tasks share.
 struct Shared {
     gatherer: Gatherer,
+    /// Limits how many responses are read and processed at once.
     permits: Semaphore,
     began: Instant,
     /// The current number of nodes.
     nodes: AtomicUsize,
+    /// Whether the nodes should be long-polled for changes in load.
     is_listening: watch::Sender<bool>,
-    /// Held during the pause before each extra round, which spaces those rounds out.
+    /// A lock that a task holds while it pauses before an extra round, so that the extra rounds of
+    /// different nodes are spaced out.
     pace: Mutex<()>,
     /// The nodes for which the readings may hold values.
     scraped: parking_lot::Mutex<BTreeSet<String>>,
@@ -42,8 +51,9 @@ impl Shared {
     }
 }
 
-/// Clears the readings when the gatherer's future is dropped. The tasks cannot do that: an aborted
-/// task may be dropped only after the next gatherer has started.
+/// Makes the readings forget all nodes when the gatherer's future is dropped. The tasks cannot do
+/// that themselves: an aborted task may be dropped only after the next gatherer has started, and
+/// would then erase that gatherer's data.
 struct EndOnDrop<'a>(&'a Shared);
 
 impl Drop for EndOnDrop<'_> {
@@ -70,7 +80,7 @@ pub(crate) async fn gather(
         pace: Mutex::new(()),
         scraped: Default::default(),
     });
-    // It is declared first, so that the tasks are aborted before it is dropped.
+    // Declare the guard before `tasks`, so that the tasks are aborted before the guard is dropped.
     let _end = EndOnDrop(&shared);
     let mut tasks: BTreeMap<String, (Node, Task)> = BTreeMap::new();
     let mut current = nodes();
@@ -86,9 +96,9 @@ pub(crate) async fn gather(
             .into_iter()
             .map(|node| (node.name.clone(), node))
             .collect();
-        let gone = tasks.extract_if(.., |name, _| !listed.contains_key(name));
-        for (name, (_, task)) in gone.collect::<Vec<_>>() {
-            end(&shared, &name, task).await;
+        let deleted = tasks.extract_if(.., |name, _| !listed.contains_key(name));
+        for (name, (_, task)) in deleted.collect::<Vec<_>>() {
+            stop_node(&shared, &name, task).await;
         }
         // Start a task for each node that is new, whose address has changed, or whose task has
         // panicked.
@@ -102,10 +112,10 @@ pub(crate) async fn gather(
             if tasks.get(&name).is_some_and(|(_, task)| task.is_finished()) {
                 tracing::error!(node = name, "scraping a node panicked; this is a bug");
                 // The other nodes' metrics must not wait for it.
-                shared.gatherer.progress.settled(&name);
+                shared.gatherer.progress.stop_waiting_for(&name);
             }
             shared.scraped.lock().insert(name.clone());
-            let task = caravel_host::spawn(follow(shared.clone(), node.clone()));
+            let task = caravel_host::spawn(run_node(shared.clone(), node.clone()));
             tasks.insert(name, (node, AbortOnDropHandle::new(task)));
         }
         sleep(NODE_LIST_PERIOD).await;
@@ -115,19 +125,20 @@ pub(crate) async fn gather(
 
 /// Stops a node's task and forgets the node. It waits for the task first, so that no response is
 /// delivered afterwards.
-async fn end(shared: &Shared, name: &str, task: Task) {
+async fn stop_node(shared: &Shared, name: &str, task: Task) {
     task.abort();
     let _ = task.await;
     shared.scraped.lock().remove(name);
     shared.forget(name);
-    shared.gatherer.progress.settled(name);
+    shared.gatherer.progress.stop_waiting_for(name);
 }
 
-async fn follow(shared: Arc<Shared>, node: Node) {
+/// Runs one node's rounds, and beside them its long poll.
+async fn run_node(shared: Arc<Shared>, node: Node) {
     let (requests, extra) = mpsc::channel(QUEUED_EXTRA);
     let listening = async {
         if let Some(listener) = &shared.gatherer.listener {
-            let polls = Polls {
+            let polls = PollTransport {
                 shared: &shared,
                 node: &node,
                 listener: &**listener,
@@ -141,14 +152,14 @@ async fn follow(shared: Arc<Shared>, node: Node) {
     tokio::join!(scrape(&shared, &node, extra), listening);
 }
 
-struct Polls<'a> {
+struct PollTransport<'a> {
     shared: &'a Shared,
     node: &'a Node,
     listener: &'a dyn Listener,
     connection: Option<Connection>,
 }
 
-impl Transport for Polls<'_> {
+impl Transport for PollTransport<'_> {
     async fn post(&mut self, body: Vec<u8>, permits: &Semaphore) -> Result<bytes::Bytes, String> {
         let connection = match self.connection.take().filter(Connection::is_open) {
             Some(open) => open,
@@ -156,9 +167,10 @@ impl Transport for Polls<'_> {
                 .await
                 .map_err(|error| error.to_string())?,
         };
-        let (path, most) = (self.listener.path(), self.listener.limits().0);
-        let asked = (self.connection.insert(connection)).ask(path, body.into(), most, permits);
-        let (answer, _) = asked.await.map_err(|error| error.to_string())?;
+        let (path, max_bytes) = (self.listener.path(), self.listener.limits().0);
+        let response =
+            (self.connection.insert(connection)).send(path, body.into(), max_bytes, permits);
+        let (answer, _) = response.await.map_err(|error| error.to_string())?;
         Ok(answer.body)
     }
 
@@ -180,7 +192,7 @@ async fn scrape(shared: &Shared, node: &Node, mut extra: mpsc::Receiver<AfterRou
         let requested = async {
             after_round.push(extra.recv().await?);
             sleep_until(earliest_extra).await;
-            let _turn = shared.pace.lock().await;
+            let _guard = shared.pace.lock().await;
             sleep(EXTRA_INTERVAL_OVERALL).await;
             earliest_extra = Instant::now() + EXTRA_INTERVAL_PER_NODE;
             Some(())
@@ -195,7 +207,7 @@ async fn scrape(shared: &Shared, node: &Node, mut extra: mpsc::Receiver<AfterRou
         let began = Instant::now();
         // The first round has a short timeout, so that a dead node (such as the previous leader's)
         // cannot keep a new leader from serving metrics.
-        let within = if rounds == 0 {
+        let time_limit = if rounds == 0 {
             schedule::SECOND_ROUND
         } else {
             ROUND_TIMEOUT
@@ -206,40 +218,42 @@ async fn scrape(shared: &Shared, node: &Node, mut extra: mpsc::Receiver<AfterRou
             &mut connection,
             &mut failing,
             is_extra,
-            within,
+            time_limit,
         )
         .await;
-        after_round.drain(..).for_each(|then| then());
+        after_round.drain(..).for_each(|callback| callback());
         if is_extra {
             continue;
         }
         (last, planned) = (began - shared.began, None);
         rounds = rounds.saturating_add(1);
+        // Metrics are not served until each node has been scraped twice, or has failed.
         if rounds > 1 || failing.first() == Some(&true) {
-            shared.gatherer.progress.settled(&node.name);
+            shared.gatherer.progress.stop_waiting_for(&node.name);
         }
     }
 }
 
-/// Scrapes all readings of a node, or in an extra round only those that hurry.
+/// Scrapes all readings of a node. An extra round scrapes only those for which [`Reading::hurries`]
+/// is true. `failing` records for each reading whether its last scrape failed.
 async fn round(
     shared: &Shared,
     node: &Node,
     connection: &mut Option<Connection>,
     failing: &mut [bool],
     is_extra: bool,
-    within: Duration,
+    time_limit: Duration,
 ) {
-    let until = Instant::now() + within;
+    let deadline = Instant::now() + time_limit;
     for (reading, failing) in shared.gatherer.readings.iter().zip(failing) {
         if is_extra && !reading.hurries() {
             continue;
         }
-        let asked = ask(shared, node, connection, &**reading);
-        let outcome = timeout_at(until, asked).await.unwrap_or_else(|_| {
+        let response = scrape_reading(shared, node, connection, &**reading);
+        let outcome = timeout_at(deadline, response).await.unwrap_or_else(|_| {
             // The request was interrupted, so the connection cannot be reused.
             *connection = None;
-            Err(format!("no response within {within:?}"))
+            Err(format!("no response within {time_limit:?}"))
         });
         log_transition(&node.name, reading.path(), &outcome, failing);
         if outcome.is_err() {
@@ -258,30 +272,31 @@ fn log_transition(node: &str, path: &str, outcome: &Result<(), String>, failing:
     *failing = outcome.is_err();
 }
 
-/// Scrapes one reading, and passes the response to it while the permit is held.
-async fn ask(
+/// Scrapes one reading's endpoint, and passes the response to the reading. One of
+/// [`Shared::permits`] is held until the reading has processed it.
+async fn scrape_reading(
     shared: &Shared,
     node: &Node,
     connection: &mut Option<Connection>,
     reading: &dyn Reading,
 ) -> Result<(), String> {
-    let mut kept = connection.take().filter(Connection::is_open);
-    let question = reading.question(&node.name);
+    let mut idle = connection.take().filter(Connection::is_open);
+    let body = reading.question(&node.name);
     loop {
-        let used_before = kept.is_some();
-        let mut open = match kept.take() {
+        let used_before = idle.is_some();
+        let mut open = match idle.take() {
             Some(open) => open,
             None => Connection::open(node, &shared.gatherer.dialer)
                 .await
                 .map_err(|error| error.to_string())?,
         };
-        let asked = open.ask(
+        let response = open.send(
             reading.path(),
-            question.clone(),
+            body.clone(),
             reading.most(),
             &shared.permits,
         );
-        match asked.await {
+        match response.await {
             Ok((answer, _permit)) => {
                 *connection = Some(open);
                 return caravel_host::blocking_if_large(answer.body.len(), || {

@@ -1,4 +1,6 @@
-//! The gatherer with healthy and faulty nodes, over real TLS on loopback.
+//! Tests the gatherer, which periodically scrapes every node's metrics, with healthy and faulty
+//! nodes over real TLS on loopback. A `Reading` is an endpoint to scrape, together with the
+//! consumer of its responses.
 #![allow(clippy::disallowed_methods)]
 
 use caravel_auth::{Authority, authority::DEFAULT_ISSUER, certificate, tls};
@@ -17,56 +19,61 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-const MOST: usize = 1000;
+const MAX_BYTES: usize = 1000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Does {
-    Answer,
+enum Behaviour {
+    Respond,
     /// Closes the connection after each response, without a `Connection: close` header.
-    HangUp,
+    CloseAfterResponse,
     /// Accepts connections and never responds.
-    Nothing,
+    Hang,
     /// Sends more than the size limit.
-    TooMuch,
-    Refuse,
+    SendTooMuch,
+    NotFound,
 }
 
-/// The calls that the reading has received, by node name.
+/// A reading that records the calls that it receives, by node name.
 #[derive(Default)]
-struct Told(Mutex<BTreeMap<String, Vec<&'static str>>>);
+struct Recorder(Mutex<BTreeMap<String, Vec<&'static str>>>);
 
-impl Told {
-    fn note(&self, node: &str, what: &'static str) {
+impl Recorder {
+    fn record(&self, node: &str, what: &'static str) {
         self.0.lock().entry(node.into()).or_default().push(what);
     }
 }
 
-impl Reading for Told {
+impl Reading for Recorder {
     fn path(&self) -> &str {
         "/page"
     }
 
     fn most(&self) -> usize {
-        MOST
+        MAX_BYTES
     }
 
     fn take(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
         assert_eq!(answer.body, "hello", "{node}");
         assert!(answer.asked <= answer.heard);
-        self.note(node, "told");
+        self.record(node, "received");
         Ok(())
     }
 
     fn missed(&self, node: &str) {
-        self.note(node, "missed");
+        self.record(node, "missed");
     }
 
     fn forget(&self, node: &str) {
-        self.note(node, "forgotten");
+        self.record(node, "forgotten");
     }
 }
 
-async fn node(name: &str, does: Does, authority: &Authority) -> (Node, Arc<AtomicUsize>) {
+/// Starts a fake node. Returns it, with a counter of the connections that it has accepted.
+async fn start_node(
+    name: &str,
+    behaviour: Behaviour,
+    authority: &Authority,
+) -> (Node, Arc<AtomicUsize>) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     let serving = authority.issue_server(&[], &[address.ip()]).unwrap();
@@ -76,7 +83,7 @@ async fn node(name: &str, does: Does, authority: &Authority) -> (Node, Arc<Atomi
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             counted.fetch_add(1, Ordering::Relaxed);
-            tokio::spawn(answer(stream, TlsAcceptor::from(serving.clone()), does));
+            tokio::spawn(serve(stream, TlsAcceptor::from(serving.clone()), behaviour));
         }
     });
     let node = Node {
@@ -87,8 +94,8 @@ async fn node(name: &str, does: Does, authority: &Authority) -> (Node, Arc<Atomi
     (node, connections)
 }
 
-async fn answer(stream: TcpStream, acceptor: TlsAcceptor, does: Does) {
-    if does == Does::Nothing {
+async fn serve(stream: TcpStream, acceptor: TlsAcceptor, behaviour: Behaviour) {
+    if behaviour == Behaviour::Hang {
         return std::future::pending().await;
     }
     let mut stream = acceptor.accept(stream).await.unwrap();
@@ -102,16 +109,18 @@ async fn answer(stream: TcpStream, acceptor: TlsAcceptor, does: Does) {
         }
         assert!(request.starts_with(b"GET /page HTTP/1.1\r\n"));
         request.clear();
-        let (code, body) = match does {
-            Does::Refuse => (404, "no".to_owned()),
-            Does::TooMuch => (200, "x".repeat(MOST + 1)),
+        let (code, body) = match behaviour {
+            Behaviour::NotFound => (404, "no".to_owned()),
+            Behaviour::SendTooMuch => (200, "x".repeat(MAX_BYTES + 1)),
             _ => (200, "hello".to_owned()),
         };
         let text = format!(
             "HTTP/1.1 {code} x\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         );
-        if stream.write_all(text.as_bytes()).await.is_err() || does == Does::HangUp {
+        if stream.write_all(text.as_bytes()).await.is_err()
+            || behaviour == Behaviour::CloseAfterResponse
+        {
             return;
         }
     }
@@ -134,24 +143,24 @@ fn client(authority: &Authority) -> Arc<rustls::ClientConfig> {
 
 /// This test takes as long as the interval between two rounds.
 #[tokio::test]
-async fn each_node_holds_up_only_itself() {
+async fn a_faulty_node_does_not_delay_the_others() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
     let mut nodes = Vec::new();
     let mut connections = BTreeMap::new();
-    for (name, does) in [
-        ("good", Does::Answer),
-        ("rude", Does::HangUp),
-        ("dead", Does::Nothing),
-        ("long", Does::TooMuch),
-        ("old", Does::Refuse),
+    for (name, behaviour) in [
+        ("good", Behaviour::Respond),
+        ("closing", Behaviour::CloseAfterResponse),
+        ("dead", Behaviour::Hang),
+        ("long", Behaviour::SendTooMuch),
+        ("old", Behaviour::NotFound),
     ] {
-        let (node, count) = node(name, does, &authority).await;
+        let (node, count) = start_node(name, behaviour, &authority).await;
         nodes.push(node);
         connections.insert(name, count);
     }
-    let (told, progress) = (Arc::new(Told::default()), Arc::new(Progress::default()));
+    let (recorder, progress) = (Arc::new(Recorder::default()), Arc::new(Progress::default()));
     let gatherer = Gatherer {
-        readings: vec![told.clone()],
+        readings: vec![recorder.clone()],
         dialer: caravel_gather::Dialer::new(client(&authority)),
         progress: progress.clone(),
         hurry: Arc::default(),
@@ -168,30 +177,36 @@ async fn each_node_holds_up_only_itself() {
     running.abort();
     assert!(running.await.unwrap_err().is_cancelled());
     let tasks_ended = async {
-        while Arc::strong_count(&told) > 1 {
+        while Arc::strong_count(&recorder) > 1 {
             sleep(Duration::from_millis(1)).await;
         }
     };
     timeout(Duration::from_secs(60), tasks_ended).await.unwrap();
     assert!(!progress.is_known());
-    let told = told.0.lock();
-    for (name, each, keeps_open) in [
-        ("good", "told", true),
-        ("rude", "told", false),
+    let recorder = recorder.0.lock();
+    for (name, expected_call, keeps_open) in [
+        ("good", "received", true),
+        ("closing", "received", false),
         ("dead", "missed", false),
         ("long", "missed", false),
         ("old", "missed", true),
     ] {
-        let (last, rounds) = told[name].split_last().unwrap();
+        let (last, rounds) = recorder[name].split_last().unwrap();
         assert_eq!(*last, "forgotten", "{name}");
-        assert!(rounds.iter().all(|what| *what == each), "{name} {rounds:?}");
-        assert!(each == "missed" || rounds.len() >= 2, "{name} {rounds:?}");
-        let made = connections[name].load(Ordering::Relaxed);
-        assert!(made == 1 || !keeps_open, "{name}: {made} connections");
+        assert!(
+            rounds.iter().all(|what| *what == expected_call),
+            "{name} {rounds:?}"
+        );
+        assert!(
+            expected_call == "missed" || rounds.len() >= 2,
+            "{name} {rounds:?}"
+        );
+        let opened = connections[name].load(Ordering::Relaxed);
+        assert!(opened == 1 || !keeps_open, "{name}: {opened} connections");
     }
 }
 
-/// Panics before any connection is opened.
+/// A reading that panics before any connection is opened.
 struct Panics;
 
 impl Reading for Panics {
@@ -219,6 +234,7 @@ impl Reading for Panics {
 #[tokio::test(start_paused = true)]
 async fn metrics_wait_neither_for_a_deleted_node_nor_for_one_whose_scrape_panics() {
     let authority = Authority::create("https://issuer.test").unwrap();
+    // The node is either deleted after the first listing, or listed for ever.
     for times_listed in [1, usize::MAX] {
         let progress = Arc::<Progress>::default();
         let gatherer = Gatherer {
@@ -244,10 +260,10 @@ async fn metrics_wait_neither_for_a_deleted_node_nor_for_one_whose_scrape_panics
 #[tokio::test]
 async fn nodes_are_forgotten_before_the_next_gatherer_can_start() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
-    let (node, _) = node("a", Does::Nothing, &authority).await;
-    let told = Arc::new(Told::default());
+    let (node, _) = start_node("a", Behaviour::Hang, &authority).await;
+    let recorder = Arc::new(Recorder::default());
     let gatherer = Gatherer {
-        readings: vec![told.clone()],
+        readings: vec![recorder.clone()],
         dialer: caravel_gather::Dialer::new(client(&authority)),
         progress: Arc::default(),
         hurry: Arc::default(),
@@ -255,5 +271,5 @@ async fn nodes_are_forgotten_before_the_next_gatherer_can_start() {
     };
     let running = gatherer.run(move || vec![node.clone()]);
     timeout(Duration::ZERO, running).await.unwrap_err();
-    assert_eq!(told.0.lock()["a"].last(), Some(&"forgotten"));
+    assert_eq!(recorder.0.lock()["a"].last(), Some(&"forgotten"));
 }
