@@ -35,6 +35,7 @@ struct Sample {
 }
 
 impl Sample {
+    /// Returns the sample as a [`Point`], or `None` if it lacks the CPU or the memory value.
     fn complete(self) -> Option<Point> {
         Some(Point {
             at: self.at,
@@ -52,14 +53,14 @@ enum Family {
     Start,
 }
 
-/// Parses a response. Times are milliseconds since 1970. `now` is the default for samples without a
-/// timestamp, as older nodes send them.
+/// Parses a response. Times are milliseconds since 1970. `now` is used for samples without a
+/// timestamp, which nodes of older releases send.
 pub(crate) fn page(body: &[u8], now: i64) -> Result<Page<'_>, Unreadable> {
     let mut node = Sample::default();
     let mut containers: Vec<(&str, Sample)> = Vec::new();
     // Containers are keyed by their unparsed labels, which a node formats the same way for each
     // metric.
-    let mut known: HashMap<&str, usize> = HashMap::new();
+    let mut index_by_labels: HashMap<&str, usize> = HashMap::new();
     let mut rest = body;
     let mut number = 0;
     while !rest.is_empty() {
@@ -67,16 +68,16 @@ pub(crate) fn page(body: &[u8], now: i64) -> Result<Page<'_>, Unreadable> {
         let line = &rest[..end];
         rest = rest.get(end + 1..).unwrap_or_default();
         number += 1;
-        let Some((family, of_node)) = family(line) else {
+        let Some((family, is_node_metric)) = family(line) else {
             continue;
         };
         let bad = || Unreadable(format!("line {number} is not a valid sample"));
         let line = std::str::from_utf8(line).map_err(|_| bad())?;
         let (labels, value, at) = split(line).ok_or_else(bad)?;
-        let sample = if of_node {
+        let sample = if is_node_metric {
             &mut node
         } else {
-            let index = *known.entry(labels).or_insert_with(|| {
+            let index = *index_by_labels.entry(labels).or_insert_with(|| {
                 containers.push((labels, Sample::default()));
                 containers.len() - 1
             });
@@ -168,7 +169,7 @@ mod tests {
     const PAGE: &str = r#"# HELP container_cpu_usage_seconds_total x
 container_cpu_usage_seconds_total{container="b",namespace="n",pod="p"} 2.5 2000
 container_cpu_usage_seconds_total{container="a",namespace="n",pod="p"} 1e-3 2001
-container_cpu_usage_seconds_total{container="a",namespace="m",pod="half"} 1 2001
+container_cpu_usage_seconds_total{container="a",namespace="m",pod="incomplete"} 1 2001
 container_memory_working_set_bytes{container="b",namespace="n",pod="p"} 4096 2000
 container_memory_working_set_bytes{container="a",namespace="n",pod="p"} 8192 2001
 container_start_time_seconds{container="b",namespace="n",pod="p"} 1.5
@@ -179,14 +180,14 @@ pod_cpu_usage_seconds_total{namespace="n",pod="p"} 2.5 2000
 "#;
 
     #[test]
-    fn a_page() {
+    fn a_response_is_parsed() {
         let point = |at, cpu_nanos, memory, started| Point {
             at,
             cpu_nanos,
             memory,
             started,
         };
-        let want = Page {
+        let expected = Page {
             node: Some(point(2002, 12_000_000_001, 1_200_000_000, None)),
             pods: vec![PodPoints {
                 namespace: "n",
@@ -197,11 +198,11 @@ pod_cpu_usage_seconds_total{namespace="n",pod="p"} 2.5 2000
                 ],
             }],
         };
-        assert_eq!(page(PAGE.as_bytes(), 9).unwrap(), want);
+        assert_eq!(page(PAGE.as_bytes(), 9).unwrap(), expected);
         assert_eq!(page(b"", 9).unwrap(), Page::default());
-        let timeless = b"node_cpu_usage_seconds_total 1\nnode_memory_working_set_bytes 2";
+        let without_timestamps = b"node_cpu_usage_seconds_total 1\nnode_memory_working_set_bytes 2";
         assert_eq!(
-            page(timeless, 9).unwrap().node,
+            page(without_timestamps, 9).unwrap().node,
             Some(point(9, 1_000_000_000, 2, None))
         );
     }
@@ -210,8 +211,8 @@ pod_cpu_usage_seconds_total{namespace="n",pod="p"} 2.5 2000
     fn invalid_numbers_are_rejected() {
         for value in ["NaN", "+Inf", "-1", "", "x", "1 2 3", "1 x", "\u{1}"] {
             let text = format!("up 1\nnode_cpu_usage_seconds_total {value}\n");
-            let refused = page(text.as_bytes(), 9).unwrap_err();
-            assert_eq!(refused.0, "line 2 is not a valid sample", "{value:?}");
+            let error = page(text.as_bytes(), 9).unwrap_err();
+            assert_eq!(error.0, "line 2 is not a valid sample", "{value:?}");
         }
         for labels in [
             "",
@@ -227,7 +228,7 @@ pod_cpu_usage_seconds_total{namespace="n",pod="p"} 2.5 2000
 
     proptest::proptest! {
         #[test]
-        fn nothing_that_is_sent_panics(noise in ".{0,60}", cut in 0..PAGE.len()) {
+        fn no_response_causes_a_panic(noise in ".{0,60}", cut in 0..PAGE.len()) {
             let _ = page(noise.as_bytes(), 9);
             let mixed = [&PAGE.as_bytes()[..cut], noise.as_bytes(), &PAGE.as_bytes()[cut..]].concat();
             let _ = page(&mixed, 9);

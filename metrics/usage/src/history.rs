@@ -1,15 +1,16 @@
-//! The last hour of a node's and its pods' usage, for the web UI's graphs: about 3 KiB for each.
+//! Keeps the last hour of the CPU and memory usage of a node and its pods, for the web UI's graphs.
+//! The history of one node or pod takes about 3 KiB.
 
 use crate::series::Usage;
 use std::collections::{HashMap, VecDeque};
 
 /// The interval between the samples that are kept, in seconds.
-const STEP: i64 = 15;
-const SAMPLES: usize = 240;
-/// How many seconds a pod keeps its history after its node stops reporting it, as between two
-/// restarts.
-const ABSENT: i64 = 360;
-/// The most pods that have a history on one node, whatever it reports.
+const STEP_SECONDS: i64 = 15;
+const MAX_SAMPLES: usize = 240;
+/// How long a pod keeps its history after its node stops reporting it, as happens while a crashed
+/// container waits to restart.
+const KEEP_ABSENT_SECONDS: i64 = 360;
+/// The maximum number of pods with a history on one node, however many the node reports.
 const MAX_PODS: usize = 1024;
 
 /// Usage at one time.
@@ -35,26 +36,28 @@ impl Ring {
             sample.cores += usage.cpu_nanos as f32 / 1e9;
             sample.bytes += usage.memory as f32;
         }
-        // Replace the last sample if it is in the same step. There may be several if the clock was
-        // set back.
-        while (self.0.back()).is_some_and(|last| i64::from(last.at) / STEP >= now / STEP) {
+        // Keep one sample per step: drop the last one if it is in the current step. If the clock
+        // was set back, also drop those that now lie in the future.
+        while (self.0.back())
+            .is_some_and(|last| i64::from(last.at) / STEP_SECONDS >= now / STEP_SECONDS)
+        {
             self.0.pop_back();
         }
-        if self.0.len() == SAMPLES {
+        if self.0.len() == MAX_SAMPLES {
             self.0.pop_front();
         }
         self.0.push_back(sample);
     }
 
     fn is_recent(&self, now: i64) -> bool {
-        (self.0.back()).is_some_and(|last| (now - i64::from(last.at)).abs() < ABSENT)
+        (self.0.back()).is_some_and(|last| (now - i64::from(last.at)).abs() < KEEP_ABSENT_SECONDS)
     }
 }
 
 #[derive(Default)]
 pub(crate) struct History {
     node: Ring,
-    /// By `namespace/name`.
+    /// The history of each pod, by `namespace/name`.
     pods: HashMap<Box<str>, Ring>,
 }
 
@@ -109,7 +112,7 @@ mod tests {
 
     #[test]
     fn an_hour_of_a_thousand_pods_takes_less_than_4_mib() {
-        let names: Vec<String> = (0..1000).map(|it| format!("p{it}")).collect();
+        let names: Vec<String> = (0..1000).map(|index| format!("p{index}")).collect();
         let mut history = History::default();
         for now in (0..4500).step_by(10) {
             record(&mut history, now, &names);
@@ -118,26 +121,26 @@ mod tests {
         assert_eq!((samples.len(), samples[0].at), (240, 910));
         assert_eq!((samples[0].cores, samples[0].bytes), (1.0, 2048.0));
         assert_eq!(history.of_node()[239].cores, 0.5);
-        let slots: usize = history.pods.values().map(|ring| ring.0.capacity()).sum();
-        assert!(slots * size_of::<Sample>() < 4 << 20);
+        let capacity: usize = history.pods.values().map(|ring| ring.0.capacity()).sum();
+        assert!(capacity * size_of::<Sample>() < 4 << 20);
     }
 
     #[test]
-    fn absent_pods_expire_and_new_names_are_limited() {
+    fn absent_pods_expire_and_the_number_of_pods_is_limited() {
         let mut history = History::default();
         record(&mut history, 0, &["old".to_owned()]);
         for round in 1..4 {
-            let names: Vec<String> = (0..900).map(|it| format!("{round}-{it}")).collect();
-            record(&mut history, round * STEP, &names);
+            let names: Vec<String> = (0..900).map(|index| format!("{round}-{index}")).collect();
+            record(&mut history, round * STEP_SECONDS, &names);
         }
         assert_eq!(history.pods.len(), MAX_PODS);
         assert_eq!(history.of_pod("n", "old").len(), 1);
-        record(&mut history, 4 * STEP + ABSENT, &[]);
+        record(&mut history, 4 * STEP_SECONDS + KEEP_ABSENT_SECONDS, &[]);
         assert!(history.pods.is_empty());
     }
 
     #[test]
-    fn times_rise_after_the_clock_is_set_back() {
+    fn samples_stay_in_order_after_the_clock_is_set_back() {
         let mut history = History::default();
         for now in [100, 200, 300, 150] {
             record(&mut history, now, &[]);

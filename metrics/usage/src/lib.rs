@@ -2,8 +2,8 @@
 //! keeps the last sample, and the CPU rate since the previous one. Upstream: metrics-server's
 //! pkg/scraper/client/resource and pkg/storage.
 //!
-//! `decode` parses a response, `series` computes rates, and [`Usages`] holds one [`Window`] for
-//! each node.
+//! `decode` parses a response, and `series` computes rates. [`Usages`] holds one [`Window`] for
+//! each node, which is the usage of that node and its pods as of its latest scrape.
 
 mod decode;
 mod history;

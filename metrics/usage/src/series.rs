@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-/// A container that is at least this old, but younger than a period, gets a rate from its first
-/// sample, since its counter started at zero.
+/// The minimum age at which a new container gets a rate from a single sample. That is possible
+/// because its counter was zero when it started. It is done only for containers that are younger
+/// than the scrape period.
 const MIN_FRESH_AGE: Duration = Duration::from_secs(10);
 /// How far a node's clock may differ from this server's over one interval before it is assumed to
 /// have jumped.
@@ -35,10 +36,11 @@ pub struct Usage {
     pub window: Duration,
 }
 
-/// The last sample, and the rate up to it (in nanocores, with its window) if there is one.
+/// The latest sample of one container or node, and the CPU rate that led up to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Series {
     pub last: Point,
+    /// The rate in nanocores and the window over which it was computed, if there is a rate.
     rate: Option<(u64, Duration)>,
 }
 
@@ -46,38 +48,38 @@ pub(crate) struct Series {
 /// point during its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Gap {
-    pub least: Duration,
-    pub most: Duration,
+    pub min: Duration,
+    pub max: Duration,
 }
 
 impl Gap {
-    /// Returns the interval that the node's timestamps give, since the node knows best when it
-    /// sampled. If that is out of bounds, the node's clock was set, and the middle of the bounds is
-    /// used.
+    /// Returns the time between two samples. `reported_ms`, the difference of the node's
+    /// timestamps, is preferred, since the node knows best when it sampled. If that is outside
+    /// these bounds, the node's clock has jumped, and the middle of the bounds is used.
     fn interval(self, reported_ms: i64) -> Duration {
         let reported = u64::try_from(reported_ms).map(Duration::from_millis);
         match reported {
             Ok(reported)
-                if reported + CLOCK_TOLERANCE >= self.least
-                    && reported <= self.most + CLOCK_TOLERANCE =>
+                if reported + CLOCK_TOLERANCE >= self.min
+                    && reported <= self.max + CLOCK_TOLERANCE =>
             {
                 reported
             }
-            _ => (self.least + self.most) / 2,
+            _ => (self.min + self.max) / 2,
         }
     }
 }
 
 impl Series {
-    /// Returns the series after adding `point`. `before` is its previous state, and the time since
-    /// then.
+    /// Returns the series after adding `point`. `before` is the previous state of the series, with
+    /// the time between its last sample and `point`. `period` is the time between two scrapes.
     pub(crate) fn next(before: Option<(&Self, Gap)>, point: Point, period: Duration) -> Self {
         let rate = rate_since_start(point, period).or_else(|| {
             let (before, gap) = before?;
             let last = before.last;
             let restarted = point.started.is_some_and(|started| started > last.at)
                 && point.started != last.started;
-            if restarted || point.cpu_nanos < last.cpu_nanos || gap.least > MAX_GAP {
+            if restarted || point.cpu_nanos < last.cpu_nanos || gap.min > MAX_GAP {
                 return None;
             }
             if point == last {
@@ -89,9 +91,10 @@ impl Series {
         Self { last: point, rate }
     }
 
-    /// Returns the series after a measurement by the node, which read the counter `before` and
-    /// `after` a window. Returns `None` if that is older than the last sample, or of another
-    /// container.
+    /// Returns the series after a measurement that the node took between two scrapes. `before` and
+    /// `after` are the CPU counter at the start and the end of `window`, which ended at `at`.
+    /// Returns `None` if the measurement is older than the last sample, or if the counter has
+    /// decreased, as it does when the container restarts.
     pub(crate) fn measured(
         &self,
         at: i64,
@@ -141,6 +144,7 @@ mod tests {
 
     const PERIOD: Duration = Duration::from_secs(15);
 
+    /// Builds a sample. All arguments are in seconds.
     fn point(at: i64, cpu: u64, started: Option<i64>) -> Point {
         Point {
             at: at * 1000,
@@ -153,8 +157,8 @@ mod tests {
     fn exactly(seconds: u64) -> Gap {
         let gap = Duration::from_secs(seconds);
         Gap {
-            least: gap - Duration::from_millis(5),
-            most: gap + Duration::from_millis(5),
+            min: gap - Duration::from_millis(5),
+            max: gap + Duration::from_millis(5),
         }
     }
 
@@ -167,24 +171,26 @@ mod tests {
 
     #[test]
     fn rates() {
-        let old = Some(0);
-        for (what, first, gap, second, want) in [
+        let long_ago = Some(0);
+        // The columns are the case, the first sample, the seconds between the samples by this
+        // server's clock, the second sample, and the expected (millicores, window in seconds).
+        for (case, first, gap, second, expected) in [
             (
-                "a load",
-                point(100, 10, old),
+                "busy",
+                point(100, 10, long_ago),
                 15,
-                point(115, 13, old),
+                point(115, 13, long_ago),
                 Some((200, 15)),
             ),
             (
                 "idle",
-                point(100, 10, old),
+                point(100, 10, long_ago),
                 15,
-                point(115, 10, old),
+                point(115, 10, long_ago),
                 Some((0, 15)),
             ),
             (
-                "no start known",
+                "unknown start time",
                 point(100, 10, None),
                 15,
                 point(115, 13, None),
@@ -192,14 +198,14 @@ mod tests {
             ),
             (
                 "restarted",
-                point(100, 10, old),
+                point(100, 10, long_ago),
                 15,
                 point(115, 11, Some(110)),
                 None,
             ),
             (
                 "restarted long enough ago",
-                point(100, 10, old),
+                point(100, 10, long_ago),
                 15,
                 point(115, 6, Some(103)),
                 Some((500, 12)),
@@ -213,42 +219,42 @@ mod tests {
             ),
             (
                 "a clock set forward",
-                point(100, 10, old),
+                point(100, 10, long_ago),
                 15,
-                point(3715, 13, old),
+                point(3715, 13, long_ago),
                 Some((200, 15)),
             ),
             (
                 "a clock set back",
-                point(3700, 10, old),
+                point(3700, 10, long_ago),
                 15,
-                point(115, 13, old),
+                point(115, 13, long_ago),
                 Some((200, 15)),
             ),
             (
-                "silent for a while",
-                point(100, 10, old),
+                "two missed scrapes",
+                point(100, 10, long_ago),
                 45,
-                point(145, 19, old),
+                point(145, 19, long_ago),
                 Some((200, 45)),
             ),
             (
-                "silent for long",
-                point(100, 10, old),
+                "samples too far apart",
+                point(100, 10, long_ago),
                 100,
-                point(200, 19, old),
+                point(200, 19, long_ago),
                 None,
             ),
         ] {
-            assert_eq!(rate(first, exactly(gap), second), want, "{what}");
+            assert_eq!(rate(first, exactly(gap), second), expected, "{case}");
         }
         // The response was slow, so the node's own timestamps are used.
         let late = Gap {
-            least: Duration::from_secs(11),
-            most: Duration::from_secs(19),
+            min: Duration::from_secs(11),
+            max: Duration::from_secs(19),
         };
         assert_eq!(
-            rate(point(100, 10, old), late, point(112, 13, old)),
+            rate(point(100, 10, long_ago), late, point(112, 13, long_ago)),
             Some((250, 12))
         );
     }

@@ -1,5 +1,8 @@
-//! The latest usage from each node. A new [`Window`] is built beside the old one and then swapped
-//! in, so readers never wait for a node.
+//! Holds the latest CPU and memory usage that the leader has scraped from each node.
+//!
+//! A [`Window`] is the usage of one node and its pods, as of one scrape. A new one is built beside
+//! the old one and then swapped in, so readers never wait for a node. A *rise* is a sharp increase
+//! in a pod's CPU usage, which its node measures and reports between two scrapes.
 
 use crate::decode::{self, Page};
 use crate::history::{History, Sample};
@@ -12,13 +15,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A node's usage expires after this long without a response, which allows two missed rounds.
+/// A node's usage expires after this long without a response, which allows for a missed scrape.
 const MAX_AGE: Duration = Duration::from_secs(40);
 /// The size limit of a response, enough for about 10,000 containers.
 const MAX_RESPONSE: usize = 4 * 1024 * 1024;
 
-/// A reported rise is not replaced by a scrape within this time, since a rate over so short an
-/// interval would be noise.
+/// For this long after a rise was reported, a scrape does not replace its rate. The new rate would
+/// cover only the time since the rise, and over so short an interval it would be noise.
 const RISE_KEPT: Duration = Duration::from_secs(5);
 /// The longest time that a report of a rise is assumed to be in transit.
 const IN_TRANSIT: Duration = Duration::from_secs(1);
@@ -48,7 +51,7 @@ impl Usages {
         let window = Arc::make_mut(window);
         for rise in rises {
             if let Some(position) = window.position(&rise.namespace, &rise.name) {
-                window.pods[position].rose(rise);
+                window.pods[position].apply_rise(rise);
             }
         }
     }
@@ -74,8 +77,8 @@ impl Reading for Usages {
     }
 
     fn take(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
-        let heard_ago = i64::try_from(answer.heard.elapsed().as_millis()).unwrap_or(0);
-        let now = caravel_host::clock::machine_now().as_millisecond() - heard_ago;
+        let response_age_ms = i64::try_from(answer.heard.elapsed().as_millis()).unwrap_or(0);
+        let now = caravel_host::clock::machine_now().as_millisecond() - response_age_ms;
         let page = decode::page(&answer.body, now)?;
         let before = self.windows.read().get(node).cloned();
         let window = Window::next(before.as_deref(), &page, &answer);
@@ -107,7 +110,9 @@ impl Reading for Usages {
 /// The usage of one node and its pods, as of one scrape.
 #[derive(Clone, Debug)]
 pub struct Window {
+    /// When the request was sent.
     asked: Instant,
+    /// When the response began to arrive.
     heard: Instant,
     node: Option<Series>,
     /// Sorted by namespace and name.
@@ -120,11 +125,11 @@ struct Pod {
     name: Box<str>,
     containers: Box<[Container]>,
     /// When its node reported a rise, if that is the pod's latest sample.
-    rose: Option<Instant>,
+    rise_reported: Option<Instant>,
 }
 
 impl Pod {
-    fn rose(&mut self, rise: &PodRise) {
+    fn apply_rise(&mut self, rise: &PodRise) {
         let window = Duration::from_millis(rise.window_ms.into());
         let containers = self.containers.iter().map(|container| {
             let cpu = (rise.containers.iter()).find(|cpu| cpu.name == *container.name)?;
@@ -133,7 +138,7 @@ impl Pod {
             Some(Container { name, series })
         });
         if let Some(containers) = containers.collect() {
-            (self.containers, self.rose) = (containers, Some(Instant::now()));
+            (self.containers, self.rise_reported) = (containers, Some(Instant::now()));
         }
     }
 }
@@ -191,19 +196,19 @@ impl Window {
     /// Builds the window for a new response. Pods that are not in it are dropped.
     fn next(before: Option<&Self>, page: &Page<'_>, answer: &Answer) -> Self {
         let gap = before.map(|before| Gap {
-            least: answer.asked.duration_since(before.heard),
-            most: answer.heard.duration_since(before.asked),
+            min: answer.asked.duration_since(before.heard),
+            max: answer.heard.duration_since(before.asked),
         });
         let next = |last: Option<&Series>, gap: Option<Gap>, point: Point| {
             Series::next(last.zip(gap), point, PERIOD)
         };
         let pods = page.pods.iter().map(|pod| {
             let old = before.and_then(|before| before.find(pod.namespace, pod.name));
-            let gap = match old.and_then(|old| Some((old, old.rose?))) {
-                Some((old, rose)) if answer.asked < rose + RISE_KEPT => return old.clone(),
-                Some((_, rose)) => Some(Gap {
-                    least: answer.asked - rose,
-                    most: answer.heard - rose + IN_TRANSIT,
+            let gap = match old.and_then(|old| Some((old, old.rise_reported?))) {
+                Some((old, reported)) if answer.asked < reported + RISE_KEPT => return old.clone(),
+                Some((_, reported)) => Some(Gap {
+                    min: answer.asked - reported,
+                    max: answer.heard - reported + IN_TRANSIT,
                 }),
                 None => gap,
             };
@@ -219,7 +224,7 @@ impl Window {
                 namespace: pod.namespace.into(),
                 name: pod.name.into(),
                 containers: containers.collect(),
-                rose: None,
+                rise_reported: None,
             }
         });
         Self {
@@ -237,6 +242,8 @@ impl Window {
 mod tests {
     use super::*;
 
+    /// Builds the response of a node that uses 250 millicores, at `at` milliseconds. `containers`
+    /// are the names and CPU seconds of the containers of the pod `n/p`.
     fn page(at: i64, containers: &[(&str, f64)]) -> String {
         let mut text = format!(
             "node_cpu_usage_seconds_total {} {at}\nnode_memory_working_set_bytes 9 {at}\n",
@@ -264,6 +271,8 @@ mod tests {
             let body = page(1000 * seconds as i64, &[("x", cpu)]).into();
             usages.take("a", Answer { body, asked, heard }).unwrap();
         };
+        // Reports a rise whose counter went from `before` to `after` CPU seconds within one second,
+        // and returns the pod's millicores afterwards.
         let rise = |node, seconds: i64, before: u64, after: u64| {
             let cpu = caravel_scrape::changes::ContainerCpu {
                 name: "x".into(),
@@ -283,7 +292,7 @@ mod tests {
         scrape(100, 1.0).await;
         scrape(115, 1.0).await;
         wait(128).await;
-        assert_eq!(rise("b", 128, 2, 3), 0, "of another node");
+        assert_eq!(rise("b", 128, 2, 3), 0, "reported by another node");
         assert_eq!(rise("a", 114, 2, 3), 0, "older than the scrape");
         assert_eq!(rise("a", 128, 3, 2), 0, "a counter that fell");
         assert_eq!(rise("a", 128, 2, 3), 1000);
@@ -297,7 +306,9 @@ mod tests {
     async fn a_pod_has_usage_once_all_its_containers_were_scraped_twice() {
         let usages = Usages::default();
         let start = Instant::now();
-        let say = async |seconds: u64, containers: &[(&str, f64)]| {
+        // Scrapes the node at `seconds`, and returns the millicores of the node and of each
+        // container.
+        let scrape = async |seconds: u64, containers: &[(&str, f64)]| {
             tokio::time::sleep_until(start + Duration::from_secs(seconds)).await;
             let now = Instant::now();
             let answer = Answer {
@@ -309,20 +320,26 @@ mod tests {
             let window = usages.of_node("a").unwrap();
             let pod = window.pod("n", "p").map(|containers| {
                 let each = containers.iter();
-                each.map(|one| format!("{}={}", one.name, one.usage.cpu_nanos / 1_000_000))
-                    .collect::<Vec<_>>()
-                    .join(" ")
+                each.map(|container| {
+                    format!(
+                        "{}={}",
+                        container.name,
+                        container.usage.cpu_nanos / 1_000_000
+                    )
+                })
+                .collect::<Vec<_>>()
+                .join(" ")
             });
             (window.node().map(|node| node.cpu_nanos / 1_000_000), pod)
         };
-        let known = |text: &str| Some(text.to_owned());
-        assert_eq!(say(100, &[("x", 1.0)]).await, (None, None));
-        assert_eq!(say(110, &[("x", 2.0)]).await, (Some(250), known("x=100")));
+        let some = |text: &str| Some(text.to_owned());
+        assert_eq!(scrape(100, &[("x", 1.0)]).await, (None, None));
+        assert_eq!(scrape(110, &[("x", 2.0)]).await, (Some(250), some("x=100")));
         let both = [("x", 3.0), ("y", 1.0)];
-        assert_eq!(say(120, &both).await, (Some(250), None));
+        assert_eq!(scrape(120, &both).await, (Some(250), None));
         let both = [("x", 3.0), ("y", 6.0)];
-        assert_eq!(say(130, &both).await, (Some(250), known("x=0 y=500")));
-        assert_eq!(say(140, &[]).await, (Some(250), None));
+        assert_eq!(scrape(130, &both).await, (Some(250), some("x=0 y=500")));
+        assert_eq!(scrape(140, &[]).await, (Some(250), None));
         tokio::time::advance(MAX_AGE).await;
         assert!(usages.of_node("a").is_none());
         assert!(usages.of_node("b").is_none());
