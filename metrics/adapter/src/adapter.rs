@@ -1,5 +1,9 @@
-//! Combines the rules with their source of series, to list the current metrics and to evaluate
-//! queries.
+//! Lists the current custom and external metrics, and evaluates their queries. The *rules*, in
+//! prometheus-adapter's format, say which series become metrics. The series come either from
+//! Prometheus, or from the nodes, which scrape their pods.
+//!
+//! The leader collects the nodes' series every 15 seconds, but only the series that queries have
+//! used. A query that needs other series triggers an extra round of collection, and waits for it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +24,8 @@ const NEW_SERIES_WAIT: Duration = Duration::from_secs(10);
 const EXTRA_ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the list of series is fetched from Prometheus.
 const RELIST_PERIOD: Duration = Duration::from_secs(60);
-/// The time at which an adapter's clock starts. The nodes' samples can be older than this server.
+/// The time at which an adapter's clock starts. It is above zero because the nodes' samples can be
+/// older than this server's process, and times are unsigned.
 const CLOCK_START: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, thiserror::Error)]
@@ -48,13 +53,13 @@ pub enum ListError {
 
 pub struct Adapter {
     pub rules: Rules,
-    source: From,
+    source: SeriesSource,
     began: Instant,
     /// The cached catalogue, with the version of the series list that it was built from.
     catalogue: Mutex<Option<(u64, Arc<Catalogue>)>>,
 }
 
-enum From {
+enum SeriesSource {
     Nodes(Box<Nodes>),
     Prometheus(Prometheus, RwLock<FamilyList>),
 }
@@ -65,11 +70,11 @@ type FamilyList = Result<Vec<Family>, ListError>;
 /// The series that were gathered from the nodes, and the means to request more.
 pub struct Nodes {
     pub(crate) gathered: RwLock<Gathered>,
-    /// Notified whenever a node has responded or failed to.
-    pub(crate) heard: Notify,
+    /// Notified whenever a node has responded to a request for its series, or has failed to.
+    pub(crate) node_responded: Notify,
     /// Triggers an extra scrape round of all nodes.
     hurry: Arc<Notify>,
-    last_hurry: Mutex<Option<Instant>>,
+    last_extra_round: Mutex<Option<Instant>>,
 }
 
 impl Adapter {
@@ -78,21 +83,24 @@ impl Adapter {
     pub fn of_nodes(rules: Rules, hurry: Arc<Notify>) -> Self {
         Self::new(
             rules,
-            From::Nodes(Box::new(Nodes {
+            SeriesSource::Nodes(Box::new(Nodes {
                 gathered: RwLock::default(),
-                heard: Notify::new(),
+                node_responded: Notify::new(),
                 hurry,
-                last_hurry: Mutex::default(),
+                last_extra_round: Mutex::default(),
             })),
         )
     }
 
     pub fn of_prometheus(rules: Rules, prometheus: Prometheus) -> Self {
         let listed = Err(ListError::NotYet);
-        Self::new(rules, From::Prometheus(prometheus, RwLock::new(listed)))
+        Self::new(
+            rules,
+            SeriesSource::Prometheus(prometheus, RwLock::new(listed)),
+        )
     }
 
-    fn new(rules: Rules, source: From) -> Self {
+    fn new(rules: Rules, source: SeriesSource) -> Self {
         Self {
             rules,
             source,
@@ -104,8 +112,8 @@ impl Adapter {
     /// Returns `None` if the source is Prometheus.
     pub fn nodes(&self) -> Option<&Nodes> {
         match &self.source {
-            From::Nodes(nodes) => Some(nodes),
-            From::Prometheus(..) => None,
+            SeriesSource::Nodes(nodes) => Some(nodes),
+            SeriesSource::Prometheus(..) => None,
         }
     }
 
@@ -122,7 +130,7 @@ impl Adapter {
     pub fn catalogue(&self) -> Result<Arc<Catalogue>, ListError> {
         let mut cached = self.catalogue.lock();
         let fresh = match &self.source {
-            From::Nodes(nodes) => {
+            SeriesSource::Nodes(nodes) => {
                 let gathered = nodes.gathered.read();
                 let version = gathered.families.version();
                 match &*cached {
@@ -138,8 +146,8 @@ impl Adapter {
                     }
                 }
             }
-            // `follow` clears the cache whenever it has fetched a new list.
-            From::Prometheus(_, families) => match &*cached {
+            // `Self::follow` clears the cache whenever it has fetched a new list.
+            SeriesSource::Prometheus(_, families) => match &*cached {
                 Some((_, catalogue)) => return Ok(catalogue.clone()),
                 None => (
                     0,
@@ -163,16 +171,18 @@ impl Adapter {
     /// a wrong value, so none is returned.
     pub async fn query(&self, namespace: &str, text: &str) -> Result<Value, QueryError> {
         let nodes = match &self.source {
-            From::Prometheus(prometheus, _) => return Ok(prometheus.query(text).await?),
-            From::Nodes(nodes) => nodes,
+            SeriesSource::Prometheus(prometheus, _) => return Ok(prometheus.query(text).await?),
+            SeriesSource::Nodes(nodes) => nodes,
         };
         let query = Query::parse(text)?;
         let wants = query.wants();
-        let until = Instant::now() + NEW_SERIES_WAIT;
+        let deadline = Instant::now() + NEW_SERIES_WAIT;
         loop {
-            let heard = nodes.heard.notified();
+            let node_responded = nodes.node_responded.notified();
             let now = self.at(Instant::now());
-            // An evaluation on another thread may hold the lock for a long time.
+            // Register the query's series. `has(serial)` becomes true once every node has been
+            // asked for them. This may block, because an evaluation on another thread can hold the
+            // lock for a long time.
             let serial =
                 caravel_host::blocking(|| nodes.gathered.write().want(namespace, &wants, now))?;
             {
@@ -185,17 +195,21 @@ impl Adapter {
                         .ok_or(QueryError::TooLarge);
                 }
             }
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 return Err(QueryError::NotYet);
             }
-            nodes.hurry();
-            let _ = timeout_at(until.min(Instant::now() + EXTRA_ROUND_INTERVAL), heard).await;
+            nodes.request_extra_round();
+            let _ = timeout_at(
+                deadline.min(Instant::now() + EXTRA_ROUND_INTERVAL),
+                node_responded,
+            )
+            .await;
         }
     }
 
     /// Periodically refreshes the list of series if the source is Prometheus. Never returns.
     pub async fn follow(&self) {
-        let From::Prometheus(prometheus, families) = &self.source else {
+        let SeriesSource::Prometheus(prometheus, families) = &self.source else {
             return std::future::pending().await;
         };
         let selectors: Vec<&str> = self
@@ -234,12 +248,12 @@ impl Adapter {
 impl Nodes {
     /// Sets the endpoints that ServiceMonitors and PodMonitors select, by node. Each node receives
     /// them in its next round.
-    pub fn monitor(&self, pages: HashMap<String, Vec<Monitored>>) {
-        self.gathered.write().monitored = pages;
+    pub fn monitor(&self, endpoints: HashMap<String, Vec<Monitored>>) {
+        self.gathered.write().monitored = endpoints;
     }
 
-    fn hurry(&self) {
-        let mut last = self.last_hurry.lock();
+    fn request_extra_round(&self) {
+        let mut last = self.last_extra_round.lock();
         if last.is_none_or(|last| last.elapsed() >= EXTRA_ROUND_INTERVAL) {
             *last = Some(Instant::now());
             self.hurry.notify_waiters();

@@ -1,8 +1,11 @@
-//! The catalogue of metrics: the result of applying the rules to the series that their source has.
+//! The catalogue of the custom and external metrics that exist. It results from applying the
+//! *rules*, in prometheus-adapter's format, to the series that Prometheus or the nodes have. Those
+//! series are listed as *families*: a [`Family`] is the series of one namespace that have the same
+//! name and the same label names.
 //!
 //! Each namespace has its own metric names, so a series in one never changes the meaning of a
-//! metric in another. If several rules produce the same metric, the last one wins. Upstream has one
-//! list for the whole cluster: pkg/custom-provider/series_registry.go.
+//! metric in another. If several rules produce the same metric, the last one wins.
+//! prometheus-adapter has one list for the whole cluster: pkg/custom-provider/series_registry.go.
 
 mod discovery;
 
@@ -32,7 +35,8 @@ type Sources = BTreeMap<String, Vec<(usize, Arc<Family>)>>;
 
 /// The metrics of one namespace.
 #[derive(Debug)]
-struct Names {
+struct NamespaceMetrics {
+    /// The version of the namespace's list of families from which these metrics were built.
     version: u64,
     custom: Sources,
     external: Sources,
@@ -42,35 +46,37 @@ struct Names {
 pub struct Catalogue {
     rules: Rules,
     /// The metrics by namespace. The empty name holds Prometheus series that have no namespace.
-    namespaces: BTreeMap<String, Arc<Names>>,
+    namespaces: BTreeMap<String, Arc<NamespaceMetrics>>,
     /// The cached result of [`Self::all_custom`], with the kinds that it was computed for.
     listed: Mutex<Option<(Catalog, discovery::Listed)>>,
 }
 
-impl Names {
+impl NamespaceMetrics {
     fn new(rules: &Rules, mut families: Vec<Arc<Family>>, version: u64) -> Self {
         families.sort_unstable();
         let selectors = rules.selectors();
         let sources = |rules: &[Rule]| {
             let mut sources = Sources::new();
-            for (position, rule) in rules.iter().enumerate().rev() {
-                let place = selectors.iter().position(|known| known.0 == rule.series.0);
-                let place = place.and_then(|place| u32::try_from(place).ok());
-                let is_chosen = |family: &&Arc<Family>| {
-                    place.is_some_and(|place| family.selectors.contains(&place))
+            for (rule_index, rule) in rules.iter().enumerate().rev() {
+                let selector_index = selectors.iter().position(|known| known.0 == rule.series.0);
+                let selector_index =
+                    selector_index.and_then(|selector_index| u32::try_from(selector_index).ok());
+                let is_selected = |family: &&Arc<Family>| {
+                    selector_index
+                        .is_some_and(|selector_index| family.selectors.contains(&selector_index))
                 };
-                for family in families.iter().filter(is_chosen) {
+                for family in families.iter().filter(is_selected) {
                     if let Some(metric) = rule.metric(&family.name) {
                         sources
                             .entry(metric)
                             .or_default()
-                            .push((position, family.clone()));
+                            .push((rule_index, family.clone()));
                     }
                 }
             }
             sources
         };
-        Names {
+        NamespaceMetrics {
             version,
             custom: sources(&rules.custom),
             external: sources(&rules.external),
@@ -84,16 +90,16 @@ impl Catalogue {
     pub fn new<'a>(rules: &Rules, families: impl Iterator<Item = &'a Family>) -> Self {
         let mut by_namespace: BTreeMap<&str, Vec<Arc<Family>>> = BTreeMap::new();
         for family in families {
-            let of_namespace = by_namespace.entry(&family.namespace).or_default();
-            of_namespace.push(Arc::new(family.clone()));
+            let in_namespace = by_namespace.entry(&family.namespace).or_default();
+            in_namespace.push(Arc::new(family.clone()));
         }
-        let names = |(namespace, families): (&str, _)| {
+        let metrics = |(namespace, families): (&str, _)| {
             (
                 namespace.to_owned(),
-                Arc::new(Names::new(rules, families, 0)),
+                Arc::new(NamespaceMetrics::new(rules, families, 0)),
             )
         };
-        Self::of(rules, by_namespace.into_iter().map(names).collect())
+        Self::from_namespaces(rules, by_namespace.into_iter().map(metrics).collect())
     }
 
     /// Builds the catalogue of the nodes' series, reusing each namespace of `before` whose series
@@ -101,16 +107,20 @@ impl Catalogue {
     pub(crate) fn of_nodes(rules: &Rules, families: &Families, before: Option<&Self>) -> Self {
         let namespaces = families.namespaces().map(|(namespace, listed)| {
             let known = before.and_then(|before| before.namespaces.get(namespace));
-            let names = match known.filter(|known| known.version == listed.version) {
+            let metrics = match known.filter(|known| known.version == listed.version) {
                 Some(known) => known.clone(),
-                None => Arc::new(Names::new(rules, listed.families(), listed.version)),
+                None => Arc::new(NamespaceMetrics::new(
+                    rules,
+                    listed.families(),
+                    listed.version,
+                )),
             };
-            (namespace.clone(), names)
+            (namespace.clone(), metrics)
         });
-        Self::of(rules, namespaces.collect())
+        Self::from_namespaces(rules, namespaces.collect())
     }
 
-    fn of(rules: &Rules, namespaces: BTreeMap<String, Arc<Names>>) -> Self {
+    fn from_namespaces(rules: &Rules, namespaces: BTreeMap<String, Arc<NamespaceMetrics>>) -> Self {
         Self {
             rules: rules.clone(),
             namespaces,
@@ -138,49 +148,58 @@ impl Catalogue {
         let has_object_label = |rule: usize, family: &Family| {
             label(rule).is_some_and(|label| family.labels.contains(label))
         };
-        let (position, entry) = self.find(
+        let (rule_index, entry) = self.find(
             rules,
-            |names| names.custom.get(metric),
+            |metrics| metrics.custom.get(metric),
             namespace,
             has_object_label,
         )?;
-        Some((entry, label(position)?.clone()))
+        Some((entry, label(rule_index)?.clone()))
     }
 
     pub fn external(&self, namespace: &str, metric: &str) -> Option<Entry> {
         let found = self.find(
             &self.rules.external,
-            |names| names.external.get(metric),
+            |metrics| metrics.external.get(metric),
             namespace,
             |_, _| true,
         );
         found.map(|(_, entry)| entry)
     }
 
-    /// Finds the best source of a metric. Another namespace's series are used for a rule that is
-    /// not namespaced, or as a fallback if this namespace has none. That exposes no data, since the
-    /// rule's query decides which series it reads.
+    /// Finds the series and the rule from which a metric is computed, and returns them with the
+    /// rule's index.
+    ///
+    /// A family of another namespace may be chosen: for a rule that is not namespaced, or as a
+    /// fallback if `namespace` has none. That exposes no data, since only the family's name is
+    /// used, and the rule's query decides which namespace it reads.
     fn find<'a>(
         &'a self,
         rules: &[Rule],
-        sources: impl Fn(&'a Names) -> Option<&'a Vec<(usize, Arc<Family>)>>,
+        sources: impl Fn(&'a NamespaceMetrics) -> Option<&'a Vec<(usize, Arc<Family>)>>,
         namespace: &str,
-        fits: impl Fn(usize, &Family) -> bool,
+        is_usable: impl Fn(usize, &Family) -> bool,
     ) -> Option<(usize, Entry)> {
-        let candidates = self.namespaces.iter().filter_map(|(of, names)| {
-            let (position, family) = sources(names)?
-                .iter()
-                .find(|(rule, family)| fits(*rule, family))?;
-            let is_own = of == namespace;
-            let applies = is_own || of.is_empty() || !rules[*position].is_namespaced();
-            Some((applies, *position, is_own, Reverse(&family.name)))
-        });
-        let (_, position, _, Reverse(series)) = candidates.max()?;
+        let candidates = self
+            .namespaces
+            .iter()
+            .filter_map(|(source_namespace, metrics)| {
+                let (rule_index, family) = sources(metrics)?
+                    .iter()
+                    .find(|(rule, family)| is_usable(*rule, family))?;
+                let is_own = source_namespace == namespace;
+                let applies =
+                    is_own || source_namespace.is_empty() || !rules[*rule_index].is_namespaced();
+                // The greatest tuple wins: a source that applies to the namespace, then the last rule,
+                // then the namespace's own family, then the first series name.
+                Some((applies, *rule_index, is_own, Reverse(&family.name)))
+            });
+        let (_, rule_index, _, Reverse(series)) = candidates.max()?;
         let entry = Entry {
             series: series.clone(),
-            rule: rules[position].clone(),
+            rule: rules[rule_index].clone(),
         };
-        Some((position, entry))
+        Some((rule_index, entry))
     }
 }
 

@@ -1,18 +1,21 @@
 //! The leader's copy of the series that nodes have scraped from their pods. It holds only the
 //! newest response of each node.
 //!
-//! Nodes send values only for the series that queries use. A *want* is such a series name in a
-//! namespace. Each new want gets a *serial*, and a query is evaluated once every node has been sent
-//! a request with that serial:
+//! Nodes send values only for the series that queries use. A *want* is the name of such a series,
+//! with its namespace. Each new want gets the next number of a counter, its *serial*. A query is
+//! evaluated once every node has answered, or failed, a request that included the query's wants:
 //!
 //! ```text
-//! want(shop, [hits_total])   returns the serial 7
-//! ask(n1), then take(n1)     has(7) is false, since n2 is still at 6
-//! ask(n2), then take(n2)     has(7) is true, and the query is evaluated
+//! want(shop, [hits_total])                  returns the serial 7
+//! build_request(n1), store_response(n1)     has(7) is false, since n2 is still at 6
+//! build_request(n2), store_response(n2)     has(7) is true, and the query is evaluated
 //! ```
 //!
-//! Every table is divided by namespace, and a response is checked against the pods that the API has
-//! on its node. Times are milliseconds on a clock of the caller's choice.
+//! Nodes also list all series that they have, without values. They list them as *families*: the
+//! series of one namespace that have the same name and the same label names.
+//!
+//! Limits apply to each namespace separately. A response is checked against the pods that are bound
+//! to its node. Times are milliseconds on a clock of the caller's choice.
 
 mod families;
 mod lookup;
@@ -48,13 +51,16 @@ pub struct Gathered {
 
 #[derive(Debug, Default)]
 struct Node {
-    known: u64,
+    /// The version of the node's list of families that is stored, or 0 if the node must send it
+    /// again.
+    families_version: u64,
     pods: pods::Pods,
-    /// The [`Question::serial`] of its last round, or `None` before its first response.
+    /// The [`Question::serial`] of the last request that the node answered or failed, or `None`
+    /// before its first response.
     serial: Option<u64>,
-    heard: u64,
+    responded_at: u64,
     /// The values by series name, then by namespace.
-    series: HashMap<String, HashMap<String, Vec<Kept>>>,
+    series: HashMap<String, HashMap<String, Vec<StoredSeries>>>,
     /// The memory of `series`, by namespace.
     bytes: HashMap<String, usize>,
     /// Wanted series that are wholly or partly missing from `series`, because of a limit.
@@ -64,16 +70,16 @@ struct Node {
 /// One request to a node.
 #[derive(Debug, Default)]
 pub struct Question {
-    pub ask: SeriesRequest,
+    pub request: SeriesRequest,
     /// The request covers every want up to this serial.
     serial: u64,
-    /// The wants that it does not cover after all, because they did not fit.
+    /// The wants up to `serial` that were left out, because the request would have been too large.
     omitted: Vec<Want>,
 }
 
 /// One series of one pod, with a value for each of the pod's `times`.
 #[derive(Debug)]
-struct Kept {
+struct StoredSeries {
     pod: Arc<Pod>,
     series: Series,
     values: Vec<f64>,
@@ -92,7 +98,7 @@ struct Pod {
 impl Gathered {
     /// Builds the request for one node. It names only the series of namespaces that have pods
     /// there.
-    pub fn ask(
+    pub fn build_request(
         &mut self,
         name: &str,
         rules: &Rules,
@@ -106,16 +112,16 @@ impl Gathered {
             .wants
             .of_node(|namespace| node.pods.has_any_in(namespace));
         let selectors = rules.selectors().into_iter();
-        let ask = SeriesRequest {
+        let request = SeriesRequest {
             keep_ms: rules.range_ms,
             wants,
             selectors: selectors.map(|(_, selector)| selector.into()).collect(),
-            known: node.known,
+            known: node.families_version,
             monitored: self.monitored.get(name).cloned().unwrap_or_default(),
         };
         let serial = self.wants.serial();
         Question {
-            ask,
+            request,
             serial,
             omitted,
         }
@@ -130,11 +136,11 @@ impl Gathered {
         self.wants.add(namespace, wants, now)
     }
 
-    /// Whether every node that has ever responded has completed a round with the wants up to
-    /// `serial`.
+    /// Whether every node has answered, or failed, a request for the wants up to `serial`. Nodes
+    /// that have never responded are ignored.
     pub fn has(&self, serial: u64) -> bool {
-        let mut asked = self.nodes.values().filter_map(|node| node.serial);
-        asked.all(|asked| asked >= serial)
+        let mut serials = self.nodes.values().filter_map(|node| node.serial);
+        serials.all(|reached| reached >= serial)
     }
 
     /// Whether a limit has kept some of this series from being gathered.
@@ -142,7 +148,7 @@ impl Gathered {
         let mut fresh = self
             .nodes
             .values()
-            .filter(|node| node.heard + STALE_MS >= now);
+            .filter(|node| node.responded_at + STALE_MS >= now);
         fresh.any(|node| match want.namespace.as_str() {
             "" => node
                 .omitted
@@ -164,7 +170,7 @@ impl Gathered {
     }
 
     /// Stores a node's response, which was received at `now`.
-    pub fn take(
+    pub fn store_response(
         &mut self,
         name: &str,
         question: Question,
@@ -174,21 +180,22 @@ impl Gathered {
     ) {
         let mut node = self.remove(name);
         node.pods.refresh(cluster, name, now);
-        (node.serial, node.heard) = (Some(question.serial), now);
-        let own = answer
+        (node.serial, node.responded_at) = (Some(question.serial), now);
+        let omitted_by_node = answer
             .omitted
             .into_iter()
             .filter(|want| node.pods.has_any_in(&want.namespace));
-        node.omitted = own.chain(question.omitted).collect();
+        node.omitted = omitted_by_node.chain(question.omitted).collect();
         for pod in answer.pods {
             if let Some(pod) = node.pods.verified(pod, cluster, now) {
-                self.keep(name, &mut node, pod);
+                self.store_pod(name, &mut node, pod);
             }
         }
-        if answer.known != node.known {
+        if answer.known != node.families_version {
             let is_complete = self.families.replace(name, answer.families, &node.pods);
-            // If the list did not fit, reset `known` so that the node sends it again.
-            node.known = if is_complete { answer.known } else { 0 };
+            // If a limit kept some families from being stored, reset the version so that the node
+            // sends the list again.
+            node.families_version = if is_complete { answer.known } else { 0 };
         }
         self.nodes.insert(name.to_owned(), node);
     }
@@ -210,31 +217,31 @@ impl Gathered {
         node
     }
 
-    fn keep(&mut self, name: &str, node: &mut Node, pod: PodSeries) {
+    fn store_pod(&mut self, name: &str, node: &mut Node, pod: PodSeries) {
         let times = pod
             .ages_ms
             .iter()
-            .map(|age| node.heard.saturating_sub(u64::from(*age)));
-        let of = Arc::new(Pod {
+            .map(|age| node.responded_at.saturating_sub(u64::from(*age)));
+        let stored_pod = Arc::new(Pod {
             node: name.to_owned(),
             namespace: pod.namespace,
             name: pod.pod,
             services: pod.services,
             times: times.collect(),
         });
-        let used = self.bytes.get(&of.namespace).copied().unwrap_or(0);
+        let used = self.bytes.get(&stored_pod.namespace).copied().unwrap_or(0);
         let mut added = 0;
-        for one in pod
+        for reported in pod
             .series
             .into_iter()
-            .filter(|one| one.values.len() == of.times.len())
+            .filter(|reported| reported.values.len() == stored_pod.times.len())
         {
             // Copy the bytes, since a slice would keep the whole response in memory.
-            let Some(series) = Series::from_wire(one.series.to_vec().into()) else {
+            let Some(series) = Series::from_wire(reported.series.to_vec().into()) else {
                 continue;
             };
-            let (name, namespace) = (series.name().to_owned(), of.namespace.clone());
-            let size = series.size() + 8 * one.values.len() + size_of::<Kept>();
+            let (name, namespace) = (series.name().to_owned(), stored_pod.namespace.clone());
+            let size = series.size() + 8 * reported.values.len() + size_of::<StoredSeries>();
             if used + added + size > MAX_BYTES {
                 node.omitted.insert(Want {
                     series: name,
@@ -243,22 +250,23 @@ impl Gathered {
                 continue;
             }
             added += size;
-            let (pod, values) = (of.clone(), one.values);
-            let kept = node
+            let (pod, values) = (stored_pod.clone(), reported.values);
+            let stored = node
                 .series
                 .entry(name)
                 .or_default()
                 .entry(namespace)
                 .or_default();
-            kept.push(Kept {
+            stored.push(StoredSeries {
                 pod,
                 series,
                 values,
             });
         }
         if added > 0 {
-            *node.bytes.entry(of.namespace.clone()).or_default() += added;
-            self.bytes.insert(of.namespace.clone(), used + added);
+            *node.bytes.entry(stored_pod.namespace.clone()).or_default() += added;
+            self.bytes
+                .insert(stored_pod.namespace.clone(), used + added);
         }
     }
 }

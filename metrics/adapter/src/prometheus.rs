@@ -1,6 +1,8 @@
-//! Prometheus as the source of series. Queries are sent to it unchanged.
+//! A client for Prometheus, for clusters whose custom and external metrics come from it. Queries
+//! are sent to it unchanged.
 //!
-//! Every request has a timeout, and every response a size limit. Upstream: pkg/client/api.go.
+//! Every request has a timeout, and every response a size limit. Upstream: prometheus-adapter's
+//! pkg/client/api.go.
 
 mod client;
 
@@ -43,11 +45,11 @@ pub enum PrometheusError {
     #[error("read --prometheus-ca-file")]
     Tls(#[from] caravel_http::TlsError),
     #[error("query Prometheus: {0}")]
-    Asked(String),
+    Request(String),
     #[error("Prometheus rejected the query: {0}")]
     Refused(String),
     #[error("no response from Prometheus within {0:?}")]
-    Late(Duration),
+    Timeout(Duration),
 }
 
 #[derive(Clone)]
@@ -74,9 +76,9 @@ impl Prometheus {
             .await?
         {
             Data::Vector(samples) => {
-                let sample = |one: Point| Sample {
-                    value: value(&one.value),
-                    labels: one.metric,
+                let sample = |point: Point| Sample {
+                    value: value(&point.value),
+                    labels: point.metric,
                     age_ms: 0,
                 };
                 Ok(Value::Vector(samples.into_iter().map(sample).collect()))
@@ -89,6 +91,7 @@ impl Prometheus {
     }
 
     /// Lists the families of series that match `selectors` and were seen in the last five minutes.
+    /// A family is the series of one namespace that have the same name and the same label names.
     ///
     /// # Errors
     /// A request fails, or its response is too large.
@@ -100,13 +103,13 @@ impl Prometheus {
             .saturating_sub(300)
             .to_string();
         let mut found: BTreeMap<SeriesKey, Vec<u32>> = BTreeMap::new();
-        for (place, selector) in (0..).zip(selectors) {
+        for (index, selector) in (0..).zip(selectors) {
             let parameters = [("match[]", *selector), ("start", &start)];
             let Families(families) = self
                 .request("api/v1/series", &parameters, SERIES_TIMEOUT)
                 .await?;
             for family in families {
-                found.entry(family).or_default().push(place);
+                found.entry(family).or_default().push(index);
             }
         }
         let family = |(SeriesKey(name, labels, namespace), selectors)| Family {
@@ -122,9 +125,9 @@ impl Prometheus {
         &self,
         path: &str,
         parameters: &[(&str, &str)],
-        within: Duration,
+        time_limit: Duration,
     ) -> Result<T, PrometheusError> {
-        let asked = |error: &dyn fmt::Display| PrometheusError::Asked(error.to_string());
+        let request_error = |error: &dyn fmt::Display| PrometheusError::Request(error.to_string());
         // Use POST, since a query may name too many pods for a URL.
         let form = form_urlencoded::Serializer::new(String::new())
             .extend_pairs(parameters)
@@ -135,7 +138,7 @@ impl Prometheus {
             let body = Limited::new(reqwest::Body::from(response), MAX_RESPONSE)
                 .collect()
                 .await;
-            let body = body.map_err(|error| asked(&error))?.to_bytes();
+            let body = body.map_err(|error| request_error(&error))?.to_bytes();
             // Prometheus reports an invalid query as JSON too, with the status 400 or 422.
             match caravel_host::blocking_if_large(body.len(), || {
                 serde_json::from_slice::<Reply<T>>(&body)
@@ -147,12 +150,12 @@ impl Prometheus {
                     Err(PrometheusError::Refused(error))
                 }
                 Ok(_) => Err(PrometheusError::Refused(status.to_string())),
-                Err(error) if status.is_success() => Err(asked(&error)),
+                Err(error) if status.is_success() => Err(request_error(&error)),
                 Err(_) => Err(PrometheusError::Refused(status.to_string())),
             }
         };
-        let answer = tokio::time::timeout(within, exchange).await;
-        answer.unwrap_or(Err(PrometheusError::Late(within)))
+        let answer = tokio::time::timeout(time_limit, exchange).await;
+        answer.unwrap_or(Err(PrometheusError::Timeout(time_limit)))
     }
 }
 
@@ -188,8 +191,8 @@ struct SeriesKey(String, Vec<String>, String);
 
 impl<'de> Deserialize<'de> for Families {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct All;
-        impl<'de> Visitor<'de> for All {
+        struct ListVisitor;
+        impl<'de> Visitor<'de> for ListVisitor {
             type Value = Families;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -198,20 +201,20 @@ impl<'de> Deserialize<'de> for Families {
 
             fn visit_seq<A: SeqAccess<'de>>(self, mut series: A) -> Result<Families, A::Error> {
                 let mut found = BTreeSet::new();
-                while let Some(one) = series.next_element()? {
-                    found.insert(one);
+                while let Some(key) = series.next_element()? {
+                    found.insert(key);
                 }
                 Ok(Families(found))
             }
         }
-        deserializer.deserialize_seq(All)
+        deserializer.deserialize_seq(ListVisitor)
     }
 }
 
 impl<'de> Deserialize<'de> for SeriesKey {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct One;
-        impl<'de> Visitor<'de> for One {
+        struct LabelsVisitor;
+        impl<'de> Visitor<'de> for LabelsVisitor {
             type Value = SeriesKey;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -240,7 +243,7 @@ impl<'de> Deserialize<'de> for SeriesKey {
                 Ok(SeriesKey(name, names, namespace))
             }
         }
-        deserializer.deserialize_map(One)
+        deserializer.deserialize_map(LabelsVisitor)
     }
 }
 
@@ -254,7 +257,7 @@ mod tests {
         let vector = r#"{"status":"success","data":{"resultType":"vector","result":[{"metric":{"pod":"a"},"value":[1.5,"+Inf"]}]}}"#;
         assert!(matches!(data(vector), Some(Data::Vector(points)) if points[0].value.1 == "+Inf"));
         let scalar = r#"{"status":"success","data":{"resultType":"scalar","result":[1.5,"2"]}}"#;
-        assert!(matches!(data(scalar), Some(Data::Scalar((_, two))) if two == "2"));
+        assert!(matches!(data(scalar), Some(Data::Scalar((_, value))) if value == "2"));
         let series = r#"{"status":"success","data":[{"__name__":"up","pod":"a"},{"pod":"b","__name__":"up"},{"__name__":"up"}]}"#;
         let Families(found) = serde_json::from_str::<Reply<Families>>(series)
             .unwrap()
@@ -269,8 +272,8 @@ mod tests {
     }
 
     #[test]
-    fn addresses() {
-        let of = |url: &str| {
+    fn the_url_is_validated() {
+        let is_valid = |url: &str| {
             let config = PrometheusConfig {
                 url: url.into(),
                 ..PrometheusConfig::default()
@@ -282,7 +285,14 @@ mod tests {
             .build()
             .unwrap();
         let _entered = runtime.enter();
-        assert!(of("http://127.0.0.1:9090") && of("https://prometheus.example/some/path"));
-        assert!(!of("prometheus:9090") && !of("ftp://a") && !of("http://a/?x=y") && !of(""));
+        assert!(
+            is_valid("http://127.0.0.1:9090") && is_valid("https://prometheus.example/some/path")
+        );
+        assert!(
+            !is_valid("prometheus:9090")
+                && !is_valid("ftp://a")
+                && !is_valid("http://a/?x=y")
+                && !is_valid("")
+        );
     }
 }

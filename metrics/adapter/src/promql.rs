@@ -1,6 +1,6 @@
-//! The subset of PromQL that the adapter evaluates itself, over the samples that nodes keep. It
-//! covers the usual `metricsQuery` of autoscaling rules. It is not used if the source is
-//! Prometheus.
+//! The subset of PromQL that the metrics adapter evaluates itself, over the samples that nodes have
+//! scraped from their pods. It covers the usual `metricsQuery` of prometheus-adapter's rules. It is
+//! not used if the metrics come from a real Prometheus.
 //!
 //! Anything that [`Query`] cannot express is rejected when the rules are loaded, so that no query
 //! fails later for its syntax. Upstream: github.com/prometheus/prometheus/promql.
@@ -34,7 +34,7 @@ pub enum Query {
     Arithmetic(Operator, Box<Query>, Box<Query>),
     /// `histogram_quantile(0.95, a)`
     Quantile(f64, Box<Query>),
-    /// `a > b` or `a == b`: the series of `a` that compare with `b` in this way.
+    /// `a > b` or `a == b`: the series of `a` for which the comparison holds.
     Filter(Ordering, Box<Query>, Box<Query>),
     /// `a or b`: the series of `a`, plus those of `b` whose labels match none in `a`.
     Or(Box<Query>, Box<Query>),
@@ -116,12 +116,16 @@ impl Query {
         let mut wants = Vec::new();
         self.selectors(&mut |selector| {
             let exactly = |label| selector.exactly(label).unwrap_or_default().to_owned();
-            // A client's selector may contradict the request's namespace. It then matches nothing,
-            // so nothing is wanted.
-            let mut conditions = selector.0.iter().filter(|one| one.label == "namespace");
+            // A selector can have contradictory matchers for `namespace`: one from the request's
+            // path, and one from the client's label selector. It then matches nothing, so no series
+            // is needed.
+            let mut conditions = selector
+                .0
+                .iter()
+                .filter(|matcher| matcher.label == "namespace");
             if selector
                 .exactly("namespace")
-                .is_some_and(|named| conditions.any(|one| !one.matches(named)))
+                .is_some_and(|named| conditions.any(|matcher| !matcher.matches(named)))
             {
                 return;
             }
@@ -138,7 +142,7 @@ impl Query {
         match self {
             Self::Number(_) | Self::Series(_) => 0,
             Self::Over(_, _, range) => *range,
-            Self::Aggregate(_, _, of) | Self::Quantile(_, of) => of.range_ms(),
+            Self::Aggregate(_, _, inner) | Self::Quantile(_, inner) => inner.range_ms(),
             Self::Arithmetic(_, left, right)
             | Self::Filter(_, left, right)
             | Self::Or(left, right) => left.range_ms().max(right.range_ms()),
@@ -148,16 +152,18 @@ impl Query {
     /// Whether the query names `label` in a selector or in a `by` clause.
     pub fn mentions(&self, label: &str) -> bool {
         let mut found = false;
-        self.selectors(&mut |selector| found |= selector.0.iter().any(|one| one.label == label));
+        self.selectors(&mut |selector| {
+            found |= selector.0.iter().any(|matcher| matcher.label == label)
+        });
         found || self.groups_by(label)
     }
 
     fn groups_by(&self, label: &str) -> bool {
         match self {
-            Self::Aggregate(_, Grouping::By(labels), of) => {
-                labels.iter().any(|by| by == label) || of.groups_by(label)
+            Self::Aggregate(_, Grouping::By(labels), inner) => {
+                labels.iter().any(|by| by == label) || inner.groups_by(label)
             }
-            Self::Aggregate(_, _, of) | Self::Quantile(_, of) => of.groups_by(label),
+            Self::Aggregate(_, _, inner) | Self::Quantile(_, inner) => inner.groups_by(label),
             Self::Arithmetic(_, left, right)
             | Self::Filter(_, left, right)
             | Self::Or(left, right) => left.groups_by(label) || right.groups_by(label),
@@ -169,7 +175,7 @@ impl Query {
         match self {
             Self::Number(_) => {}
             Self::Series(selector) | Self::Over(_, selector, _) => visit(selector),
-            Self::Aggregate(_, _, of) | Self::Quantile(_, of) => of.selectors(visit),
+            Self::Aggregate(_, _, inner) | Self::Quantile(_, inner) => inner.selectors(visit),
             Self::Arithmetic(_, left, right)
             | Self::Filter(_, left, right)
             | Self::Or(left, right) => {

@@ -1,19 +1,20 @@
-//! Connects the adapter to the gatherer, as the [`Reading`] that requests `/metrics/pods` from each
-//! node.
+//! Connects the metrics adapter to the gatherer, which periodically scrapes every node from the
+//! leader. [`PodSeries`] is a [`Reading`]: it builds the request for a node's `/metrics/pods`, and
+//! stores the response in the adapter.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use caravel_gather::{Answer, Reading, Unreadable};
-use caravel_scrape::wire::Answer as Told;
+use caravel_scrape::wire::Answer as SeriesResponse;
 use parking_lot::Mutex;
 use prost::Message;
 
 use crate::adapter::Nodes;
 use crate::{Adapter, Inventory, Question};
 
-/// The size limit of a node's response. It exceeds the sum of a node's own limits.
+/// The size limit of a node's response. It exceeds the largest response that a correct node builds.
 const MAX_RESPONSE: usize = 96 * 1024 * 1024;
 
 /// Gathers the series that nodes have scraped from their pods, for an adapter.
@@ -21,7 +22,7 @@ pub struct PodSeries {
     adapter: Arc<Adapter>,
     cluster: Arc<dyn Inventory>,
     /// The request that is in flight to each node.
-    asked: Mutex<HashMap<String, Question>>,
+    in_flight: Mutex<HashMap<String, Question>>,
 }
 
 impl PodSeries {
@@ -30,17 +31,18 @@ impl PodSeries {
         adapter.nodes().map(|_| Self {
             adapter: adapter.clone(),
             cluster,
-            asked: Mutex::default(),
+            in_flight: Mutex::default(),
         })
     }
 
+    /// Returns the adapter's gathered series, and the current time on its clock.
     fn nodes(&self) -> Option<(&Nodes, u64)> {
         let now = self.adapter.at(tokio::time::Instant::now());
         self.adapter.nodes().map(|nodes| (nodes, now))
     }
 
-    fn asked(&self, node: &str) -> Question {
-        self.asked.lock().remove(node).unwrap_or_default()
+    fn take_in_flight(&self, node: &str) -> Question {
+        self.in_flight.lock().remove(node).unwrap_or_default()
     }
 }
 
@@ -53,13 +55,14 @@ impl Reading for PodSeries {
         let Some((nodes, now)) = self.nodes() else {
             return Bytes::new();
         };
-        let ask = nodes
-            .gathered
-            .write()
-            .ask(node, &self.adapter.rules, &*self.cluster, now);
-        let question = ask.ask.encode_to_vec();
-        self.asked.lock().insert(node.to_owned(), ask);
-        question.into()
+        let request =
+            nodes
+                .gathered
+                .write()
+                .build_request(node, &self.adapter.rules, &*self.cluster, now);
+        let body = request.request.encode_to_vec();
+        self.in_flight.lock().insert(node.to_owned(), request);
+        body.into()
     }
 
     fn hurries(&self) -> bool {
@@ -71,29 +74,32 @@ impl Reading for PodSeries {
     }
 
     fn take(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
-        let response =
-            Told::decode_bounded(answer.body).map_err(|error| Unreadable(error.to_string()))?;
-        let (ask, heard) = (self.asked(node), self.adapter.at(answer.heard));
+        let response = SeriesResponse::decode_bounded(answer.body)
+            .map_err(|error| Unreadable(error.to_string()))?;
+        let (request, received_at) = (self.take_in_flight(node), self.adapter.at(answer.heard));
         if let Some((nodes, _)) = self.nodes() {
-            nodes
-                .gathered
-                .write()
-                .take(node, ask, response, &*self.cluster, heard);
-            nodes.heard.notify_waiters();
+            nodes.gathered.write().store_response(
+                node,
+                request,
+                response,
+                &*self.cluster,
+                received_at,
+            );
+            nodes.node_responded.notify_waiters();
         }
         Ok(())
     }
 
     fn missed(&self, node: &str) {
-        let ask = self.asked(node);
+        let request = self.take_in_flight(node);
         if let Some((nodes, _)) = self.nodes() {
-            nodes.gathered.write().missed(node, &ask);
-            nodes.heard.notify_waiters();
+            nodes.gathered.write().missed(node, &request);
+            nodes.node_responded.notify_waiters();
         }
     }
 
     fn forget(&self, node: &str) {
-        self.asked(node);
+        self.take_in_flight(node);
         if let Some((nodes, _)) = self.nodes() {
             nodes.gathered.write().forget(node);
         }

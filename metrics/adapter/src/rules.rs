@@ -37,7 +37,8 @@ pub enum Source {
 pub struct Rules {
     pub custom: Vec<Rule>,
     pub external: Vec<Rule>,
-    /// The longest range in the rules' queries. It is zero if the source is Prometheus.
+    /// The longest range in the rules' queries, such as `[5m]`, in milliseconds. It is zero if the
+    /// source is Prometheus.
     pub range_ms: u64,
 }
 
@@ -45,15 +46,19 @@ pub struct Rules {
 pub struct Rule {
     /// `seriesQuery`, as text and parsed.
     pub series: (String, Selector),
+    /// `seriesFilters`: each regular expression, and whether a series' name must match it (`must_match`) or
+    /// must not (`isNot`).
     filters: Vec<(Regex, bool)>,
     resources: Resources,
     name: Name,
     query: Template,
 }
 
+/// A rule's `name`, which derives a metric's name from a series' name.
 #[derive(Clone, Debug)]
 struct Name {
     matches: Regex,
+    /// `name.as`: the metric's name, which may refer to the groups of `matches`.
     becomes: String,
 }
 
@@ -72,10 +77,11 @@ impl Rules {
     }
 
     /// Returns rules like prometheus-adapter's defaults: a series that ends in `_total` becomes a
-    /// rate, and any other keeps its value. Further rules give rates and quantiles by
-    /// a series' type. The same applies to external metrics.
+    /// rate, and any other keeps its value. Further rules derive rates from counters and quantiles
+    /// from histograms, by a series' declared type. External metrics get such rules too.
     pub fn defaults(source: Source) -> Self {
-        // The simulation starts many servers in one process, and the regular expressions are slow to compile.
+        // Parse these only once: simulation tests start many servers in one process, and the
+        // regular expressions are slow to compile.
         static OF_NODES: LazyLock<Rules> = LazyLock::new(|| Rules::parse_defaults(Source::Nodes));
         match source {
             Source::Nodes => OF_NODES.clone(),
@@ -91,8 +97,8 @@ impl Rules {
         };
         let mut rules = Self::parse(&DEFAULTS.replace("<rate>", rate), source)
             .expect("a test reads the defaults");
-        // The last rule wins, but the defaults are written best first: a gauge `x` before the rate
-        // of `x_total`.
+        // If several rules produce the same metric, the last one wins. The defaults list the
+        // preferred rule first (the gauge `x` before the rate of `x_total`), so reverse them.
         rules.custom.reverse();
         rules.external.reverse();
         rules
@@ -114,17 +120,17 @@ impl Rule {
     /// Returns the name of the metric that a series becomes, or `None` if the rule does not apply
     /// to it.
     pub fn metric(&self, series: &str) -> Option<String> {
-        let kept = self
+        let passes_filters = self
             .filters
             .iter()
-            .all(|(regex, is)| regex.is_match(series) == *is);
+            .all(|(regex, must_match)| regex.is_match(series) == *must_match);
         // Validate the series name: it becomes part of a query, and a node or Prometheus may send
         // any text.
         let captures = self
             .name
             .matches
             .captures(series)
-            .filter(|_| kept && is_metric_name(series))?;
+            .filter(|_| passes_filters && is_metric_name(series))?;
         let mut metric = String::new();
         captures.expand(&self.name.becomes, &mut metric);
         // The name must be usable as a segment of an API path.

@@ -1,5 +1,5 @@
-//! The metrics that API discovery lists. Every client reads that list, so its size is limited, and
-//! namespaces share it fairly.
+//! Lists the custom and external metrics for API discovery. Every client reads that list, so its
+//! size is limited, and namespaces share the limit fairly.
 //!
 //! A metric that is not listed is still served.
 
@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use caravel_api::Catalog;
 
-use super::{Catalogue, Names};
+use super::{Catalogue, NamespaceMetrics};
 
 /// The approximate size of a discovery entry, apart from its name.
 const ENTRY_BYTES: usize = 150;
-const NAMESPACE_BYTES: usize = 384 * 1024;
+const MAX_NAMESPACE_BYTES: usize = 384 * 1024;
 const MAX_BYTES: usize = 1 << 20;
 
 /// Resource names such as `pods/http_requests`, each with whether it is namespaced.
@@ -23,34 +23,42 @@ impl Catalogue {
     /// it is namespaced.
     pub fn all_custom(&self, kinds: &Catalog) -> Arc<BTreeMap<String, bool>> {
         let mut listed = self.listed.lock();
-        if let Some((_, known)) = listed.as_ref().filter(|(of, _)| of.is(kinds)) {
+        if let Some((_, known)) = listed
+            .as_ref()
+            .filter(|(cached_kinds, _)| cached_kinds.is(kinds))
+        {
             return known.clone();
         }
         let rules = self.rules.custom.iter();
-        let objects: Vec<_> = rules.map(|rule| rule.objects(kinds)).collect();
-        let objects = &objects;
-        let of_namespace = self.namespaces.values().map(|names: &Arc<Names>| {
-            names.custom.iter().flat_map(move |(metric, sources)| {
-                let resource_types = sources.iter().flat_map(|(rule, family)| {
-                    family
-                        .labels
-                        .iter()
-                        .filter_map(|label| objects[*rule].get(label))
-                });
-                let resource_types: BTreeSet<_> = resource_types
-                    .map(|resource_type| {
-                        (
-                            resource_type.group_resource(),
-                            resource_type.is_namespaced(),
-                        )
-                    })
-                    .collect();
-                resource_types
-                    .into_iter()
-                    .map(move |(resource, namespaced)| (format!("{resource}/{metric}"), namespaced))
-            })
-        });
-        let all = Arc::new(take_fairly(of_namespace));
+        let kinds_by_label: Vec<_> = rules.map(|rule| rule.objects(kinds)).collect();
+        let kinds_by_label = &kinds_by_label;
+        let by_namespace = self
+            .namespaces
+            .values()
+            .map(|metrics: &Arc<NamespaceMetrics>| {
+                metrics.custom.iter().flat_map(move |(metric, sources)| {
+                    let resource_types = sources.iter().flat_map(|(rule, family)| {
+                        family
+                            .labels
+                            .iter()
+                            .filter_map(|label| kinds_by_label[*rule].get(label))
+                    });
+                    let resource_types: BTreeSet<_> = resource_types
+                        .map(|resource_type| {
+                            (
+                                resource_type.group_resource(),
+                                resource_type.is_namespaced(),
+                            )
+                        })
+                        .collect();
+                    resource_types
+                        .into_iter()
+                        .map(move |(resource, namespaced)| {
+                            (format!("{resource}/{metric}"), namespaced)
+                        })
+                })
+            });
+        let all = Arc::new(take_fairly(by_namespace));
         *listed = Some((kinds.clone(), all.clone()));
         all
     }
@@ -58,7 +66,7 @@ impl Catalogue {
     pub fn all_external(&self) -> impl Iterator<Item = String> + use<> {
         let namespaces = self.namespaces.values();
         take_fairly(
-            namespaces.map(|names| names.external.keys().map(|metric| (metric.clone(), true))),
+            namespaces.map(|metrics| metrics.external.keys().map(|metric| (metric.clone(), true))),
         )
         .into_keys()
     }
@@ -69,13 +77,14 @@ impl Catalogue {
 fn take_fairly<I: Iterator<Item = (String, bool)>>(
     namespaces: impl Iterator<Item = I>,
 ) -> BTreeMap<String, bool> {
+    // The remaining entries of each namespace, keyed by (the bytes that it has used, its index).
     let mut waiting: BTreeMap<(usize, usize), I> = namespaces
         .enumerate()
-        .map(|(at, entries)| ((0, at), entries))
+        .map(|(index, entries)| ((0, index), entries))
         .collect();
     let (mut listed, mut bytes) = (BTreeMap::new(), 0);
     while bytes < MAX_BYTES
-        && let Some(((used, at), mut entries)) = waiting.pop_first()
+        && let Some(((used, index), mut entries)) = waiting.pop_first()
     {
         let Some((name, namespaced)) = entries.next() else {
             continue;
@@ -84,8 +93,8 @@ fn take_fairly<I: Iterator<Item = (String, bool)>>(
         if listed.insert(name, namespaced).is_none() {
             bytes += size;
         }
-        if used + size < NAMESPACE_BYTES {
-            waiting.insert((used + size, at), entries);
+        if used + size < MAX_NAMESPACE_BYTES {
+            waiting.insert((used + size, index), entries);
         }
     }
     listed

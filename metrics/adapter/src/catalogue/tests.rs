@@ -1,4 +1,6 @@
-//! Which series a metric is computed from, and what discovery lists.
+//! Tests which series and which rule a custom or external metric is computed from, and which
+//! metrics API discovery lists. A `Family` is the series of one namespace that have the same name
+//! and the same label names.
 
 use super::*;
 use crate::rules::{Source, resource};
@@ -12,11 +14,16 @@ fn family(namespace: &str, name: &str, labels: &str) -> Family {
     }
 }
 
-/// Applies the default rules that go by names alone.
-fn by_default(families: &[Family]) -> Catalogue {
+/// Builds a catalogue with the default rules, as if each family matched only the selector
+/// `{namespace...}`. The rules with that selector look at a series' name, and not at its type.
+fn default_catalogue(families: &[Family]) -> Catalogue {
     let rules = Rules::defaults(Source::Nodes);
-    let by_name = |selector: &&(String, _)| selector.0.starts_with("{namespace");
-    let index = rules.selectors().iter().position(by_name).unwrap();
+    let is_generic_selector = |selector: &&(String, _)| selector.0.starts_with("{namespace");
+    let index = rules
+        .selectors()
+        .iter()
+        .position(is_generic_selector)
+        .unwrap();
     let mut families = families.to_vec();
     for family in &mut families {
         family.selectors = vec![index as u32];
@@ -25,8 +32,8 @@ fn by_default(families: &[Family]) -> Catalogue {
 }
 
 #[test]
-fn the_defaults_find_objects_by_labels() {
-    let catalogue = by_default(&[
+fn the_default_rules_map_labels_to_resources() {
+    let catalogue = default_catalogue(&[
         family(
             "a",
             "http_requests_total",
@@ -61,8 +68,8 @@ fn the_defaults_find_objects_by_labels() {
 }
 
 #[test]
-fn each_namespace_has_its_own_names() {
-    let catalogue = by_default(&[
+fn each_namespace_has_its_own_metric_names() {
+    let catalogue = default_catalogue(&[
         family("gauge", "x", "namespace,pod"),
         family("counter", "x_total", "namespace,pod"),
         family("both", "x", "namespace,pod"),
@@ -85,9 +92,9 @@ fn each_namespace_has_its_own_names() {
 
 #[test]
 fn the_last_rule_wins() {
-    let rule = |how: &str| {
+    let rule = |aggregation: &str| {
         format!(
-            "- {{seriesQuery: x, resources: {{template: <<.Resource>>}}, metricsQuery: '{how}(<<.Series>>)'}}\n"
+            "- {{seriesQuery: x, resources: {{template: <<.Resource>>}}, metricsQuery: '{aggregation}(<<.Series>>)'}}\n"
         )
     };
     let both = rule("sum") + &rule("max");
@@ -110,14 +117,20 @@ fn the_last_rule_wins() {
 #[test]
 fn discovery_is_bounded_and_shared() {
     let kinds = "namespace,pod,service,secret,configmap,deployment,job,role";
-    for (greedy, most) in [(1, 2500), (10, 6500)] {
-        let name = |at: usize| family(&format!("a{}", at % greedy), &format!("a{at}"), kinds);
+    for (greedy_namespaces, max_listed) in [(1, 2500), (10, 6500)] {
+        let name = |index: usize| {
+            family(
+                &format!("a{}", index % greedy_namespaces),
+                &format!("a{index}"),
+                kinds,
+            )
+        };
         let mut families: Vec<Family> = (0..3000).map(name).collect();
         families.push(family("z", "zzz", "namespace,pod"));
-        let catalogue = by_default(&families);
+        let catalogue = default_catalogue(&families);
         let listed = catalogue.all_custom(&Catalog::built_in());
         assert!(
-            listed.len() < most && listed.contains_key("pods/zzz"),
+            listed.len() < max_listed && listed.contains_key("pods/zzz"),
             "{}",
             listed.len()
         );
@@ -128,6 +141,6 @@ fn discovery_is_bounded_and_shared() {
 
 #[test]
 fn a_counter_of_seconds_has_two_external_names() {
-    let catalogue = by_default(&[family("a", "x_seconds_total", "namespace")]);
+    let catalogue = default_catalogue(&[family("a", "x_seconds_total", "namespace")]);
     assert_eq!(Vec::from_iter(catalogue.all_external()), ["x", "x_seconds"]);
 }

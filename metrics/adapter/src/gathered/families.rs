@@ -1,4 +1,5 @@
-//! The families of series that exist in each namespace, across all nodes.
+//! Tracks which families of series exist in each namespace, across all nodes. A [`Family`] is the
+//! series of one namespace that have the same name and the same label names.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,10 +8,11 @@ use caravel_scrape::wire::Family;
 
 use super::pods::Pods;
 
-/// The limit for one namespace, measured by [`Family::size`]. A family that several nodes have
-/// counts once.
+/// The size limit of one namespace's families, measured by [`Family::size`]. A family that several
+/// nodes have counts once.
 const MAX_BYTES: usize = 16 << 20;
-/// The most entries from one node. It exceeds the number of series that a node can have.
+/// The maximum number of families that are accepted from one node. It exceeds the number of series
+/// that a node can have.
 const MAX_PER_NODE: usize = 200_000;
 
 #[derive(Debug, Default)]
@@ -21,6 +23,7 @@ pub(crate) struct Families {
     version: u64,
 }
 
+/// The families of one namespace.
 #[derive(Debug, Default)]
 pub(crate) struct Listed {
     /// Each family, with the number of nodes that have it.
@@ -37,7 +40,7 @@ impl Listed {
 }
 
 impl Families {
-    /// Changes when any namespace's list does.
+    /// Returns a number that changes whenever a family is added to or removed from any namespace.
     pub fn version(&self) -> u64 {
         self.version
     }
@@ -46,8 +49,8 @@ impl Families {
         self.namespaces.iter()
     }
 
-    /// Replaces a node's list, keeping only the namespaces in which it has pods. Returns whether
-    /// everything fitted.
+    /// Replaces the families that a node has reported, keeping only those of namespaces in which it
+    /// has pods. Returns false if the size limit of a namespace kept some from being stored.
     pub(super) fn replace(&mut self, node: &str, families: Vec<Family>, pods: &Pods) -> bool {
         let mut added: HashMap<String, Vec<Arc<Family>>> = HashMap::new();
         let (mut count, mut is_complete) = (0, true);
@@ -76,6 +79,8 @@ impl Families {
         is_complete
     }
 
+    /// Counts one more node that has `family`, and returns the copy that all nodes share. Returns
+    /// `None` if the namespace is at its size limit.
     fn add(&mut self, namespace: &str, family: &Arc<Family>) -> Option<Arc<Family>> {
         let listed = self.namespaces.get(namespace);
         let known = listed.and_then(|listed| listed.families.get_key_value(family));
@@ -94,6 +99,7 @@ impl Families {
         Some(shared)
     }
 
+    /// Counts one node fewer for each of `families`, and removes those that no node has any more.
     fn release(&mut self, namespace: &str, families: Vec<Arc<Family>>) {
         let Some(listed) = self.namespaces.get_mut(namespace) else {
             return;

@@ -1,16 +1,20 @@
-//! Evaluates a query over the gathered series. Memory is budgeted, because a series is copied once
-//! for each Service of its pod.
+//! Evaluates a PromQL query over the series that the leader has gathered from the nodes.
+//!
+//! Each query has a memory budget. A query that uses the label `service` copies each series once
+//! for each Service that selects its pod, so it can need far more memory than the stored series do.
 
 use std::cell::Cell;
 
 use caravel_scrape::{NAME, Selector};
 
-use super::{Gathered, Kept, STALE_MS};
+use super::{Gathered, STALE_MS, StoredSeries};
 use crate::promql::{Labels, Lookup, Query, SelectedSeries, Value, evaluate};
 
-/// The memory budget of one query. A series that is only compared with a selector costs [`VISIT`].
+/// The memory budget of one query, in bytes.
 const BUDGET: usize = 128 << 20;
-const VISIT: usize = 32;
+/// The bytes that are charged for comparing one series with up to four matchers. The comparison
+/// allocates nothing, but the charge also bounds the time that a query takes.
+const MATCH_COST: usize = 32;
 /// The overhead in bytes of a selected series and of each of its labels, apart from their text.
 const SERIES_OVERHEAD: usize = 512;
 const LABEL_OVERHEAD: usize = 64;
@@ -18,13 +22,13 @@ const LABEL_OVERHEAD: usize = 64;
 impl Gathered {
     /// Evaluates the query at `now`. Returns `None` if it selects too many series.
     pub fn evaluate(&self, query: &Query, now: u64) -> Option<Value> {
-        let at = Evaluation {
+        let evaluation = Evaluation {
             gathered: self,
             now,
             spent: Cell::new(0),
         };
-        let value = evaluate(query, &at);
-        at.spend(0).then_some(value)
+        let value = evaluate(query, &evaluation);
+        evaluation.spend(0).then_some(value)
     }
 }
 
@@ -35,12 +39,14 @@ struct Evaluation<'a> {
 }
 
 impl Evaluation<'_> {
+    /// Charges `bytes` to the budget, and returns whether the query is still within it.
     fn spend(&self, bytes: usize) -> bool {
         self.spent.set(self.spent.get() + bytes);
         self.spent.get() <= BUDGET
     }
 
-    fn named(&self, selector: &Selector) -> Vec<&Vec<Kept>> {
+    /// Returns the series that have the selector's name, and its namespace if it requires one.
+    fn candidates(&self, selector: &Selector) -> Vec<&Vec<StoredSeries>> {
         let name = selector.exactly(NAME).unwrap_or_default();
         let nodes = self.gathered.nodes.values();
         let by_namespace = nodes.filter_map(|node| node.series.get(name));
@@ -53,28 +59,32 @@ impl Evaluation<'_> {
 
 impl Lookup for Evaluation<'_> {
     fn find(&self, selector: &Selector, by_service: bool) -> Vec<SelectedSeries<'_>> {
-        let fresh = self.named(selector).into_iter().flatten().filter(|kept| {
-            let newest = kept.pod.times.last();
-            newest.is_some_and(|time| time + STALE_MS >= self.now)
-        });
+        let fresh = self
+            .candidates(selector)
+            .into_iter()
+            .flatten()
+            .filter(|stored| {
+                let newest = stored.pod.times.last();
+                newest.is_some_and(|time| time + STALE_MS >= self.now)
+            });
         let mut found = Vec::new();
-        for kept in fresh {
+        for stored in fresh {
             // A series with its own `service` label belongs to that Service only.
-            let by_service = by_service && kept.series.label("service").is_none();
-            let services: Vec<Option<&str>> = match kept.pod.services.as_slice() {
+            let by_service = by_service && stored.series.label("service").is_none();
+            let services: Vec<Option<&str>> = match stored.pod.services.as_slice() {
                 services @ [_, ..] if by_service => services.iter().map(|s| Some(&**s)).collect(),
                 _ => vec![None],
             };
             for service in services {
-                if !self.spend(VISIT * selector.0.len().div_ceil(4)) {
+                if !self.spend(MATCH_COST * selector.0.len().div_ceil(4)) {
                     return Vec::new();
                 }
-                if selector.matches(|label| kept.label(label, service).unwrap_or_default()) {
-                    let (labels, times) = (kept.labels(service), &kept.pod.times);
+                if selector.matches(|label| stored.label(label, service).unwrap_or_default()) {
+                    let (labels, times) = (stored.labels(service), &stored.pod.times);
                     self.spend(
                         SERIES_OVERHEAD
                             + LABEL_OVERHEAD * labels.len()
-                            + kept.series.size()
+                            + stored.series.size()
                             + 8 * times.len(),
                     );
                     found.push(SelectedSeries {
@@ -83,7 +93,7 @@ impl Lookup for Evaluation<'_> {
                             .iter()
                             .map(|time| self.now.saturating_sub(*time))
                             .collect(),
-                        values: &kept.values,
+                        values: &stored.values,
                     });
                 }
             }
@@ -92,7 +102,7 @@ impl Lookup for Evaluation<'_> {
     }
 }
 
-impl Kept {
+impl StoredSeries {
     fn label<'a>(&'a self, label: &str, service: Option<&'a str>) -> Option<&'a str> {
         match label {
             NAME => Some(self.series.name()),
@@ -108,7 +118,8 @@ impl Kept {
         let target = [NAME, "namespace", "node", "pod", "service"].into_iter();
         let target = target.filter_map(|label| Some((label, self.label(label, service)?)));
         let mut labels = Labels::new();
-        // The target labels come last, so they override the series' own.
+        // The labels that identify the pod come last, so they override any that the series has
+        // itself.
         labels.extend(
             self.series
                 .labels()

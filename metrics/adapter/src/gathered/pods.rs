@@ -1,5 +1,5 @@
-//! Validates a node's report against the API: it may name only its own pods, and only Services that
-//! select them.
+//! Validates the scraped series that a node reports to the leader. A node may report only pods that
+//! are bound to it, and only Services that select those pods.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,7 +21,8 @@ pub trait Inventory: Send + Sync {
     /// Whether the Service of this name in the pod's namespace selects it.
     fn selects(&self, service: &str, pod: &Meta) -> bool;
 
-    /// The namespaces that have an Ingress of the built-in class or a backend of a Gateway, whose traffic any node may report.
+    /// The namespaces that have an Ingress of the built-in class, or a backend of a Gateway. Every
+    /// node's Ingress proxy may carry their traffic, so any node may report series for them.
     fn ingress_namespaces(&self) -> Vec<String> {
         Vec::new()
     }
@@ -36,7 +37,7 @@ pub(crate) struct Pods(HashMap<String, HashMap<String, PodRecord>>);
 #[derive(Debug)]
 struct PodRecord {
     meta: Arc<Meta>,
-    at: u64,
+    last_seen: u64,
     is_deleted: bool,
 }
 
@@ -55,9 +56,9 @@ impl Pods {
                 .map(Arc::new),
         );
         self.0.retain(|_, pods| {
-            pods.retain(|_, seen| {
-                seen.is_deleted = true;
-                seen.at + REMEMBERED_MS >= now
+            pods.retain(|_, record| {
+                record.is_deleted = true;
+                record.last_seen + REMEMBERED_MS >= now
             });
             !pods.is_empty()
         });
@@ -67,7 +68,7 @@ impl Pods {
                 meta.name.clone(),
                 PodRecord {
                     meta,
-                    at: now,
+                    last_seen: now,
                     is_deleted: false,
                 },
             );
@@ -90,19 +91,20 @@ impl Pods {
         cluster: &dyn Inventory,
         now: u64,
     ) -> Option<PodSeries> {
-        let seen = self.0.get(&pod.namespace)?.get(&pod.pod)?;
+        let record = self.0.get(&pod.namespace)?.get(&pod.pod)?;
         if pod.pod.is_empty() {
-            let is_of_proxy = |series: Series| series.name().starts_with(INGRESS_PREFIX);
-            (pod.series)
-                .retain(|series| Series::from_wire(series.series.clone()).is_some_and(is_of_proxy));
+            let is_proxy_series = |series: Series| series.name().starts_with(INGRESS_PREFIX);
+            (pod.series).retain(|series| {
+                Series::from_wire(series.series.clone()).is_some_and(is_proxy_series)
+            });
         }
         pod.services.sort_unstable();
         pod.services.dedup();
         pod.services
-            .retain(|service| cluster.selects(service, &seen.meta));
-        if seen.is_deleted {
-            // The pod was deleted at most one round after it was last seen.
-            let deleted = u128::from(seen.at) + PERIOD.as_millis();
+            .retain(|service| cluster.selects(service, &record.meta));
+        if record.is_deleted {
+            // The pod was deleted at most one scrape period after it was last seen.
+            let deleted = u128::from(record.last_seen) + PERIOD.as_millis();
             let earlier = pod
                 .ages_ms
                 .iter()

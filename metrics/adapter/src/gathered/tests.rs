@@ -1,4 +1,9 @@
-//! Gathers from the real `Windows` of two nodes, round by round.
+//! Tests how the leader gathers the series that nodes have scraped from their pods. Two nodes are
+//! simulated with their real store of samples, `Windows`.
+//!
+//! A *round* sends one request to each node and stores the responses. Nodes send values only for
+//! the *wants*, which are the series that queries have registered. They list all other series as
+//! *families*, without values. Times are milliseconds.
 
 use caravel_api::{Catalog, Meta, Selector};
 use caravel_scrape::exposition::{Format, parse};
@@ -8,11 +13,11 @@ use super::*;
 use crate::promql::{Query, Value};
 use crate::rules::Source;
 
-/// The pods that the API has. Every Service but `foreign` selects every pod.
+/// The pods that exist in the API. Every Service except the one named `foreign` selects every pod.
 #[derive(Default)]
-struct Bound(Vec<Arc<Meta>>);
+struct FakeInventory(Vec<Arc<Meta>>);
 
-impl Inventory for Bound {
+impl Inventory for FakeInventory {
     fn pods_on(&self, node: &str) -> Vec<Arc<Meta>> {
         let here = self
             .0
@@ -30,7 +35,7 @@ struct World {
     gathered: Gathered,
     rules: Rules,
     nodes: Vec<(&'static str, Windows)>,
-    bound: Bound,
+    inventory: FakeInventory,
 }
 
 impl World {
@@ -39,37 +44,40 @@ impl World {
             gathered: Gathered::default(),
             rules: Rules::defaults(Source::Nodes),
             nodes: ["n1", "n2"].map(|node| (node, Windows::new(node))).into(),
-            bound: Bound::default(),
+            inventory: FakeInventory::default(),
         }
     }
 
     /// Records a scrape of the pod `namespace/name` on a node. The pod is bound to the first node
     /// that scrapes it.
-    fn page(&mut self, node: usize, pod: &str, services: &[&str], now: u64, text: &str) {
+    fn scrape(&mut self, node: usize, pod: &str, services: &[&str], now: u64, text: &str) {
         let (namespace, name) = pod.split_once('/').unwrap();
-        if !self.bound.0.iter().any(|pod| pod.name == name) {
-            self.bound.0.push(Arc::new(Meta {
+        if !self.inventory.0.iter().any(|pod| pod.name == name) {
+            self.inventory.0.push(Arc::new(Meta {
                 namespace: namespace.into(),
                 name: name.into(),
                 node: Some(self.nodes[node].0.into()),
                 ..Meta::default()
             }));
         }
-        let of = Recorded {
+        let source = Recorded {
             key: pod.into(),
             namespace: namespace.into(),
             pod: name.into(),
             services: services.iter().map(|s| (*s).into()).collect(),
         };
         let page = parse(Format::Text, text.as_bytes(), true, 10_000).unwrap();
-        self.nodes[node].1.record(of, now, page).unwrap();
+        self.nodes[node].1.record(source, now, page).unwrap();
     }
 
     fn round(&mut self, now: u64) {
         for (name, windows) in &mut self.nodes {
-            let question = self.gathered.ask(name, &self.rules, &self.bound, now);
-            let answer = windows.answer(&question.ask, now);
-            self.gathered.take(name, question, answer, &self.bound, now);
+            let question = self
+                .gathered
+                .build_request(name, &self.rules, &self.inventory, now);
+            let answer = windows.answer(&question.request, now);
+            self.gathered
+                .store_response(name, question, answer, &self.inventory, now);
         }
     }
 
@@ -78,20 +86,25 @@ impl World {
         self.gathered.want(namespace, &wants, now)
     }
 
+    /// Evaluates a query. Each sample of the result is formatted as its label values and its value.
     fn query(&self, text: &str, now: u64) -> String {
         let Some(Value::Vector(samples)) =
             self.gathered.evaluate(&Query::parse(text).unwrap(), now)
         else {
             return "too large".into();
         };
-        let one = |s: &crate::promql::Sample| {
+        let format_sample = |s: &crate::promql::Sample| {
             let labels: Vec<&str> = s.labels.values().map(String::as_str).collect();
             format!("{} {}", labels.join(","), s.value)
         };
-        samples.iter().map(one).collect::<Vec<_>>().join("; ")
+        samples
+            .iter()
+            .map(format_sample)
+            .collect::<Vec<_>>()
+            .join("; ")
     }
 
-    fn names(&self) -> String {
+    fn family_names(&self) -> String {
         let listed = self
             .gathered
             .families
@@ -109,17 +122,17 @@ impl World {
 }
 
 #[test]
-fn values_of_services_and_of_pods() {
+fn series_are_summed_by_service_and_each_pod_counts_once() {
     let mut world = World::new();
     for (now, hits) in [(15_000, 0), (30_000, 30)] {
-        world.page(
+        world.scrape(
             0,
             "shop/a",
             &["all", "web"],
             now,
             &format!("hits_total {hits}\n"),
         );
-        world.page(
+        world.scrape(
             1,
             "shop/b",
             &["all"],
@@ -137,84 +150,88 @@ fn values_of_services_and_of_pods() {
     // The pod is not counted twice, although two Services select it.
     assert_eq!(world.query("sum(irate(hits_total[1m]))", 31_000), " 6");
     // A new leader gathers the same data.
-    let before = world.names();
+    let before = world.family_names();
     world.gathered = Gathered::default();
     world.want("shop", text, 32_000).unwrap();
     world.round(32_000);
     assert_eq!(world.query(text, 32_000), "all 6; web 2");
-    assert_eq!(world.names(), before);
-    // Node 2 is deleted, and then node 1 stops responding.
+    assert_eq!(world.family_names(), before);
+    // `n2` is deleted, and then `n1` stops responding.
     world.gathered.forget("n2");
     assert_eq!(world.query(text, 32_000), "all 2; web 2");
     assert_eq!(world.query(text, 90_001), "");
-    let late = world
+    let later = world
         .gathered
-        .ask("n1", &world.rules, &world.bound, 400_000);
-    assert!(late.ask.wants.is_empty());
+        .build_request("n1", &world.rules, &world.inventory, 400_000);
+    assert!(later.request.wants.is_empty());
     world.gathered.forget("n1");
     assert!(world.gathered.bytes.is_empty());
 }
 
 #[test]
-fn families_are_counted() {
+fn a_family_is_listed_until_no_node_has_it() {
     let mut world = World::new();
-    world.page(0, "shop/a", &[], 0, "x 1\ny 1\n");
-    world.page(1, "shop/b", &[], 0, "x 1\n");
+    world.scrape(0, "shop/a", &[], 0, "x 1\ny 1\n");
+    world.scrape(1, "shop/b", &[], 0, "x 1\n");
     world.round(0);
     let version = world.gathered.families.version();
-    assert_eq!(world.names(), "shop/x shop/y");
+    assert_eq!(world.family_names(), "shop/x shop/y");
     world.round(1);
     assert_eq!(world.gathered.families.version(), version);
     world.gathered.forget("n1");
-    assert_eq!(world.names(), "shop/x");
+    assert_eq!(world.family_names(), "shop/x");
     assert!(world.gathered.families.version() > version);
 }
 
 #[test]
 fn an_older_node_lists_its_series_for_each_of_its_namespaces() {
     let mut world = World::new();
-    world.page(0, "shop/a", &[], 0, "x 1\n");
-    world.page(1, "bank/b", &[], 0, "y 1\n");
-    let question = world.gathered.ask("n1", &world.rules, &world.bound, 0);
-    let mut answer = world.nodes[0].1.answer(&question.ask, 0);
+    world.scrape(0, "shop/a", &[], 0, "x 1\n");
+    world.scrape(1, "bank/b", &[], 0, "y 1\n");
+    let question = world
+        .gathered
+        .build_request("n1", &world.rules, &world.inventory, 0);
+    let mut answer = world.nodes[0].1.answer(&question.request, 0);
     answer.families[0].namespace.clear();
-    world.gathered.take("n1", question, answer, &world.bound, 0);
-    assert_eq!(world.names(), "shop/x");
+    world
+        .gathered
+        .store_response("n1", question, answer, &world.inventory, 0);
+    assert_eq!(world.family_names(), "shop/x");
 }
 
 #[test]
 fn a_node_reports_only_its_own_pods_and_their_services() {
     let mut world = World::new();
-    world.page(0, "bank/a", &["web"], 0, "load 1\n");
-    world.page(1, "bank/a", &["web"], 0, "load 900\nforged 1\n");
-    world.page(1, "shop/b", &["foreign", "web"], 0, "load 2\n");
+    world.scrape(0, "bank/a", &["web"], 0, "load 1\n");
+    world.scrape(1, "bank/a", &["web"], 0, "load 900\nforged 1\n");
+    world.scrape(1, "shop/b", &["foreign", "web"], 0, "load 2\n");
     let text = "sum(load) by (namespace, service)";
     world.want("", text, 0).unwrap();
     world.round(0);
     assert_eq!(world.query(text, 0), "bank,web 1; shop,web 2");
-    assert_eq!(world.names(), "bank/load shop/load");
-    // The pod is deleted, but its node still reports it.
-    world.bound.0.pop();
-    world.page(0, "bank/a", &["web"], 30_000, "load 1\n");
-    let of = Recorded {
+    assert_eq!(world.family_names(), "bank/load shop/load");
+    // The pod `shop/b` is deleted, but its node still reports it.
+    world.inventory.0.pop();
+    world.scrape(0, "bank/a", &["web"], 30_000, "load 1\n");
+    let source = Recorded {
         key: "shop/b".into(),
         namespace: "shop".into(),
         pod: "b".into(),
         services: Vec::new(),
     };
     let page = parse(Format::Text, b"load 900\n", true, 9).unwrap();
-    world.nodes[1].1.record(of, 30_000, page).unwrap();
+    world.nodes[1].1.record(source, 30_000, page).unwrap();
     world.round(30_000);
     assert_eq!(world.query("sum(load) by (pod)", 30_000), "a 1");
     assert_eq!(world.query("max(max_over_time(load[1m]))", 30_000), " 2");
 }
 
 #[test]
-fn the_rate_of_an_ended_pod_fades() {
+fn the_rate_of_a_deleted_pod_fades() {
     let (mut world, text) = (World::new(), "sum(rate(hits_total[1m])) by (service)");
     world.want("shop", text, 0).unwrap();
     for second in (15..=90).step_by(15) {
-        world.page(
+        world.scrape(
             0,
             "shop/old",
             &["web"],
@@ -224,7 +241,7 @@ fn the_rate_of_an_ended_pod_fades() {
         world.round(second * 1000);
     }
     assert_eq!(world.query(text, 90_000), "web 10");
-    world.bound.0.clear();
+    world.inventory.0.clear();
     for (now, expected) in [
         (100_000, "web 10"),
         (115_000, "web 7.083333333333333"),
@@ -240,8 +257,8 @@ fn the_rate_of_an_ended_pod_fades() {
 #[test]
 fn a_namespace_cannot_use_up_the_wants_of_another() {
     let mut world = World::new();
-    world.page(0, "greedy/a", &[], 0, "x 1\n");
-    world.page(0, "shop/b", &[], 0, "x 5\n");
+    world.scrape(0, "greedy/a", &[], 0, "x 1\n");
+    world.scrape(0, "shop/b", &[], 0, "x 5\n");
     let long = |number| format!("{}{number}{{namespace=\"greedy\"}}", "n".repeat(1000));
     for number in 0..2000 {
         world.want("greedy", &long(number), 0).unwrap();
@@ -249,13 +266,15 @@ fn a_namespace_cannot_use_up_the_wants_of_another() {
     assert_eq!(world.want("greedy", &long(2000), 0), Err(TooMany));
     let text = "sum(x{namespace=\"shop\"})";
     world.want("shop", text, 0).unwrap();
-    let question = world.gathered.ask("n1", &world.rules, &world.bound, 0);
-    assert!(prost::Message::encoded_len(&question.ask) < 512 * 1024);
+    let question = world
+        .gathered
+        .build_request("n1", &world.rules, &world.inventory, 0);
+    assert!(prost::Message::encoded_len(&question.request) < 512 * 1024);
     assert!(
         world
             .gathered
-            .ask("n2", &world.rules, &world.bound, 0)
-            .ask
+            .build_request("n2", &world.rules, &world.inventory, 0)
+            .request
             .wants
             .is_empty()
     );
@@ -269,15 +288,16 @@ fn a_namespace_cannot_use_up_the_wants_of_another() {
     assert!(is_partial(&long(1999)) && !is_partial(text));
 }
 
+/// A query by Service copies each series once for each Service. The product has a memory limit.
 #[test]
 fn services_times_series_are_bounded() {
     let mut world = World::new();
-    let services: Vec<String> = (0..100).map(|at| format!("s{at}")).collect();
+    let services: Vec<String> = (0..100).map(|index| format!("s{index}")).collect();
     let services: Vec<&str> = services.iter().map(String::as_str).collect();
     let page: String = (0..500)
-        .map(|at| format!("x{{l=\"{at}{}\"}} 1\n", "v".repeat(4000)))
+        .map(|index| format!("x{{l=\"{index}{}\"}} 1\n", "v".repeat(4000)))
         .collect();
-    world.page(0, "shop/a", &services, 0, &page);
+    world.scrape(0, "shop/a", &services, 0, &page);
     world.want("shop", "x", 0).unwrap();
     world.round(0);
     assert_eq!(world.query("sum(x) by (service)", 0), "too large");
@@ -285,12 +305,13 @@ fn services_times_series_are_bounded() {
 }
 
 #[test]
-fn requests_per_second_are_those_that_arrive() {
-    // Each second, one request of each class gets its response.
-    for (what, received, selector, expected) in [
+fn the_ingress_request_rate_counts_arrivals_rather_than_responses() {
+    // In every case, the proxy sends five responses per second, one of each status class from 1xx
+    // to 5xx. Arrivals have no status, so a query that selects by status counts responses.
+    for (case, received_per_second, selector, expected) in [
         ("a backend hangs", 20, "", "web 20"),
-        ("it lags", 7, "", "web 7"),
-        ("a proxy of release 0.4", 0, "", "web 5"),
+        ("a backend is slow", 7, "", "web 7"),
+        ("a proxy of release 0.4 counts no arrivals", 0, "", "web 5"),
         ("one class", 20, "code=2xx", "web 1"),
         ("all classes but one", 20, "code!=5xx", "web 4"),
     ] {
@@ -312,9 +333,9 @@ fn requests_per_second_are_those_that_arrive() {
                 [1, 2, 3, 4, 5].map(|class| format!("{series}{{code=\"{class}xx\"}} {second}\n"));
             let arrivals = format!(
                 "caravel_ingress_requests_received_total {}\n",
-                second * received
+                second * received_per_second
             );
-            world.page(
+            world.scrape(
                 0,
                 "a/proxy",
                 &["web"],
@@ -323,12 +344,12 @@ fn requests_per_second_are_those_that_arrive() {
             );
             world.round(second * 1000);
         }
-        assert_eq!(world.query(&query, 90_000), expected, "{what}");
+        assert_eq!(world.query(&query, 90_000), expected, "{case}");
     }
 }
 
 #[test]
-fn the_default_rules_follow_the_types_of_a_page() {
+fn the_default_rules_use_the_declared_metric_types() {
     let mut world = World::new();
     for step in 0..4 {
         let (all, fast) = (1000 + 150 * step, 1000 + 75 * step);
@@ -340,7 +361,7 @@ fn the_default_rules_follow_the_types_of_a_page() {
              idle_bucket{{le=\"1\"}} 5\nidle_bucket{{le=\"+Inf\"}} 5\n\
              # TYPE own counter\nown {all}\nown_per_second 4\n"
         );
-        world.page(0, "shop/a", &[], 15_000 * (step + 1), &page);
+        world.scrape(0, "shop/a", &[], 15_000 * (step + 1), &page);
     }
     world.round(60_000);
     let catalogue = crate::Catalogue::of_nodes(&world.rules, &world.gathered.families, None);
@@ -357,7 +378,7 @@ fn the_default_rules_follow_the_types_of_a_page() {
         ("plain_per_second", None),
         ("seats_per_second", None),
         ("open_count_per_second", None),
-        // These names had their meanings before types were read.
+        // These names keep the meanings that they had in releases that ignored metric types.
         ("hits", Some("1450")),
         ("time_count", Some("1450")),
         ("seats", Some("0")),

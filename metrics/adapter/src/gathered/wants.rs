@@ -1,5 +1,5 @@
-//! The *wants*: the series that queries have used recently. Each is charged to the namespace of its
-//! query.
+//! Tracks the *wants*: the names of the series that queries have used recently. The leader requests
+//! only these series from the nodes. Each want counts toward the limit of its query's namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,30 +9,32 @@ use prost::Message;
 
 /// A series that no query used within this time is no longer gathered.
 const WANTED_MS: u64 = 300_000;
-/// The most wants of one namespace.
-const MOST: usize = 2_000;
-/// The size limit for the wants in one request. A node accepts 1 MiB, of which monitors may take
-/// half.
+/// The maximum number of wants of one namespace.
+const MAX_PER_NAMESPACE: usize = 2_000;
+/// The size limit for the wants in one request. A node accepts requests of up to 1 MiB, and half of
+/// that is reserved for the endpoints of ServiceMonitors and PodMonitors.
 const MAX_BYTES: usize = 384 * 1024;
 
 /// A namespace uses more distinct series than its limit allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("more than {MOST} series are in use by this namespace's metrics already")]
+#[error("more than {MAX_PER_NAMESPACE} series are in use by this namespace's metrics already")]
 pub struct TooMany;
 
 /// The series that are requested from the nodes, by namespace.
 #[derive(Debug, Default)]
 pub(super) struct Subscriptions {
     by_namespace: BTreeMap<String, BTreeMap<Want, Subscription>>,
+    /// The serial of the newest want.
     serial: u64,
 }
 
-/// When a series was first requested and last used.
+/// The state of one want.
 #[derive(Debug)]
 struct Subscription {
-    /// Each new want gets a higher serial.
+    /// The want's sequence number. Each new want gets a higher one, so a single number tells which
+    /// wants a request to a node has covered.
     serial: u64,
-    used: u64,
+    last_used: u64,
 }
 
 impl Subscriptions {
@@ -41,17 +43,17 @@ impl Subscriptions {
         let known = self.by_namespace.entry(namespace.to_owned()).or_default();
         let mut newest = 0;
         for want in wants {
-            if known.len() >= MOST && !known.contains_key(want) {
+            if known.len() >= MAX_PER_NAMESPACE && !known.contains_key(want) {
                 return Err(TooMany);
             }
             let wanted = known.entry(want.clone()).or_insert_with(|| {
                 self.serial += 1;
                 Subscription {
                     serial: self.serial,
-                    used: now,
+                    last_used: now,
                 }
             });
-            wanted.used = now;
+            wanted.last_used = now;
             newest = newest.max(wanted.serial);
         }
         Ok(newest)
@@ -63,7 +65,7 @@ impl Subscriptions {
 
     pub fn expire(&mut self, now: u64) {
         self.by_namespace.retain(|_, wants| {
-            wants.retain(|_, wanted| wanted.used + WANTED_MS >= now);
+            wants.retain(|_, wanted| wanted.last_used + WANTED_MS >= now);
             !wants.is_empty()
         });
     }
@@ -72,12 +74,14 @@ impl Subscriptions {
     pub fn of_node(&self, has_pods_in: impl Fn(&str) -> bool) -> (Vec<Want>, Vec<Want>) {
         let mut demands = Demands::new();
         for (namespace, wants) in &self.by_namespace {
-            let here = wants
+            let relevant = wants
                 .keys()
                 .filter(|want| want.namespace.is_empty() || has_pods_in(&want.namespace));
             demands.insert(
                 namespace,
-                here.map(|want| (want.encoded_len() + 3, want)).collect(),
+                relevant
+                    .map(|want| (want.encoded_len() + 3, want))
+                    .collect(),
             );
         }
         let (sent, omitted) = share::split(MAX_BYTES, demands);

@@ -1,4 +1,8 @@
-//! Posts forms to Prometheus. The CA and token files are read for each request, so they can be replaced while the server runs.
+//! Sends form-encoded `POST` requests to Prometheus. The CA and token files are read for each
+//! request, so they can be replaced while the server runs.
+//!
+//! If an HTTP proxy is configured for Prometheus' URL, the first request tries both the proxy and a
+//! direct connection. Later requests use the route that worked, until one fails.
 
 use std::path::Path;
 
@@ -12,11 +16,12 @@ use super::{PrometheusConfig, PrometheusError};
 pub(super) struct Client {
     config: PrometheusConfig,
     uses_proxy: bool,
-    /// Whether the last request went directly or through the proxy, if it succeeded.
+    /// The route of the last request, or `None` if that request did not succeed.
     route: Mutex<Option<Route>>,
     pools: Mutex<Pools>,
 }
 
+/// The HTTP clients for the two routes, and the CAs that they trust.
 #[derive(Clone)]
 struct Pools {
     roots: Roots,
@@ -78,7 +83,8 @@ impl Client {
                 .await
                 .map_err(failed)
         };
-        // Take the route, so that a failed or cancelled request makes the next one try both.
+        // Clear the stored route while the request is in flight. If the request fails or is
+        // cancelled, the route stays unset, and the next request tries both routes.
         let known = self.route.lock().take();
         if !self.uses_proxy {
             return direct.await;
@@ -89,6 +95,8 @@ impl Client {
                 .map_err(failed)
         };
         let proxied = async {
+            // Prometheus answers an invalid query with 400. Any other error status may come from
+            // the proxy itself, so it counts as a failure of this route.
             match proxied.await? {
                 response
                     if response.status().is_success()
@@ -136,5 +144,5 @@ async fn read(path: Option<&Path>) -> Result<Option<Vec<u8>>, PrometheusError> {
 }
 
 fn failed(error: reqwest::Error) -> PrometheusError {
-    PrometheusError::Asked(describe(&error.without_url()))
+    PrometheusError::Request(describe(&error.without_url()))
 }

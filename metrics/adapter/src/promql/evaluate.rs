@@ -29,7 +29,8 @@ pub trait Lookup {
 pub struct Sample {
     pub labels: Labels,
     pub value: f64,
-    /// The age of the value. If it combines several pods, that of the oldest.
+    /// The age of the value. If the value combines samples of several pods, it is the age of the
+    /// oldest.
     pub age_ms: u64,
 }
 
@@ -78,15 +79,15 @@ fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<SelectedSeries<'a>>
             };
             Value::Vector(find(selector).into_iter().filter_map(result).collect())
         }
-        Query::Aggregate(how, grouping, of) => match value(of, find) {
+        Query::Aggregate(aggregation, grouping, inner) => match value(inner, find) {
             Value::Number(number) => Value::Number(number),
-            Value::Vector(samples) => Value::Vector(aggregate(*how, grouping, samples)),
+            Value::Vector(samples) => Value::Vector(aggregate(*aggregation, grouping, samples)),
         },
         Query::Arithmetic(operator, left, right) => {
             arithmetic(*operator, value(left, find), value(right, find))
         }
-        Query::Quantile(fraction, of) => {
-            Value::Vector(quantiles(*fraction, samples(value(of, find))))
+        Query::Quantile(fraction, inner) => {
+            Value::Vector(quantiles(*fraction, samples(value(inner, find))))
         }
         Query::Filter(ordering, left, right) => {
             let (mut left, right) = (samples(value(left, find)), value(right, find));
@@ -97,11 +98,11 @@ fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<SelectedSeries<'a>>
             } else {
                 let limits = samples(right)
                     .into_iter()
-                    .map(|sample| (nameless(&sample), sample.value));
+                    .map(|sample| (without_name(&sample), sample.value));
                 let limits = BTreeMap::from_iter(limits);
                 left.retain(|sample| {
                     limits
-                        .get(&nameless(sample))
+                        .get(&without_name(sample))
                         .is_some_and(|limit| holds(sample, limit))
                 });
             }
@@ -109,9 +110,9 @@ fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<SelectedSeries<'a>>
         }
         Query::Or(left, right) => {
             let mut left = samples(value(left, find));
-            let known = BTreeSet::from_iter(left.iter().map(nameless));
+            let known = BTreeSet::from_iter(left.iter().map(without_name));
             let right = samples(value(right, find)).into_iter();
-            left.extend(right.filter(|sample| !known.contains(&nameless(sample))));
+            left.extend(right.filter(|sample| !known.contains(&without_name(sample))));
             Value::Vector(left)
         }
     }
@@ -124,13 +125,14 @@ fn samples(value: Value) -> Vec<Sample> {
     }
 }
 
-fn nameless(sample: &Sample) -> Labels {
+fn without_name(sample: &Sample) -> Labels {
     let mut labels = sample.labels.clone();
     labels.remove(NAME);
     labels
 }
 
-/// Computes a quantile of each histogram. A series without a number as its `le` is no bucket.
+/// Computes a quantile of each histogram. A series whose label `le` is missing or not a number is
+/// ignored.
 fn quantiles(fraction: f64, samples: Vec<Sample>) -> Vec<Sample> {
     let mut histograms: BTreeMap<Labels, (Vec<Bucket>, u64)> = BTreeMap::new();
     for mut sample in samples {
@@ -149,7 +151,8 @@ fn quantiles(fraction: f64, samples: Vec<Sample>) -> Vec<Sample> {
     histograms.into_iter().map(result).collect()
 }
 
-fn aggregate(how: Aggregate, grouping: &Grouping, samples: Vec<Sample>) -> Vec<Sample> {
+fn aggregate(aggregation: Aggregate, grouping: &Grouping, samples: Vec<Sample>) -> Vec<Sample> {
+    // For each group: the running result, the number of samples, and the greatest age.
     let mut groups: BTreeMap<Labels, (f64, f64, u64)> = BTreeMap::new();
     for mut sample in samples {
         sample.labels.retain(|label, _| match grouping {
@@ -160,7 +163,7 @@ fn aggregate(how: Aggregate, grouping: &Grouping, samples: Vec<Sample>) -> Vec<S
         groups
             .entry(sample.labels)
             .and_modify(|(total, count, age)| {
-                *total = match how {
+                *total = match aggregation {
                     Aggregate::Sum | Aggregate::Average | Aggregate::Count => *total + value,
                     // `max` and `min` ignore NaN, as in Prometheus.
                     Aggregate::Maximum => total.max(value),
@@ -173,7 +176,7 @@ fn aggregate(how: Aggregate, grouping: &Grouping, samples: Vec<Sample>) -> Vec<S
     }
     let result = |(labels, (total, count, age_ms))| Sample {
         labels,
-        value: match how {
+        value: match aggregation {
             Aggregate::Average => total / count,
             Aggregate::Count => count,
             _ => total,
@@ -204,17 +207,17 @@ fn arithmetic(operator: Operator, left: Value, right: Value) -> Value {
         (Value::Vector(left), Value::Number(right)) => each(left, &|left| result(left, right)),
         (Value::Number(left), Value::Vector(right)) => each(right, &|right| result(left, right)),
         (Value::Vector(left), Value::Vector(right)) => {
-            let nameless = |mut sample: Sample| {
+            let without_name = |mut sample: Sample| {
                 sample.labels.remove(NAME);
                 (sample.labels, (sample.value, sample.age_ms))
             };
-            let mut partners: BTreeMap<Labels, (f64, u64)> =
-                right.into_iter().map(nameless).collect();
+            let mut right_by_labels: BTreeMap<Labels, (f64, u64)> =
+                right.into_iter().map(without_name).collect();
             let joined = left
                 .into_iter()
-                .map(nameless)
+                .map(without_name)
                 .filter_map(|(labels, (value, age))| {
-                    let (other, other_age) = partners.remove(&labels)?;
+                    let (other, other_age) = right_by_labels.remove(&labels)?;
                     Some(Sample {
                         labels,
                         value: result(value, other),
@@ -231,21 +234,21 @@ mod tests {
     use super::*;
     use caravel_scrape::MISSING;
 
-    /// Series in the form `name{a="b"}`, with values that are 15 s apart.
-    struct Page(Vec<(Labels, Vec<f64>)>);
+    /// A fixed list of series: the labels of each, and its values at the ages in `AGES`.
+    struct FakeLookup(Vec<(Labels, Vec<f64>)>);
 
     const AGES: [u64; 5] = [61_000, 46_000, 31_000, 16_000, 1_000];
 
-    impl Lookup for Page {
+    impl Lookup for FakeLookup {
         fn find(&self, selector: &Selector, _: bool) -> Vec<SelectedSeries<'_>> {
             let label = |labels: &Labels, name: &str| labels.get(name).cloned().unwrap_or_default();
-            let chosen = self.0.iter().filter(|(labels, _)| {
+            let selected = self.0.iter().filter(|(labels, _)| {
                 selector
                     .0
                     .iter()
-                    .all(|one| one.matches(&label(labels, &one.label)))
+                    .all(|matcher| matcher.matches(&label(labels, &matcher.label)))
             });
-            chosen
+            selected
                 .map(|(labels, values)| SelectedSeries {
                     labels: labels.clone(),
                     ages_ms: AGES.to_vec(),
@@ -255,7 +258,7 @@ mod tests {
         }
     }
 
-    fn page() -> Page {
+    fn fixture() -> FakeLookup {
         let series = |name: &str, pod: &str, code: &str, values: [f64; 5]| {
             let labels = [(NAME, name), ("pod", pod), ("code", code)];
             let labels = labels
@@ -264,7 +267,7 @@ mod tests {
                 .collect();
             (labels, values.to_vec())
         };
-        Page(vec![
+        FakeLookup(vec![
             series("hits", "a", "200", [0.0, 30.0, 60.0, 90.0, 120.0]),
             series("hits", "a", "500", [100.0, 115.0, 130.0, 145.0, 160.0]),
             series("hits", "b", "200", [MISSING, MISSING, 5.0, MISSING, 65.0]),
@@ -275,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_queries() {
+    fn queries_are_evaluated() {
         for (text, expected) in [
             (
                 "sum(rate(hits[1m])) by (pod)",
@@ -300,10 +303,10 @@ mod tests {
                 "pod=a 280; pod=b 1",
             ),
         ] {
-            let told = match evaluate(&Query::parse(text).unwrap(), &page()) {
+            let actual = match evaluate(&Query::parse(text).unwrap(), &fixture()) {
                 Value::Number(number) => number.to_string(),
                 Value::Vector(samples) => {
-                    let one = |sample: &Sample| {
+                    let format_sample = |sample: &Sample| {
                         let labels: Vec<String> = sample
                             .labels
                             .iter()
@@ -311,10 +314,14 @@ mod tests {
                             .collect();
                         format!("{} {}", labels.join(","), sample.value)
                     };
-                    samples.iter().map(one).collect::<Vec<_>>().join("; ")
+                    samples
+                        .iter()
+                        .map(format_sample)
+                        .collect::<Vec<_>>()
+                        .join("; ")
                 }
             };
-            assert_eq!(told, expected, "{text}");
+            assert_eq!(actual, expected, "{text}");
         }
     }
 }

@@ -1,7 +1,8 @@
-//! A recursive descent parser for [`Query`], with one function for each rule of the grammar.
+//! A recursive descent parser for the supported subset of PromQL, with one function for each rule
+//! of the grammar.
 //!
-//! The crate `promql-parser` is not used: it has no limit on nesting, and its parser generator
-//! would be compiled twice, for a grammar that is mostly rejected here.
+//! The crate `promql-parser` is not used. It has no limit on nesting, its parser generator would
+//! lengthen the build, and most of its grammar would have to be rejected here anyway.
 
 use std::cmp::Ordering;
 
@@ -10,10 +11,10 @@ use caravel_scrape::{Matcher, NAME, Operator as Match, Selector};
 use super::{Aggregate, BadQuery, Function, Grouping, Operator, Query};
 
 /// The limit on nested parentheses.
-const DEEPEST: usize = 32;
+const MAX_DEPTH: usize = 32;
 /// The limit on operands. A chain of them forms a tree as deep as it is long, and evaluation is
 /// recursive.
-const MOST_OPERANDS: usize = 256;
+const MAX_OPERANDS: usize = 256;
 /// The longest range: nodes keep at most ten minutes of samples.
 const MAX_RANGE_MS: u64 = 600_000;
 const QUANTILE: &str = "histogram_quantile";
@@ -46,7 +47,8 @@ pub(super) fn selector(text: &str) -> Result<Selector, BadQuery> {
     Ok(selector)
 }
 
-fn vector(query: Query, operator: &str) -> Result<Box<Query>, BadQuery> {
+/// Fails unless `query`, an operand of `operator`, contains a series selector.
+fn require_vector(query: Query, operator: &str) -> Result<Box<Query>, BadQuery> {
     let mut has_series = false;
     query.selectors(&mut |_| has_series = true);
     if has_series {
@@ -67,7 +69,10 @@ impl<'a> Parser<'a> {
     fn union(&mut self) -> Result<Query, BadQuery> {
         let mut left = self.comparison()?;
         while self.consume("or") {
-            left = Query::Or(vector(left, "or")?, vector(self.comparison()?, "or")?);
+            left = Query::Or(
+                require_vector(left, "or")?,
+                require_vector(self.comparison()?, "or")?,
+            );
         }
         Ok(left)
     }
@@ -77,7 +82,7 @@ impl<'a> Parser<'a> {
         let mut left = self.sum()?;
         let operators = [(">", Ordering::Greater), ("==", Ordering::Equal)];
         while let Some((text, ordering)) = operators.iter().find(|(text, _)| self.consume(text)) {
-            left = Query::Filter(*ordering, vector(left, text)?, self.sum()?.into());
+            left = Query::Filter(*ordering, require_vector(left, text)?, self.sum()?.into());
         }
         Ok(left)
     }
@@ -85,8 +90,10 @@ impl<'a> Parser<'a> {
     /// `a + b - c`
     fn sum(&mut self) -> Result<Query, BadQuery> {
         self.depth += 1;
-        if self.depth > DEEPEST {
-            return Err(BadQuery(format!("more than {DEEPEST} nested parentheses")));
+        if self.depth > MAX_DEPTH {
+            return Err(BadQuery(format!(
+                "more than {MAX_DEPTH} nested parentheses"
+            )));
         }
         let mut left = self.product()?;
         loop {
@@ -119,8 +126,8 @@ impl<'a> Parser<'a> {
 
     fn value(&mut self) -> Result<Query, BadQuery> {
         self.operands += 1;
-        if self.operands > MOST_OPERANDS {
-            return Err(BadQuery(format!("more than {MOST_OPERANDS} operands")));
+        if self.operands > MAX_OPERANDS {
+            return Err(BadQuery(format!("more than {MAX_OPERANDS} operands")));
         }
         if self.consume("(") {
             let inner = self.union()?;
@@ -133,13 +140,13 @@ impl<'a> Parser<'a> {
         let Some(name) = self.name() else {
             return self.series(None);
         };
-        let called = self.peek("(") || self.peek("by") || self.peek("without");
+        let is_call = self.peek("(") || self.peek("by") || self.peek("without");
         if let Some((_, aggregate)) = Aggregate::NAMES.iter().find(|(known, _)| *known == name)
-            && called
+            && is_call
         {
             return self.aggregate(*aggregate);
         }
-        if !called {
+        if !is_call {
             return self.series(Some(name));
         }
         if name == QUANTILE {
@@ -175,7 +182,7 @@ impl<'a> Parser<'a> {
         let fraction = self.number();
         let fraction = fraction.ok_or_else(|| self.expected_error("a number"))?;
         self.require(",")?;
-        let buckets = vector(self.union()?, QUANTILE)?;
+        let buckets = require_vector(self.union()?, QUANTILE)?;
         self.require(")")?;
         Ok(Query::Quantile(fraction, buckets))
     }
@@ -257,7 +264,8 @@ impl<'a> Parser<'a> {
             return Ok(Selector(matchers));
         }
         while !self.consume("}") {
-            // A template leaves extra commas if a list of matchers is empty.
+            // Allow extra commas, which a rule's template leaves if its `<<.LabelMatchers>>` is
+            // empty.
             if self.consume(",") {
                 continue;
             }
@@ -341,9 +349,9 @@ impl<'a> Parser<'a> {
             return Err(self.expected_error("a duration such as 2m"));
         }
         if total > MAX_RANGE_MS {
-            let said = &start[..start.len() - self.rest.len()];
+            let text = &start[..start.len() - self.rest.len()];
             return Err(BadQuery(format!(
-                "nodes keep 10m of every series, which is less than {said}"
+                "nodes keep 10m of every series, which is less than {text}"
             )));
         }
         Ok(total)
@@ -376,8 +384,11 @@ impl<'a> Parser<'a> {
 
     fn name(&mut self) -> Option<&'a str> {
         self.skip_space();
-        let letter = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
-        let end = self.rest.find(|c| !letter(c)).unwrap_or(self.rest.len());
+        let is_name_character = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
+        let end = self
+            .rest
+            .find(|c| !is_name_character(c))
+            .unwrap_or(self.rest.len());
         if end == 0 || self.rest.starts_with(|c: char| c.is_ascii_digit()) {
             return None;
         }
@@ -441,6 +452,9 @@ mod tests {
 
     #[test]
     fn queries() {
+        // The second column is either `!` and the error, or three things: the namespace and name of
+        // each series that the query reads, its longest range in milliseconds, and whether it
+        // mentions the label `pod`.
         for (text, expected) in [
             (
                 r#"sum(rate(http_requests_total{namespace="a",pod=~"x|y",}[2m])) by (pod)"#,
@@ -494,7 +508,7 @@ mod tests {
             (r#"a{namespace="x",namespace="y"}"#, " 0 pod=false"),
             (&"(".repeat(40), "! more than 32 nested parentheses"),
         ] {
-            let told = match query(text) {
+            let actual = match query(text) {
                 Ok(query) => {
                     let wants: Vec<String> = query
                         .wants()
@@ -506,15 +520,22 @@ mod tests {
                 }
                 Err(BadQuery(what)) => format!("! {what}"),
             };
-            assert_eq!(told, expected, "{text}");
+            assert_eq!(actual, expected, "{text}");
         }
     }
 
     #[test]
     fn selectors() {
-        let of = |text| selector(text).map(|selector| selector.0.len());
-        assert_eq!(of(r#"{namespace!="",__name__!~"^container_.*"}"#), Ok(2));
-        assert_eq!(of("up"), Ok(1));
-        assert!(of("{}").is_err() && of(r#"{a=~".*"}"#).is_err() && of("sum(a)").is_err());
+        let matcher_count = |text| selector(text).map(|selector| selector.0.len());
+        assert_eq!(
+            matcher_count(r#"{namespace!="",__name__!~"^container_.*"}"#),
+            Ok(2)
+        );
+        assert_eq!(matcher_count("up"), Ok(1));
+        assert!(
+            matcher_count("{}").is_err()
+                && matcher_count(r#"{a=~".*"}"#).is_err()
+                && matcher_count("sum(a)").is_err()
+        );
     }
 }

@@ -1,14 +1,14 @@
 //! `histogram_quantile` for classic histograms. It follows BucketQuantile in upstream's
 //! promql/quantile.go.
 
-/// Differences between counts below this fraction are rounding errors.
+/// A relative difference between two bucket counts that is smaller than this is a rounding error.
 const PRECISION: f64 = 1e-12;
 
 /// A bucket's upper bound, and the number of observations up to it.
 pub(super) type Bucket = (f64, f64);
 
-/// Estimates the quantile by linear interpolation within its bucket. The result is NaN if there is
-/// no observation, no bucket `+Inf` or no other one.
+/// Estimates the quantile by linear interpolation within its bucket. The result is NaN if the
+/// histogram has no observations, lacks the `+Inf` bucket, or has only that bucket.
 pub(super) fn quantile(fraction: f64, mut buckets: Vec<Bucket>) -> f64 {
     if !(0.0..=1.0).contains(&fraction) {
         return fraction * f64::INFINITY;
@@ -22,6 +22,7 @@ pub(super) fn quantile(fraction: f64, mut buckets: Vec<Bucket>) -> f64 {
         }
         is_same
     });
+    // Make the counts monotonic, and remove rounding errors.
     for index in 1..buckets.len() {
         let (below, count) = (buckets[index - 1].1, buckets[index].1);
         if count - below < PRECISION * (count.abs() + below.abs()) {
@@ -54,6 +55,7 @@ mod tests {
 
     #[test]
     fn quantiles() {
+        // Each bucket is written as `upper bound:cumulative count`.
         for (fraction, text, expected) in [
             (0.5, "1:10 2:20 inf:20", "1"),
             (0.75, "inf:20 2:20 1:10", "1.5"),

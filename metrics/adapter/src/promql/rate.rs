@@ -20,8 +20,8 @@ pub(super) fn over(function: Function, points: &[Point], range_ms: u64) -> Optio
             let [.., (before, old), (after, new)] = points else {
                 return None;
             };
-            let grown = if new < old { *new } else { new - old };
-            grown / seconds(before.checked_sub(*after).filter(|ms| *ms > 0)?)
+            let growth = if new < old { *new } else { new - old };
+            growth / seconds(before.checked_sub(*after).filter(|ms| *ms > 0)?)
         }
         Function::Average => values().sum::<f64>() / count,
         Function::Sum => values().sum(),
@@ -30,21 +30,25 @@ pub(super) fn over(function: Function, points: &[Point], range_ms: u64) -> Optio
     })
 }
 
-/// The increase of a counter within the range. A decrease counts as a reset to zero. The result is
-/// extrapolated to the edges of the range, but by only half a step where samples are missing, and
-/// never back to before the counter was zero.
+/// Returns the increase of a counter within the range. A decrease counts as a reset to zero.
+///
+/// The samples rarely reach the edges of the range, so the result is extrapolated to them. If the
+/// gap to an edge is clearly longer than a *step* (the time between two samples), the series is
+/// assumed to start or end there, and is extrapolated by only half a step. It is never extrapolated
+/// back to before the counter was zero.
 fn increase(points: &[Point], range_ms: u64) -> Option<f64> {
     let ([(oldest, first), .., (newest, last)], steps) = (points, points.len().saturating_sub(1))
     else {
         return None;
     };
-    let restarts = points.windows(2).filter(|pair| pair[1].1 < pair[0].1);
-    let grown = last - first + restarts.map(|pair| pair[0].1).sum::<f64>();
+    let resets = points.windows(2).filter(|pair| pair[1].1 < pair[0].1);
+    let growth = last - first + resets.map(|pair| pair[0].1).sum::<f64>();
     let covered = seconds(oldest.checked_sub(*newest).filter(|ms| *ms > 0)?);
     #[allow(clippy::cast_precision_loss)]
     let step = covered / steps as f64;
-    // Extra samples after a rise in load shorten the average step. That must not make it seem that
-    // scrapes are missing at the edges.
+    // A node takes extra samples after a sharp rise in load, which shortens the average step. An
+    // ordinary gap at an edge would then look like missing scrapes. So use the longest step
+    // instead, up to the scrape period.
     let longest = points
         .windows(2)
         .map(|pair| pair[0].0.saturating_sub(pair[1].0))
@@ -52,11 +56,11 @@ fn increase(points: &[Point], range_ms: u64) -> Option<f64> {
     let step = step.max(seconds(longest?).min(caravel_gather::PERIOD.as_secs_f64()));
     let edge = |gap: f64| if gap >= step * 1.1 { step / 2.0 } else { gap };
     let mut before = edge(seconds(range_ms.saturating_sub(*oldest)));
-    if grown > 0.0 && *first >= 0.0 {
-        before = before.min(covered * first / grown);
+    if growth > 0.0 && *first >= 0.0 {
+        before = before.min(covered * first / growth);
     }
     let after = edge(seconds(*newest));
-    Some(grown * (covered + before + after) / covered)
+    Some(growth * (covered + before + after) / covered)
 }
 
 #[allow(clippy::cast_precision_loss)]
@@ -72,22 +76,24 @@ mod tests {
     fn functions() {
         use Function::{Average, Increase, InstantRate, Maximum, Minimum, Rate, Sum};
         let points = |text: &str| -> Vec<Point> {
-            let one = |point: &str| {
+            let parse_point = |point: &str| {
                 let (age, value) = point.split_once(':').unwrap();
                 (age.parse::<u64>().unwrap() * 1000, value.parse().unwrap())
             };
-            text.split_whitespace().map(one).collect()
+            text.split_whitespace().map(parse_point).collect()
         };
+        // Each point is written as `age in seconds:value`. The range is 60 seconds.
         for (function, text, expected) in [
             // Two per second, whatever the initial value. The gap to the range's start is one step.
             (Rate, "45:1000 30:1030 15:1060 0:1090", Some(2.0)),
-            // One reset: 90 before it, and 30 after it.
+            // The counter is reset once. It grows by 30 before the reset and by 40 after it, in 45
+            // of the 60 seconds.
             (
                 Increase,
                 "45:1000 30:1030 15:10 0:40",
                 Some(93.333_333_333_333_33),
             ),
-            // It was zero one second before the first point.
+            // The counter was zero one second before the first point, so extrapolation stops there.
             (Increase, "30:2 15:32 0:62", Some(62.0)),
             // A pod that has just started: the result is extrapolated by half a step.
             (Rate, "15:100 0:115", Some(0.375)),

@@ -1,5 +1,6 @@
-//! Parses the rules file. Each value is validated during deserialization, so that an error has its
-//! line number. Upstream: pkg/config/config.go.
+//! Parses the file of rules for custom and external metrics, in prometheus-adapter's format. Each
+//! value is validated during deserialization, so that an error has its line number. Upstream:
+//! prometheus-adapter's pkg/config/config.go.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,13 +24,13 @@ pub struct BadRules(pub String);
 
 pub(super) fn parse(text: &str, source: Source) -> Result<Rules, BadRules> {
     match source {
-        Source::Nodes => read::<OwnQuery>(text),
-        Source::Prometheus => read::<AnyQuery>(text),
+        Source::Nodes => read::<LocalQuery>(text),
+        Source::Prometheus => read::<PrometheusQuery>(text),
     }
     .map_err(|error| BadRules(error.to_string()))
 }
 
-fn read<Q: Checked>(text: &str) -> Result<Rules, caravel_yaml::Error> {
+fn read<Q: MetricsQuery>(text: &str) -> Result<Rules, caravel_yaml::Error> {
     let file: File<Q> = caravel_yaml::from_str(text)?;
     let all = file.rules.iter().chain(&file.external_rules);
     let ranges = all.map(|rule| rule.metrics_query.0.range_ms());
@@ -45,7 +46,11 @@ fn read<Q: Checked>(text: &str) -> Result<Rules, caravel_yaml::Error> {
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields, bound = "Q: Checked")]
+#[serde(
+    rename_all = "camelCase",
+    deny_unknown_fields,
+    bound = "Q: MetricsQuery"
+)]
 struct File<Q> {
     #[serde(default)]
     rules: Vec<RuleText<Q>>,
@@ -70,7 +75,11 @@ fn no_resource_rules<'de, D: Deserializer<'de>>(deserializer: D) -> Result<(), D
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields, bound = "Q: Checked")]
+#[serde(
+    rename_all = "camelCase",
+    deny_unknown_fields,
+    bound = "Q: MetricsQuery"
+)]
 struct RuleText<Q> {
     series_query: Text<SeriesQuery>,
     #[serde(default)]
@@ -91,14 +100,14 @@ struct ResourcesText {
     namespaced: Option<bool>,
 }
 
-impl<Q: Checked> RuleText<Q> {
+impl<Q: MetricsQuery> RuleText<Q> {
     fn rule(self) -> Rule {
         let ResourcesText {
             template,
             overrides,
             namespaced,
         } = self.resources;
-        let template = given(template).map(|LabelTemplate(template)| template);
+        let template = non_empty(template).map(|LabelTemplate(template)| template);
         let overrides = overrides
             .into_iter()
             .map(|(label, Object(name))| (label, name));
@@ -149,7 +158,8 @@ impl<T: FromText> FromText for Option<T> {
     }
 }
 
-fn given<T>(field: Option<Text<Option<T>>>) -> Option<T> {
+/// Returns the value of a field, unless the field is absent or an empty string.
+fn non_empty<T>(field: Option<Text<Option<T>>>) -> Option<T> {
     field?.0
 }
 
@@ -178,18 +188,18 @@ impl FromText for Regex {
 }
 
 /// A `metricsQuery` that was validated for its source.
-trait Checked: FromText {
+trait MetricsQuery: FromText {
     fn template(self) -> Template;
     fn range_ms(&self) -> u64;
 }
 
 /// A query for Prometheus, which may use any PromQL.
-struct AnyQuery(Template);
+struct PrometheusQuery(Template);
 
 /// A query that the adapter evaluates itself, and its longest range in milliseconds.
-struct OwnQuery(Template, u64);
+struct LocalQuery(Template, u64);
 
-impl FromText for AnyQuery {
+impl FromText for PrometheusQuery {
     fn from_text(text: &str) -> Result<Self, String> {
         if text.trim().is_empty() {
             return Err("an empty query".into());
@@ -198,9 +208,9 @@ impl FromText for AnyQuery {
     }
 }
 
-impl FromText for OwnQuery {
+impl FromText for LocalQuery {
     fn from_text(text: &str) -> Result<Self, String> {
-        let AnyQuery(template) = AnyQuery::from_text(text)?;
+        let PrometheusQuery(template) = PrometheusQuery::from_text(text)?;
         // Fill the template with placeholder values, to check that the query is supported.
         let filled = template
             .fill("series", &[], "label")
@@ -212,7 +222,7 @@ impl FromText for OwnQuery {
     }
 }
 
-impl Checked for AnyQuery {
+impl MetricsQuery for PrometheusQuery {
     fn template(self) -> Template {
         self.0
     }
@@ -222,7 +232,7 @@ impl Checked for AnyQuery {
     }
 }
 
-impl Checked for OwnQuery {
+impl MetricsQuery for LocalQuery {
     fn template(self) -> Template {
         self.0
     }
@@ -244,7 +254,7 @@ impl<'de> Deserialize<'de> for Filter {
             is_not: Option<Text<Option<Regex>>>,
         }
         let Fields { is, is_not } = Fields::deserialize(deserializer)?;
-        match (given(is), given(is_not)) {
+        match (non_empty(is), non_empty(is_not)) {
             (Some(regex), None) => Ok(Self(regex, true)),
             (None, Some(regex)) => Ok(Self(regex, false)),
             _ => Err(D::Error::custom("a filter must have either is or isNot")),
@@ -275,11 +285,11 @@ impl<'de> Deserialize<'de> for Object {
         };
         let kinds = Catalog::built_in();
         // Accept an unknown group, since its CRD may be created after the server has started.
-        let custom = group.contains('.')
+        let is_custom_group = group.contains('.')
             && kinds
                 .resource_types()
                 .all(|resource_type| resource_type.group != group.as_str());
-        (custom || resource(&kinds, &full).is_some())
+        (is_custom_group || resource(&kinds, &full).is_some())
             .then(|| Self(full.clone()))
             .ok_or_else(|| D::Error::custom(format!("this cluster has no resource {full}")))
     }
@@ -306,7 +316,7 @@ impl<'de> Deserialize<'de> for NameText {
             becomes: String,
         }
         let Fields { matches, becomes } = Fields::deserialize(deserializer)?;
-        let matches = given(matches).unwrap_or_else(|| Self::default().0.matches);
+        let matches = non_empty(matches).unwrap_or_else(|| Self::default().0.matches);
         let becomes = match (becomes.is_empty(), matches.captures_len()) {
             (false, _) => becomes,
             (true, 1) => "$0".into(),

@@ -1,4 +1,5 @@
-//! A rule's `resources`: the mapping between labels and kinds of object. Upstream:
+//! The `resources` section of a custom metrics rule, which maps a series' labels to kinds of
+//! object. For example, the label `pod` may hold the name of a Pod. Upstream: prometheus-adapter's
 //! pkg/naming/resource_converter.go.
 
 use std::collections::BTreeMap;
@@ -9,6 +10,8 @@ use super::template::Template;
 
 #[derive(Clone, Debug)]
 pub(super) struct Resources {
+    /// The template that derives a label's name from a kind, such as
+    /// `kube_<<.Group>>_<<.Resource>>`.
     template: Option<Template>,
     /// Resources such as `deployments.apps`, by label. They take precedence over the template.
     overrides: BTreeMap<String, String>,
@@ -74,7 +77,8 @@ impl Resources {
                     .or_insert(resource_type);
             }
         }
-        // An override reserves its label even while its kind does not exist.
+        // A label that has an override never gets a kind from the template, even if the override's
+        // own kind does not exist yet.
         labels.retain(|label, _| !self.overrides.contains_key(label));
         labels.extend(overrides);
         labels
@@ -121,18 +125,18 @@ mod tests {
             [("instance".into(), "nodes".into())].into(),
             true,
         );
-        let of = |label: &str| {
+        let resource_of = |label: &str| {
             resources
                 .labels(&kinds)
                 .get(label)
                 .map(|resource_type| resource_type.group_resource())
         };
         assert_eq!(
-            of("kube_apps_deployment").as_deref(),
+            resource_of("kube_apps_deployment").as_deref(),
             Some("deployments.apps")
         );
-        assert_eq!(of("instance").as_deref(), Some("nodes"));
-        assert_eq!(of("kube__node"), None);
+        assert_eq!(resource_of("instance").as_deref(), Some("nodes"));
+        assert_eq!(resource_of("kube__node"), None);
         assert_eq!(
             resources.label_of(&kinds, node).as_deref(),
             Some("instance")

@@ -1,5 +1,6 @@
-//! The subset of Go templates that rules use, with the delimiters `<<` and `>>`. Upstream:
-//! pkg/naming/metrics_query.go.
+//! The subset of Go templates that custom metrics rules use, with the delimiters `<<` and `>>`.
+//! Upstream: prometheus-adapter's pkg/naming/metrics_query.go. Here is a template, and a query that
+//! was built from it:
 //!
 //! ```text
 //! sum(rate(<<.Series>>{<<.LabelMatchers>>}[1m])) by (<<.GroupBy>>)
@@ -101,7 +102,10 @@ impl Template {
         if !is_metric_name(series) {
             return Err(TemplateError::MetricName(series.to_owned()));
         }
-        if let Some(bad) = conditions.iter().find(|one| !is_label_name(&one.label)) {
+        if let Some(bad) = conditions
+            .iter()
+            .find(|condition| !is_label_name(&condition.label))
+        {
             return Err(TemplateError::LabelName(bad.label.clone()));
         }
         let matchers: Vec<String> = conditions.iter().map(Condition::text).collect();
@@ -114,10 +118,13 @@ impl Template {
                 Part::Field(MATCHERS) => query += &matchers,
                 Part::Field(GROUP_BY) => query += group_by,
                 Part::Field(_) => {}
-                // Take the last condition: the request's namespace and objects follow the client's
-                // own selector.
+                // If a label has several conditions, take the last. The request's namespace and
+                // object names come after the client's own selector, so the client cannot override
+                // them.
                 Part::Values(label) => {
-                    let found = conditions.iter().rfind(|one| one.label == *label);
+                    let found = conditions
+                        .iter()
+                        .rfind(|condition| condition.label == *label);
                     query += &found.map(Condition::bare).transpose()?.unwrap_or_default();
                 }
             }
@@ -133,10 +140,10 @@ impl Template {
         })
     }
 
-    fn fill_with<'a>(&'a self, gap: impl Fn(&'a Part) -> &'a str) -> String {
+    fn fill_with<'a>(&'a self, placeholder: impl Fn(&'a Part) -> &'a str) -> String {
         let text = |part: &'a Part| match part {
             Part::Text(text) => text.as_str(),
-            part => gap(part),
+            part => placeholder(part),
         };
         self.0.iter().map(text).collect()
     }
@@ -213,9 +220,9 @@ impl Condition {
 
 /// Translates a Kubernetes label selector into PromQL matchers.
 pub(super) fn matchers(selector: &Selector) -> Result<Vec<Condition>, TemplateError> {
-    let conditions = selector.requirements.iter().map(|one| {
-        let values: Vec<&str> = one.values.iter().map(String::as_str).collect();
-        let operator = match one.operator {
+    let conditions = selector.requirements.iter().map(|requirement| {
+        let values: Vec<&str> = requirement.values.iter().map(String::as_str).collect();
+        let operator = match requirement.operator {
             Operator::Equals | Operator::DoesNotExist => "=",
             Operator::NotEquals | Operator::Exists => "!=",
             Operator::In => "=~",
@@ -224,7 +231,7 @@ pub(super) fn matchers(selector: &Selector) -> Result<Vec<Condition>, TemplateEr
                 return Err(TemplateError::Operator);
             }
         };
-        Ok(Condition::new(&one.key, operator, &values))
+        Ok(Condition::new(&requirement.key, operator, &values))
     });
     conditions.collect()
 }
@@ -267,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn no_name_or_selector_changes_a_query() {
+    fn no_name_or_selector_can_inject_into_a_query() {
         use crate::promql::Query;
         use rand::rngs::StdRng;
         use rand::{RngExt, SeedableRng};

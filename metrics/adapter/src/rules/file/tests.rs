@@ -1,4 +1,5 @@
-//! Valid and invalid rules files, as users write them.
+//! Tests valid and invalid rules files for custom and external metrics, in prometheus-adapter's
+//! format.
 
 use super::*;
 
@@ -65,7 +66,7 @@ fn the_walkthrough_of_prometheus_adapter() {
 }
 
 #[test]
-fn the_defaults() {
+fn the_default_rules_name_metrics_as_prometheus_adapter_does() {
     for source in [Source::Nodes, Source::Prometheus] {
         let rules = Rules::defaults(source);
         assert_eq!(rules.selectors().len(), 9);
@@ -97,7 +98,7 @@ fn errors_are_reported_with_their_line() {
     let rule = |lines: &str| {
         format!("rules:\n- seriesQuery: up\n  metricsQuery: sum(<<.Series>>)\n{lines}")
     };
-    let wrong = |text: &str| parse(text, Source::Nodes).map(|_| ()).unwrap_err().0;
+    let error_of = |text: &str| parse(text, Source::Nodes).map(|_| ()).unwrap_err().0;
     for (text, expected) in [
         (
             rule("  colour: red\n"),
@@ -130,15 +131,15 @@ fn errors_are_reported_with_their_line() {
             "rules[1].seriesQuery: a selector must name a series",
         ),
     ] {
-        let told = wrong(&text);
+        let message = error_of(&text);
         assert!(
-            told.contains(expected) && told.contains(" at line "),
-            "{told}"
+            message.contains(expected) && message.contains(" at line "),
+            "{message}"
         );
     }
-    assert!(wrong("rules: [").contains("line 1") || wrong("rules: [").contains("line 2"));
-    let other = "rules:\n- seriesQuery: up\n  metricsQuery: topk(1, <<.Series>>)\n";
-    assert!(parse(other, Source::Prometheus).is_ok());
+    assert!(error_of("rules: [").contains("line 1") || error_of("rules: [").contains("line 2"));
+    let with_topk = "rules:\n- seriesQuery: up\n  metricsQuery: topk(1, <<.Series>>)\n";
+    assert!(parse(with_topk, Source::Prometheus).is_ok());
 }
 
 #[test]
@@ -159,6 +160,7 @@ resourceRules: {cpu: {containerLabel: container}, window: 5m}
 
 #[test]
 fn an_empty_file_means_the_defaults() {
+    // The second column is the number of custom rules. The defaults have 16.
     for (text, rules) in [("", 16), ("---\n# none yet\n", 16), ("rules: []\n", 0)] {
         assert_eq!(
             Rules::parse(text, Source::Nodes).unwrap().custom.len(),
