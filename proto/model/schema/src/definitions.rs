@@ -1,7 +1,8 @@
-//! The JSON schemas of the built-in types.
+//! The JSON schemas of the built-in types. As in OpenAPI v2, a named schema is called a definition.
 //!
-//! `data/definitions.json.gz` has the schemas that the crate `k8s-openapi` derives from Kubernetes' OpenAPI document (both
-//! Apache-2.0). The code that builds them would add 4 MB to the program, so `tests/definitions.rs` writes and checks the file.
+//! `data/definitions.json.gz` has the schemas that the crate `k8s-openapi` derives from Kubernetes'
+//! OpenAPI document (both Apache-2.0). Building them at run time would add 4 MB of code to the
+//! program, so they are stored. `tests/definitions.rs` writes and checks the file.
 
 use std::io::Read as _;
 
@@ -10,7 +11,8 @@ use serde_json::{Map, Value};
 
 const COMPRESSED: &[u8] = include_bytes!("data/definitions.json.gz");
 
-/// Returns every definition by its published name. This takes some milliseconds and megabytes, so callers keep what they derive.
+/// Returns every definition by its published name, including those of older API versions. This
+/// takes some milliseconds and megabytes, so callers cache what they derive from it.
 pub(crate) fn read() -> Map<String, Value> {
     let mut json = Vec::new();
     GzDecoder::new(COMPRESSED)

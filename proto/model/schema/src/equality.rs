@@ -1,10 +1,15 @@
-//! Decides whether two values are equal, as kube-apiserver does after it has decoded them.
+//! Decides whether two JSON values are equal, as kube-apiserver does after it has decoded them into
+//! Go types.
 //!
-//! The order of a list's items counts, and the spelling of a value does not. `1.0` equals `1`, and the quantity `1Gi` equals `1073741824`.
-//! A field that Go cannot omit, such as a container's `resources`, equals its zero value when it is absent (ADR 37). So does a
-//! field that Go omits when it is zero, such as a mount's `subPath`. A pointer, such as `replicas`, does not.
+//! - The order of a list's items matters, but the way a value is written does not: `1.0` equals
+//!   `1`, and the quantity `1Gi` equals `1073741824`.
+//! - An absent field equals its Go zero value. This holds both for a field that Go always writes,
+//!   such as a container's `resources`, and for one with `omitempty`, such as a mount's `subPath`.
+//! - An absent field that is a pointer in Go, such as `replicas`, does not equal zero.
 //!
-//! The JSON must be compact, with sorted keys, as the codec writes it. The nulls that storage appends to an object may be out of order.
+//! Values are read from a [`Tape`], an index over JSON text in which each value is a [`Node`]. The
+//! text must be compact, with sorted keys, as the codec writes it. The only exception are the
+//! `null` fields that are appended to an object when it is stored, which may be out of order.
 
 mod respelling;
 #[cfg(test)]
@@ -27,7 +32,8 @@ pub(crate) type Pair<'a> = (Option<Node<'a>>, Option<Node<'a>>);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Quantities {
     ByValue,
-    /// Field ownership treats another unit as a change.
+    /// `1Gi` and `1024Mi` differ. Field ownership uses this, because it counts another unit as a
+    /// change.
     AsText,
 }
 
@@ -35,6 +41,7 @@ pub enum Quantities {
 struct Zeros {
     /// The JSON of the struct's own zero value, unless that is `{}`.
     written: Option<Tape<'static>>,
+    /// The fields that Go omits when they are zero.
     omitted: Vec<&'static str>,
 }
 
@@ -99,7 +106,8 @@ pub fn equal(a: Node<'_>, b: Node<'_>, ty: TypeRef<'_>, quantities: Quantities) 
     }
 }
 
-/// The members whose text differs between two objects, apart from the `ignored` ones. An absent member has its zero value, if Go writes one.
+/// The members whose JSON text differs between two objects, apart from the `ignored` ones. An
+/// absent member counts as its zero value if Go always writes that member.
 pub(crate) fn differing_members<'a>(
     (old, new): Pair<'a>,
     ty: TypeRef<'_>,

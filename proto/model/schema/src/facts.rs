@@ -8,8 +8,8 @@ use std::collections::HashMap;
 
 const TABLE: &str = include_str!("data/field-facts.tsv");
 
-/// The defaults of fields that are list map keys. Without them, an item that omits the field could
-/// not be identified.
+/// The definition, field and default of the fields that are list map keys. Without the default, a
+/// list item that omits the field could not be identified.
 const DEFAULTS: &[(&str, &str, &str)] = &[
     ("io.k8s.api.core.v1.ContainerPort", "protocol", "TCP"),
     ("io.k8s.api.core.v1.ServicePort", "protocol", "TCP"),
@@ -52,14 +52,16 @@ impl Facts {
         for (definition, field, default) in DEFAULTS {
             facts.entry((definition, field)).or_default().default = default;
         }
+        // A type of an older API version inherits the metadata of the type that it is a copy of.
         for older in crate::older::lines() {
-            let like: Vec<_> = facts
+            let inherited: Vec<_> = facts
                 .iter()
-                .filter(|((definition, _), _)| *definition == older.like)
+                .filter(|((definition, _), _)| *definition == older.base)
                 .map(|((_, field), fact)| (*field, *fact))
                 .collect();
             facts.extend(
-                like.into_iter()
+                inherited
+                    .into_iter()
                     .map(|(field, fact)| ((older.name, field), fact)),
             );
         }

@@ -1,7 +1,7 @@
 //! The schemas of the API's types, and the algorithms that need only a schema: equality, patches,
 //! field ownership, detection of unknown fields, and the OpenAPI documents.
 //!
-//! The defaults and validation of built-in kinds belong to the registry. This crate never accesses
+//! Defaulting and validation of built-in kinds are in `control/registry`. This crate never accesses
 //! the store. Upstream: `k8s.io/kube-openapi`, `sigs.k8s.io/structured-merge-diff/v6`,
 //! `k8s.io/apimachinery/pkg/util/strategicpatch`.
 

@@ -1,6 +1,10 @@
-//! Who owns which field: `metadata.managedFields`, kept by every write, and server-side apply, which is built on it.
+//! Field ownership and server-side apply. Every write records in `metadata.managedFields` which
+//! field manager owns which fields, and server-side apply uses that to detect conflicts.
 //!
-//! Ownership is computed from values and their types alone; nothing here reads a clock (the writer brings the time).
+//! Ownership is computed only from values and their types. Even the time is passed in, with the
+//! [`Writer`]. Updates are tracked on a [`Tape`], an index over JSON text in which each value is a
+//! [`Node`], so that they need not build a `Value`.
+//!
 //! Upstream: `k8s.io/apimachinery/pkg/util/managedfields`, `sigs.k8s.io/structured-merge-diff/v6`.
 
 use caravel_codec::tape::{Node, Tape};
@@ -25,29 +29,31 @@ mod tests;
 
 pub use apply::BEFORE_FIRST_APPLY;
 use changes::Changes;
-pub(crate) use scope::SERVERS_OWN;
 pub use scope::Scope;
+pub(crate) use scope::UNOWNED_METADATA;
 pub use walk::ambiguous_list;
 
-/// Who writes, as it will stand in `managedFields`.
+/// The field manager that makes a write, as its entry in `managedFields` records it.
 #[derive(Clone, Copy, Debug)]
 pub struct Writer<'a> {
-    /// `fieldManager`, else the client's name from its user agent.
+    /// The request's `fieldManager`, or else the client's name from its user agent.
     pub manager: &'a str,
     /// The version at which the object was sent, e.g. `apps/v1`.
     pub api_version: &'a str,
-    /// `""` for the object itself, else `status`, `scale`...
+    /// The subresource, such as `status` or `scale`. Empty for a write to the object itself.
     pub subresource: &'a str,
-    /// The fields that it can own.
+    /// The fields that this write can own. For example, a write to the object itself cannot own
+    /// `status`.
     pub scope: Scope,
-    /// When.
+    /// The time of the write.
     pub now: Timestamp,
 }
 
 /// Why an apply was refused.
 #[derive(Debug, Error, PartialEq)]
 pub enum ApplyError {
-    /// Other managers own what was applied: 409 Conflict with the message and one cause (type `FieldManagerConflict`) each.
+    /// The apply would change fields that other managers own. The response is a 409 with this
+    /// message, and a cause of type `FieldManagerConflict` for each field.
     #[error("{message}")]
     Conflict {
         message: String,
@@ -58,7 +64,7 @@ pub enum ApplyError {
     Malformed(String),
 }
 
-/// One field that belongs to somebody else.
+/// One conflicting field, which another manager owns.
 #[derive(Debug, PartialEq)]
 pub struct ConflictCause {
     /// `conflict with "one" using v1`
@@ -67,18 +73,22 @@ pub struct ConflictCause {
     pub field: String,
 }
 
-/// The JSON of two lists of managedFields.
+/// The two lists of `managedFields` that an update can start from, as JSON.
 #[derive(Clone, Copy)]
 pub struct Lists<'a> {
-    /// That of the old object, or `[]`.
+    /// The list of the old object, or `[]`.
     pub stored: &'a [u8],
-    /// The one that the writer sent. It replaces the stored one, except in a write to a subresource.
+    /// The list in the request, if any. It replaces the stored list, except in a write to a
+    /// subresource.
     pub sent: Option<&'a [u8]>,
 }
 
-/// Returns the JSON of managedFields after a create, an update or any patch but an apply. It is `[]` if nobody owns anything.
+/// Returns the JSON of `managedFields` after a create, an update or a patch other than an apply. It
+/// is `[]` if no field has an owner.
 ///
-/// `new` has its defaults, but nothing that admission or the strategy adds. Both objects may omit top-level members that do not change.
+/// `new` must be defaulted, but must not yet have what admission or the kind's strategy adds, or
+/// the writer would own those fields too. Top-level fields that do not change may be omitted from
+/// both objects.
 pub fn track_update(
     old: Option<Node<'_>>,
     new: Node<'_>,
@@ -90,13 +100,15 @@ pub fn track_update(
     let replacement = update::starting_point(sent, lists.stored);
     let list = replacement.as_deref().map_or(lists.stored, str::as_bytes);
     if old.is_some() && list == b"[]" {
-        // An update does not begin to track an object.
+        // As in Kubernetes, an existing object without `managedFields` gets none from an update.
+        // Only a create or an apply starts tracking.
         return "[]".to_owned();
     }
     update::update(list, &Changes::between(old, new, ty, writer.scope), writer)
 }
 
-/// As [`track_update`], for trees that carry their managedFields. It sets those of `new`.
+/// Like [`track_update`], but reads `managedFields` from the two objects and stores the result in
+/// `new`.
 pub fn track_values(old: Option<&Value>, new: &mut Value, ty: TypeRef<'_>, writer: &Writer<'_>) {
     let stored = old
         .and_then(entries::of)
@@ -114,14 +126,16 @@ pub fn track_values(old: Option<&Value>, new: &mut Value, ty: TypeRef<'_>, write
     }
 }
 
-/// Whether the JSON of two lists of managedFields differs at most in its times. A write that changes only those is left out.
+/// Whether two JSON lists of `managedFields` differ at most in their times. The API server skips a
+/// write that would change only those times.
 pub fn same_owners(a: &[u8], b: &[u8]) -> bool {
     entries::same_owners(a, b)
 }
 
-/// Server-side apply: merges `applied` into `live`, removes what the manager applied before and no longer does, and
-/// keeps ownership. `live` absent creates. The result is not yet defaulted or validated. A new order of a list's items is
-/// never a conflict.
+/// Server-side apply. Merges `applied` into `live`, removes the fields that this manager applied
+/// before but now omits, and updates `managedFields`. If `live` is `None`, the object is created.
+///
+/// The result is not yet defaulted or validated. Reordering a list's items is never a conflict.
 pub fn apply(
     live: Option<&Value>,
     applied: &Value,

@@ -12,7 +12,8 @@ const TABLE: &str = include_str!("data/older.tsv");
 /// One line of the table.
 pub(crate) struct Older {
     pub name: &'static str,
-    pub like: &'static str,
+    /// The type to copy, or `-` to start from an empty object.
+    pub base: &'static str,
     changes: &'static str,
 }
 
@@ -24,7 +25,7 @@ pub(crate) fn lines() -> impl Iterator<Item = Older> {
             let mut columns = line.split('\t');
             Some(Older {
                 name: columns.next()?,
-                like: columns.next()?,
+                base: columns.next()?,
                 changes: columns.next().unwrap_or_default(),
             })
         })
@@ -33,8 +34,8 @@ pub(crate) fn lines() -> impl Iterator<Item = Older> {
 /// Adds the table's types to those of `k8s-openapi`.
 pub(crate) fn extend(definitions: &mut Map<String, Value>) {
     for older in lines() {
-        let mut definition = match definitions.get(older.like) {
-            Some(like) => like.clone(),
+        let mut definition = match definitions.get(older.base) {
+            Some(base) => base.clone(),
             None => json!({"type": "object", "properties": {}}),
         };
         for change in older.changes.split_whitespace() {
@@ -84,8 +85,8 @@ fn apply(change: &str, name: &str, definition: &mut Value) {
     }
 }
 
-/// Converts a type in the table's notation to a JSON schema. A type that starts with `.` is in the
-/// same API version as the definition `name`.
+/// Converts a type in the table's notation to a JSON schema. `[T]` is a list and `{T}` is a map. A
+/// type that starts with `.` is in the same API version as the definition `name`.
 fn schema_of(ty: &str, name: &str) -> Value {
     let inside = |ty: &str, open, close| {
         let inner = ty.strip_prefix(open)?.strip_suffix(close)?;
@@ -102,9 +103,9 @@ fn schema_of(ty: &str, name: &str) -> Value {
         "integer" => return json!({"type": ty, "format": "int32"}),
         "Quantity" => "io.k8s.apimachinery.pkg.api.resource.Quantity".to_owned(),
         "Time" | "LabelSelector" => format!("io.k8s.apimachinery.pkg.apis.meta.v1.{ty}"),
-        own if own.starts_with('.') => {
+        relative if relative.starts_with('.') => {
             let version = name.rsplit_once('.').map_or("", |(version, _)| version);
-            format!("{version}{own}")
+            format!("{version}{relative}")
         }
         full => full.to_owned(),
     };
@@ -116,13 +117,13 @@ mod tests {
     use crate::{Schema, unknown_fields};
 
     #[test]
-    fn every_line_says_a_type_whose_parts_are_known() {
+    fn every_line_is_valid_and_refers_to_known_types() {
         let definitions = crate::definitions::read();
         for older in super::lines() {
             assert!(
-                older.like == "-" || definitions.contains_key(older.like),
+                older.base == "-" || definitions.contains_key(older.base),
                 "{}",
-                older.like
+                older.base
             );
             let properties = definitions[older.name]["properties"].as_object().unwrap();
             for (field, property) in properties {

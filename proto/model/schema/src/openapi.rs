@@ -1,5 +1,5 @@
 //! Generates the OpenAPI v2 and v3 documents, which `kubectl explain`, `diff`, `apply` and `create
-//! --validate` read. They contain no documentation of our own.
+//! --validate` read. Their descriptions come from Kubernetes and from CRDs.
 //!
 //! Documents of built-in kinds are generated on first use and cached. All v3 documents are
 //! generated together, because the index contains the hash of each. Documents that include custom
@@ -40,9 +40,11 @@ pub struct Document {
 #[derive(Clone, Debug)]
 enum Body {
     Encoded(Bytes),
-    /// This variant and the next are generated only when a client needs the body, because documents
-    /// with custom resources are large.
+    /// The v3 document at this path. It includes custom resources and can be large, so it is
+    /// generated only when a client needs the body.
     V3(Catalog, String),
+    /// The v2 document, with custom resources and the parts from aggregated API servers. It is also
+    /// generated on demand, as protobuf if the flag is set.
     V2(Catalog, Vec<Extension>, bool),
 }
 
@@ -157,30 +159,30 @@ fn generate_v3(catalog: &Catalog, wanted: &str) -> Value {
     }
     let knows = |definition: &str| schemas.contains_key(definition);
     let paths = paths::paths(group, version, &resource_types, &knows);
-    let mut whole = assemble_v3(paths, schemas);
+    let mut merged = assemble_v3(paths, schemas);
     // A CRD may add a kind to a built-in group.
     if let Some(document) = v3().documents.get(wanted)
         && let Ok(built_in) = serde_json::from_slice(&document.body())
     {
-        join(&mut whole, built_in);
+        join(&mut merged, built_in);
     }
-    whole
+    merged
 }
 
-/// Adds the members of `more` to those of `whole`, at every depth at which both are objects.
-fn join(whole: &mut Value, more: Value) {
-    match (whole, more) {
-        (Value::Object(whole), Value::Object(more)) => {
+/// Adds the members of `more` to those of `target`, at every depth at which both are objects.
+fn join(target: &mut Value, more: Value) {
+    match (target, more) {
+        (Value::Object(target), Value::Object(more)) => {
             for (name, value) in more {
-                match whole.get_mut(&name) {
+                match target.get_mut(&name) {
                     Some(known) => join(known, value),
                     None => {
-                        whole.insert(name, value);
+                        target.insert(name, value);
                     }
                 }
             }
         }
-        (whole, more) => *whole = more,
+        (target, more) => *target = more,
     }
 }
 
@@ -193,24 +195,26 @@ pub const V2_PROTOBUF_ACCEPTED: &[&str] = &[
 /// and which clients reject.
 pub const V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
-/// Returns `/openapi/v2` as JSON, or as protobuf if the client accepts one of
-/// [`V2_PROTOBUF_ACCEPTED`].
-pub fn v2_document(catalog: &Catalog, more: Vec<Extension>, protobuf: bool) -> Document {
+/// Returns `/openapi/v2`, including the `extensions` from aggregated API servers. `protobuf` is set
+/// if the client accepts one of [`V2_PROTOBUF_ACCEPTED`]. Otherwise the document is JSON.
+pub fn v2_document(catalog: &Catalog, extensions: Vec<Extension>, protobuf: bool) -> Document {
     let built_in = v2(protobuf);
     let custom = custom_groups(catalog);
-    if custom.is_empty() && more.is_empty() {
+    if custom.is_empty() && extensions.is_empty() {
         return built_in.clone();
     }
     let resource_types: Vec<&ResourceType> = custom
         .into_iter()
         .flat_map(|(_, _, resource_types)| resource_types)
         .collect();
-    let others = more
+    let base_etag = extensions
         .iter()
-        .fold(built_in.etag.clone(), |all, one| all + &one.hash);
+        .fold(built_in.etag.clone(), |all, extension| {
+            all + &extension.hash
+        });
     Document {
-        etag: fingerprint(Some(&others), &resource_types),
-        body: Body::V2(catalog.clone(), more, protobuf),
+        etag: fingerprint(Some(&base_etag), &resource_types),
+        body: Body::V2(catalog.clone(), extensions, protobuf),
     }
 }
 
@@ -225,10 +229,10 @@ fn v2(protobuf: bool) -> &'static Document {
     }
 }
 
-fn generate_v2(catalog: &Catalog, more: &[Extension], protobuf: bool) -> Bytes {
+fn generate_v2(catalog: &Catalog, extensions: &[Extension], protobuf: bool) -> Bytes {
     let built_in = v2(protobuf).body();
     let mut addition = v2::addition(&custom_groups(catalog));
-    for (section, name, part) in more.iter().flat_map(Extension::parts) {
+    for (section, name, part) in extensions.iter().flat_map(Extension::parts) {
         // An extension server repeats the built-in types that it uses, possibly from another
         // release. Ours take precedence.
         if !built_in_definitions().contains(name) && addition[section].get(name).is_none() {
@@ -236,11 +240,12 @@ fn generate_v2(catalog: &Catalog, more: &[Extension], protobuf: bool) -> Bytes {
         }
     }
     if protobuf {
+        // Protobuf decoders merge concatenated messages.
         return [&built_in[..], &gnostic::encode(&addition)].concat().into();
     }
-    let mut whole = serde_json::from_slice(&built_in).unwrap_or_default();
-    join(&mut whole, addition);
-    whole.to_string().into()
+    let mut document = serde_json::from_slice(&built_in).unwrap_or_default();
+    join(&mut document, addition);
+    document.to_string().into()
 }
 
 fn built_in_definitions() -> &'static BTreeSet<String> {

@@ -56,6 +56,7 @@ impl Violations {
         }
     }
 
+    /// Appends a key to the path, and returns the path's previous length for restoring it.
     fn enter(&mut self, key: &str) -> usize {
         let before = self.path.len();
         if before > 0 {
@@ -94,7 +95,7 @@ impl<'de> Visitor<'de> for Walk<'_, '_> {
         let mut seen_fields = 0u128;
         let mut seen_keys: HashSet<String> = HashSet::new();
         while let Some(Key(key)) = map.next_key::<Key<'de>>()? {
-            let below = match self.ty.shape() {
+            let child_type = match self.ty.shape() {
                 Shape::Struct { fields, open, .. } => {
                     match fields.binary_search_by(|field| (*field.name).cmp(&key)) {
                         Err(_) if *open => {
@@ -131,7 +132,7 @@ impl<'de> Visitor<'de> for Walk<'_, '_> {
             };
             let before = self.found.enter(&key);
             map.next_value_seed(Walk {
-                ty: below,
+                ty: child_type,
                 found: self.found,
             })?;
             self.found.path.truncate(before);
@@ -140,7 +141,7 @@ impl<'de> Visitor<'de> for Walk<'_, '_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
-        let below = match self.ty.shape() {
+        let child_type = match self.ty.shape() {
             Shape::Untyped { .. } => self.ty,
             _ => self.ty.item(),
         };
@@ -150,7 +151,7 @@ impl<'de> Visitor<'de> for Walk<'_, '_> {
             // Writing to a String cannot fail.
             let _ = write!(self.found.path, "[{index}]");
             let next = list.next_element_seed(Walk {
-                ty: below,
+                ty: child_type,
                 found: self.found,
             })?;
             self.found.path.truncate(before);

@@ -83,12 +83,13 @@ pub enum List {
 /// `additionalProperties`
 #[derive(Debug)]
 pub enum Additional {
+    /// `true` or `false`, which allows or forbids all other properties.
     Any(bool),
+    /// The schema of all other properties.
     Of(Box<Structural>),
 }
 
 /// The constraints of a JSON schema other than the type (upstream's `ValueValidation`).
-/// `one_of_these` is `enum`.
 #[derive(Debug, Default)]
 pub struct Limits {
     pub format: String,
@@ -105,7 +106,7 @@ pub struct Limits {
     pub max_properties: Option<i64>,
     pub min_properties: Option<i64>,
     pub required: Vec<Box<str>>,
-    pub one_of_these: Vec<Value>,
+    pub enum_values: Vec<Value>,
     pub all_of: Vec<Structural>,
     pub any_of: Vec<Structural>,
     pub one_of: Vec<Structural>,

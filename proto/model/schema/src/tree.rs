@@ -16,7 +16,9 @@ use crate::facts::Facts;
 pub struct Schema {
     nodes: Vec<Shape>,
     by_definition: HashMap<Box<str>, u32>,
-    /// The copies of atomic structs that a field declares granular, each with its original.
+    /// A field with the map type `granular` overrides the atomicity of its struct type, so it gets
+    /// a non-atomic copy of that type. These are the indexes in `nodes` of each copy and its
+    /// original.
     granular: Vec<(u32, u32)>,
 }
 
@@ -27,7 +29,7 @@ pub struct TypeRef<'a> {
     id: u32,
 }
 
-/// What a type looks like.
+/// The structure of a type. Other types are referred to by their index in the [`Schema`].
 #[derive(Debug)]
 pub enum Shape {
     /// An object with declared fields, sorted by name. If `atomic`, it is merged and owned as a
@@ -93,7 +95,9 @@ pub struct ListKey {
 pub struct Field {
     pub name: Box<str>,
     pub required: bool,
+    /// Whether the patch strategy includes `merge`.
     pub merge: bool,
+    /// Whether the patch strategy is `replace`.
     pub replace: bool,
     pub merge_key: Box<str>,
     ty: u32,
@@ -113,6 +117,8 @@ impl Field {
     }
 }
 
+// Every schema starts with these three nodes. `ATOMIC` is the untyped type that is owned as a
+// whole.
 const UNTYPED: u32 = 0;
 const ATOMIC: u32 = 1;
 const STRING: u32 = 2;
@@ -146,6 +152,7 @@ impl Default for Builder {
 }
 
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
+// The schema of a custom resource continues with these two nodes: ObjectMeta and the root type.
 const META: u32 = 3;
 const ROOT: u32 = 4;
 
@@ -246,6 +253,7 @@ impl Schema {
             by_definition: HashMap::with_capacity(definitions.len()),
             granular: Vec::new(),
         };
+        // Reserve an index for each definition first, so that definitions can refer to each other.
         for name in definitions.keys() {
             let id = schema.push(Shape::Scalar(Scalar::String));
             schema.by_definition.insert(name.as_str().into(), id);
@@ -309,7 +317,10 @@ impl Schema {
                 Field {
                     name: field.as_str().into(),
                     required: required.contains(&field.as_str()),
-                    merge: fact.patch_strategy.split(',').any(|one| one == "merge"),
+                    merge: fact
+                        .patch_strategy
+                        .split(',')
+                        .any(|strategy| strategy == "merge"),
                     replace: fact.patch_strategy == "replace",
                     merge_key: fact.patch_merge_key.into(),
                     ty: self.property(name, field, property, facts),
@@ -391,7 +402,6 @@ pub(crate) fn reference(property: &Value) -> Option<&str> {
 }
 
 impl<'a> TypeRef<'a> {
-    /// What this type looks like.
     pub fn shape(self) -> &'a Shape {
         &self.schema.nodes[self.id as usize]
     }

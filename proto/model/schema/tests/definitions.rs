@@ -1,6 +1,8 @@
-//! Checks that `src/data/definitions.json.gz` has the schemas of `k8s-openapi`, and writes it if `RECORD` is set.
+//! Checks that `src/data/definitions.json.gz` has the schemas of `k8s-openapi`, and rewrites the
+//! file if the environment variable `RECORD` is set.
 //!
-//! The roots are every kind that may be served, and the other types that clients send. The types that they refer to are included.
+//! The file contains the *roots* listed below and every type that they refer to. The roots are the
+//! kinds that may be served, and the other types that clients send or receive.
 
 use std::fs::File;
 use std::io::Write as _;

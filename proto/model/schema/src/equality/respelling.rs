@@ -9,12 +9,12 @@ use caravel_codec::tape::{Node, outer_join};
 use serde_json::Value;
 
 use super::{Quantities, equal, is_omitted, written_members, zero_value};
-use crate::managed::SERVERS_OWN;
+use crate::managed::UNOWNED_METADATA;
 use crate::tree::TypeRef;
 
 /// One value that is equal in an old and a new object, but is written differently.
 pub struct Respelling {
-    /// The keys and the indexes that lead to it.
+    /// The object keys and list indexes from the root to the value.
     path: Vec<Value>,
     old: Option<Value>,
     new: Option<Value>,
@@ -33,8 +33,9 @@ impl Respelling {
 
     /// Makes both objects use one spelling.
     ///
-    /// A zero value or a number keeps its old spelling: clients see no difference, and a new one would change the hash of a pod template.
-    /// A quantity gets its new spelling, which its writer expects to read back.
+    /// A zero value or a number keeps its old spelling. Clients see no difference, and the new
+    /// spelling would change the hash of a pod template and so start a rollout. A quantity gets its
+    /// new spelling, because the client expects to read back what it wrote.
     pub fn resolve(self, old: &mut Value, new: &mut Value) {
         let (object, value) = if self.changes_old() {
             (old, self.new)
@@ -44,14 +45,14 @@ impl Respelling {
         let Some((last, parents)) = self.path.split_last() else {
             return;
         };
-        let parent = parents.iter().try_fold(object, step);
+        let parent = parents.iter().try_fold(object, child_mut);
         match (parent, last, value) {
             (Some(Value::Object(members)), Value::String(key), None) => drop(members.remove(key)),
             (Some(Value::Object(members)), Value::String(key), Some(value)) => {
                 members.insert(key.clone(), value);
             }
             (Some(list), index, Some(value)) => {
-                if let Some(item) = step(list, index) {
+                if let Some(item) = child_mut(list, index) {
                     *item = value;
                 }
             }
@@ -60,24 +61,26 @@ impl Respelling {
     }
 }
 
-fn step<'a>(value: &'a mut Value, step: &Value) -> Option<&'a mut Value> {
+fn child_mut<'a>(value: &'a mut Value, step: &Value) -> Option<&'a mut Value> {
     match step {
         Value::String(key) => value.get_mut(key),
         index => value.get_mut(usize::try_from(index.as_u64()?).ok()?),
     }
 }
 
-/// The respelled values of a built-in kind. The items of lists are paired by their position.
+/// Finds the respellings between two objects of a built-in kind. List items are paired by their
+/// position.
 pub fn respellings(old: Option<Node<'_>>, new: Node<'_>, ty: TypeRef<'_>) -> Vec<Respelling> {
     let mut found = Vec::new();
     compare(old, new, ty, None, &mut found);
     found
 }
 
-/// A path on the call stack, which costs nothing unless something is found.
+/// The path to the current value, as a linked list on the call stack. It is only copied to the heap
+/// when a respelling is found.
 struct Path<'a> {
     parent: Option<&'a Path<'a>>,
-    /// The escaped key of a member, or else the index of an item.
+    /// `Ok` is a member's key with its JSON escapes, and `Err` is a list index.
     step: Result<&'a str, usize>,
 }
 
@@ -124,7 +127,7 @@ fn compare_members(
         Some(Path {
             parent: None,
             step: Ok("metadata"),
-        }) => SERVERS_OWN,
+        }) => UNOWNED_METADATA,
         Some(_) => &[],
     };
     let is_zero = |member: Node<'_>| {

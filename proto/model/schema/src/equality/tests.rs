@@ -1,4 +1,6 @@
-//! Tests of semantic equality, and of giving equal values one spelling.
+//! Tests that values are compared as Go would compare them after decoding. A *respelling* is a
+//! value that is equal in an old and a new object but written differently, such as `1Gi` and
+//! `1024Mi`. Resolving it makes both objects use the same text.
 
 use serde_json::{Value, json};
 
@@ -12,6 +14,7 @@ fn memory(amount: &str) -> Value {
     pod(json!({"name": "a", "resources": {"limits": {"memory": amount}}}))
 }
 
+/// Calls `run` with both objects as tapes (indexed JSON text), and with the type Pod.
 fn with_tapes<T>(a: &Value, b: &Value, run: impl Fn(Node<'_>, Node<'_>, TypeRef<'_>) -> T) -> T {
     let texts = [a, b].map(Value::to_string);
     let [a, b] = texts
@@ -78,6 +81,7 @@ fn a_zero_keeps_its_old_spelling_and_a_quantity_gets_its_new_one() {
     let omitted = pod(json!({"name": "a", "workingDir": ""}));
     let respellings =
         |old: Node<'_>, new: Node<'_>, ty: TypeRef<'_>| respellings(Some(old), new, ty);
+    // `expected` is what both objects must be once their respellings are resolved.
     for (mut old, mut new, expected) in [
         (plain.clone(), omitted.clone(), plain.clone()),
         (omitted.clone(), plain.clone(), omitted),

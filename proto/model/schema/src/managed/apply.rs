@@ -1,5 +1,6 @@
-//! Server-side apply: the manager says all that it wants, and the server works out what that changes, takes away and
-//! collides with.
+//! Server-side apply. A field manager sends all the fields that it wants to own. The server merges
+//! them into the live object, removes the fields that the manager no longer sends, and reports a
+//! conflict for each changed field that another manager owns.
 //!
 //! Upstream: `structured-merge-diff/v6/merge/update.go` (`Apply`, `prune`), `managedfields/internal/conflict.go`.
 
@@ -9,15 +10,16 @@ use serde_json::{Value, json};
 
 use super::changes::Changes;
 use super::entries::{self, Entry};
-use super::scope::SERVERS_OWN;
+use super::scope::UNOWNED_METADATA;
 use super::set::Set;
 use super::{ApplyError, ConflictCause, Writer, last_applied, walk};
 use crate::tree::TypeRef;
 
-/// Upstream's name of the owner of everything that was there before ownership was kept.
+/// The manager that owns all existing fields of an object that had no `managedFields` before its
+/// first apply. Kubernetes uses the same name.
 pub const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 
-/// Managers that a refusal names.
+/// The most managers that a conflict error lists.
 const MAX_NAMED_MANAGERS: usize = 20;
 
 /// See [`super::apply`].
@@ -39,17 +41,17 @@ pub(super) fn apply(
 
     let mut fields = walk::field_set(applied, ty);
     fields.restrict_to(writer.scope);
-    let mine = Entry::new(writer, true, fields);
-    let identity = mine.identity();
-    let last = others
+    let applier = Entry::new(writer, true, fields);
+    let identity = applier.identity();
+    let previous = others
         .iter()
         .position(|entry| entry.identity() == identity)
         .map(|index| others.remove(index));
 
     let mut result = walk::merge(base, applied, ty);
-    keep_servers_own(&mut result, base, applied);
-    if let Some(last) = &last {
-        result = prune(result, &last.fields, &mine.fields, &others, ty);
+    restore_unowned_metadata(&mut result, base, applied);
+    if let Some(previous) = &previous {
+        result = prune(result, &previous.fields, &applier.fields, &others, ty);
     }
     entries::put(&mut result, Vec::new());
 
@@ -60,36 +62,41 @@ pub(super) fn apply(
         .iter()
         .enumerate()
         .map(|(index, other)| (index, other.fields.intersection(&changed)))
-        .filter(|(_, taken)| !taken.is_empty())
+        .filter(|(_, conflicting)| !conflicting.is_empty())
         .collect();
     if !conflicts.is_empty() && !force {
+        // kubectl may take over the fields that it set with client-side apply.
         let allowed = last_applied::owned(base, ty, writer);
         let refused = conflicts
             .iter()
-            .map(|(index, taken)| (*index, taken.clone().minus(&allowed)));
-        let refused: Vec<(usize, Set)> = refused.filter(|(_, taken)| !taken.is_empty()).collect();
+            .map(|(index, conflicting)| (*index, conflicting.clone().minus(&allowed)));
+        let refused: Vec<(usize, Set)> = refused
+            .filter(|(_, conflicting)| !conflicting.is_empty())
+            .collect();
         if !refused.is_empty() {
-            return Err(refuse(&others, &refused));
+            return Err(conflict_error(&others, &refused));
         }
     }
-    for (index, taken) in &conflicts {
-        others[*index].fields.subtract(taken);
+    for (index, conflicting) in &conflicts {
+        others[*index].fields.subtract(conflicting);
     }
     let removed = changes.removed();
     for other in &mut others {
         other.fields.subtract(&removed);
     }
-    others.push(mine);
+    others.push(applier);
     entries::put(&mut result, entries::encode(others));
     Ok(result)
 }
 
-/// `creationTimestamp: null`, as kubectl prints it, takes nothing away.
-fn keep_servers_own(result: &mut Value, base: &Value, applied: &Value) {
+/// Undoes an applied `null` in metadata such as `creationTimestamp`, which no manager can own.
+/// kubectl prints `creationTimestamp: null` in manifests, and applying one must not clear the live
+/// value.
+fn restore_unowned_metadata(result: &mut Value, base: &Value, applied: &Value) {
     let Some(metadata) = result.get_mut("metadata").and_then(Value::as_object_mut) else {
         return;
     };
-    for key in SERVERS_OWN {
+    for key in UNOWNED_METADATA {
         if applied["metadata"].get(key).is_some_and(Value::is_null) {
             match base["metadata"].get(key) {
                 Some(live) => metadata.insert((*key).to_owned(), live.clone()),
@@ -99,7 +106,8 @@ fn keep_servers_own(result: &mut Value, base: &Value, applied: &Value) {
     }
 }
 
-/// The entries of the live object; one that was never tracked belongs to "before-first-apply".
+/// The `managedFields` entries of the live object. If it has none, all its fields are assigned to
+/// [`BEFORE_FIRST_APPLY`].
 fn managers(live: Option<&Value>, ty: TypeRef<'_>, writer: &Writer<'_>) -> Vec<Entry> {
     let Some(live) = live else { return Vec::new() };
     let managers = entries::decode(entries::of(live)).unwrap_or_default();
@@ -118,43 +126,54 @@ fn managers(live: Option<&Value>, ty: TypeRef<'_>, writer: &Writer<'_>) -> Vec<E
     )]
 }
 
-/// Takes away what the manager applied last time, no longer applies, and nobody else owns.
-fn prune(merged: Value, last: &Set, mine: &Set, others: &[Entry], ty: TypeRef<'_>) -> Value {
-    if last.clone().minus(mine).is_empty() {
+/// Removes the fields that the manager applied in its `previous` apply, that it has not `applied`
+/// now, and that no other manager owns.
+fn prune(merged: Value, previous: &Set, applied: &Set, others: &[Entry], ty: TypeRef<'_>) -> Value {
+    if previous.clone().minus(applied).is_empty() {
         return merged;
     }
-    let named = |set: &Set| walk::with_named(set, ty);
-    let fields = |value: &Value| named(&walk::field_set(value, ty));
-    let without = |gone: &Set| walk::remove(&merged, gone, ty).unwrap_or_else(|| json!({}));
+    // This adds the struct fields above each path to a set, so that a struct is removed with its
+    // last field.
+    let with_parents = |set: &Set| walk::with_named(set, ty);
+    let fields = |value: &Value| with_parents(&walk::field_set(value, ty));
+    let without =
+        |to_remove: &Set| walk::remove(&merged, to_remove, ty).unwrap_or_else(|| json!({}));
 
     let merged_fields = fields(&merged);
-    let mut last = named(last);
-    // The metadata itself has no recorded owner, but it must stay, with the preconditions and the finalizers that nobody owns.
-    if let Some(metadata) = last.children.get_mut("f:metadata") {
+    let mut previous = with_parents(previous);
+    // `metadata` itself must never be removed, even with its last owned field. It also holds fields
+    // without an owner, such as `resourceVersion` and some finalizers.
+    if let Some(metadata) = previous.children.get_mut("f:metadata") {
         metadata.member = false;
     }
-    let mut owned = mine.clone();
+    let mut owned = applied.clone();
     for other in others {
         owned.union(&other.fields);
     }
-    // First everything of last time goes, then what somebody owns comes back, then what only hung below it.
-    let pruned = without(&last);
+    // As in Kubernetes, there are three steps. First, remove all previously applied fields. Second,
+    // restore those that some manager still owns. Third, restore the fields that were not applied
+    // previously, and were only lost together with a parent.
+    let pruned = without(&previous);
     let pruned = without(
         &merged_fields
             .clone()
             .minus(&fields(&pruned))
-            .minus(&named(&owned)),
+            .minus(&with_parents(&owned)),
     );
-    without(&merged_fields.minus(&fields(&pruned)).intersection(&last))
+    without(
+        &merged_fields
+            .minus(&fields(&pruned))
+            .intersection(&previous),
+    )
 }
 
-fn refuse(others: &[Entry], conflicts: &[(usize, Set)]) -> ApplyError {
+fn conflict_error(others: &[Entry], conflicts: &[(usize, Set)]) -> ApplyError {
     let mut by_manager: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (index, taken) in conflicts.iter().take(MAX_NAMED_MANAGERS) {
+    for (index, conflicting) in conflicts.iter().take(MAX_NAMED_MANAGERS) {
         by_manager
-            .entry(name(&others[*index]))
+            .entry(describe_manager(&others[*index]))
             .or_default()
-            .extend(taken.paths());
+            .extend(conflicting.paths());
     }
     let causes: Vec<ConflictCause> = by_manager
         .iter()
@@ -187,7 +206,7 @@ fn refuse(others: &[Entry], conflicts: &[(usize, Set)]) -> ApplyError {
 }
 
 /// `"one" with subresource "status" using v1`
-fn name(entry: &Entry) -> String {
+fn describe_manager(entry: &Entry) -> String {
     let mut name = format!("{:?}", entry.manager);
     if !entry.subresource.is_empty() {
         name.push_str(&format!(" with subresource {:?}", entry.subresource));

@@ -1,6 +1,13 @@
-//! The fields that differ between two objects. Updates and applies both derive ownership from them.
+//! Computes the fields that differ between two objects. Updates and server-side applies both derive
+//! field ownership from them.
 //!
-//! The order of a list's items is not a field, so objects without changes can still differ. Upstream: `structured-merge-diff/v6/typed/compare.go`.
+//! Fields are named by their keys in FieldsV1, the format of `managedFields`, such as `f:spec` or
+//! `k:{"name":"web"}`. The objects are read from a [`Tape`], an index over JSON text in which each
+//! value is a [`Node`]. A [`Scope`] limits the comparison to the fields that the write can own, and
+//! a [`Position`] follows that scope down the object.
+//!
+//! The order of a list's items is not a field, so two objects can differ although no field has
+//! changed. Upstream: `structured-merge-diff/v6/typed/compare.go`.
 
 use std::fmt::Write;
 use std::ops::Range;
@@ -8,33 +15,37 @@ use std::ops::Range;
 use caravel_codec::tape::{Node, Tape, order};
 use serde_json::Value;
 
-use super::scope::{Position, SERVERS_OWN, Scope, TYPE_META};
+use super::scope::{Position, Scope, TYPE_META, UNOWNED_METADATA};
 use super::set::Set;
 use crate::equality::{Pair, Quantities, differing_members, equal};
 use crate::tree::{ListKind, Shape, TypeRef};
 
-/// A tree of fields, in a few allocations.
+/// The tree of changed fields. Its nodes refer to ranges of shared buffers, to avoid an allocation
+/// for each field.
 #[derive(Default)]
 pub(super) struct Changes {
-    /// The FieldsV1 keys, escaped for JSON.
+    /// The FieldsV1 keys of all fields, escaped for JSON and concatenated.
     keys: String,
-    /// The children of each field are adjacent, and sorted by key.
+    /// All fields but the root. The children of each field are adjacent, and sorted by key.
     fields: Vec<Change>,
     /// The fields whose parent is still being compared.
     pending: Vec<Change>,
     pub root: Change,
 }
 
-/// A field that changed, or that leads to one.
+/// A field that changed, or that contains one that did.
 #[derive(Default)]
 pub(super) struct Change {
+    /// The field's key, as a range of `Changes::keys`.
     key: Range<usize>,
+    /// The field's children, as a range of `Changes::fields`.
     children: Range<usize>,
-    /// Added or modified.
+    /// Whether the field was added or modified.
     pub is_written: bool,
     pub is_removed: bool,
 }
 
+/// An item of the old list or, if `is_new`, of the new list.
 struct Item<'a> {
     key: Range<usize>,
     is_new: bool,
@@ -42,7 +53,8 @@ struct Item<'a> {
 }
 
 impl Changes {
-    /// A new object is compared with the zero value of its type.
+    /// Compares two objects. If `old` is `None`, as in a create, `new` is compared with the Go zero
+    /// value of its type.
     pub(super) fn between(
         old: Option<Node<'_>>,
         new: Node<'_>,
@@ -63,18 +75,18 @@ impl Changes {
             let (key, ty) = (changes.member_key(name), ty.child_or_untyped(name));
             let change = if name == "metadata" {
                 let first = changes.pending.len();
-                changes.compare_members(pair, ty, position, SERVERS_OWN);
-                changes.parent_of(first)
+                changes.compare_members(pair, ty, position, UNOWNED_METADATA);
+                changes.adopt_pending(first)
             } else {
                 changes.compare(pair, ty, position)
             };
             changes.add(key, change);
         }
-        changes.root = changes.parent_of(0);
+        changes.root = changes.adopt_pending(0);
         changes
     }
 
-    /// As [`Self::between`], for trees. Returns `None` if one is nested too deeply.
+    /// Like [`Self::between`], for `Value`s. Returns `None` if one is nested too deeply.
     pub(super) fn of_values(
         old: Option<&Value>,
         new: &Value,
@@ -147,8 +159,8 @@ impl Changes {
         }
     }
 
-    /// Makes the pending fields from `first` on the children of a new one.
-    fn parent_of(&mut self, first: usize) -> Change {
+    /// Returns a new field whose children are the pending fields from the index `first` onwards.
+    fn adopt_pending(&mut self, first: usize) -> Change {
         let start = self.fields.len();
         self.fields.extend(self.pending.drain(first..));
         Change {
@@ -182,8 +194,9 @@ impl Changes {
                 };
             }
         }
-        let parent = self.parent_of(first);
-        // A null and an empty collection differ only as a whole.
+        let parent = self.adopt_pending(first);
+        // A change between `null` and an empty map or list changes no child, so it counts as a
+        // write of the field itself.
         let is_replaced = parent.children.is_empty()
             && old
                 .zip(new)
@@ -240,8 +253,9 @@ impl Changes {
             if old.len() == new.len() && old.iter().zip(new).all(is_same) {
                 continue;
             }
-            // Items that share a key cannot be told apart: they are one field, without fields below it.
-            let mut change = match (only(old), only(new)) {
+            // Items with the same key cannot be told apart. They count as one field without
+            // children.
+            let mut change = match (single_item(old), single_item(new)) {
                 (None, None) => Change::default(),
                 pair => self.compare(pair, ty.item(), position),
             };
@@ -252,7 +266,7 @@ impl Changes {
     }
 }
 
-fn only<'a>(items: &[Item<'a>]) -> Option<Node<'a>> {
+fn single_item<'a>(items: &[Item<'a>]) -> Option<Node<'a>> {
     match items {
         [item] => Some(item.value),
         _ => None,
@@ -266,12 +280,13 @@ fn push_item_key(out: &mut String, item: Node<'_>, index: usize, kind: &ListKind
         return push_escaped(out, item.text());
     };
     let start = out.len();
-    let after = |name: &str| {
+    // This yields the list's key fields in alphabetical order, without allocating.
+    let next_key = |name: &str| {
         keys.iter()
             .filter(|key| &*key.name > name)
             .min_by_key(|key| &key.name)
     };
-    for key in std::iter::successors(after(""), |key| after(&key.name)) {
+    for key in std::iter::successors(next_key(""), |key| next_key(&key.name)) {
         let default;
         let value = match (item.get(&key.name), &key.default) {
             (Some(value), _) => value.text(),

@@ -1,4 +1,4 @@
-//! The entries of `metadata.managedFields`: read, changed, capped, sorted, written.
+//! Decodes, caps, sorts and encodes the entries of `metadata.managedFields`.
 //!
 //! Upstream: `managedfields/internal/managedfields.go` and `capmanagers.go`.
 
@@ -10,15 +10,17 @@ use serde_json::{Map, Value, json};
 use super::Writer;
 use super::set::Set;
 
-/// Upstream's `DefaultMaxUpdateManagers`: older entries of updates melt into one.
+/// The most `Update` entries that are kept, as in Kubernetes' `DefaultMaxUpdateManagers`. Beyond
+/// that, the oldest are merged.
 pub(super) const MAX_UPDATE_MANAGERS: usize = 10;
-/// Upstream's name of what they melt into.
+/// The manager of the entry into which old `Update` entries are merged, as in Kubernetes.
 const ANCIENT: &str = "ancient-changes";
 
 /// One manager's fields.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Entry {
     pub manager: String,
+    /// True for the operation `Apply`, and false for `Update`.
     pub apply: bool,
     pub api_version: String,
     pub subresource: String,
@@ -38,7 +40,8 @@ impl Entry {
         }
     }
 
-    /// What tells one manager from another. One that applies stays the same across versions.
+    /// The key that distinguishes entries: manager, subresource and API version. The version is
+    /// `None` for an `Apply` entry, because a manager has only one of those across all versions.
     pub(crate) fn identity(&self) -> (String, String, Option<String>) {
         let version = (!self.apply).then(|| self.api_version.clone());
         (self.manager.clone(), self.subresource.clone(), version)
@@ -61,7 +64,8 @@ impl Entry {
             apply: operation == "Apply",
             api_version: text("apiVersion"),
             subresource: text("subresource"),
-            // A negative year is written in a form that cannot be read back.
+            // A time with a negative year is dropped, because it would be stored in a form that
+            // cannot be parsed again.
             time: Some(text("time"))
                 .filter(|time| !time.starts_with('-'))
                 .unwrap_or_default(),
@@ -90,12 +94,12 @@ impl Entry {
     }
 }
 
-/// RFC 3339 to the second, as upstream writes times.
+/// Formats a time in RFC 3339 with whole seconds, as Kubernetes does.
 pub(super) fn seconds(time: Timestamp) -> String {
     time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
-/// `metadata.managedFields` as it stands in an object.
+/// The `metadata.managedFields` of an object.
 pub(crate) fn of(object: &Value) -> Option<&Value> {
     object.get("metadata")?.get("managedFields")
 }
@@ -109,7 +113,8 @@ pub(crate) fn decode(list: Option<&Value>) -> Option<Vec<Entry>> {
     }
 }
 
-/// The entries that a client has sent, if they replace the stored ones. `[{}]` and `[]` stand for no owners.
+/// Decodes the list that a client sent. `[{}]` and `[]` clear all owners. Returns `None` if the
+/// list is invalid, in which case the stored list stays.
 pub(super) fn sent(list: &Value) -> Option<Vec<Entry>> {
     if *list == json!([]) || *list == json!([{}]) {
         return Some(Vec::new());
@@ -126,7 +131,8 @@ pub(super) fn sent(list: &Value) -> Option<Vec<Entry>> {
     })
 }
 
-/// The list of these entries, in upstream's order. Of several for one manager, the last counts.
+/// Encodes entries in Kubernetes' order, without those that own nothing. If several have the same
+/// identity, only the last is kept.
 pub(super) fn encode(mut entries: Vec<Entry>) -> Vec<Value> {
     let mut seen = HashSet::new();
     entries.reverse();
@@ -149,7 +155,7 @@ pub(super) fn encode(mut entries: Vec<Entry>) -> Vec<Value> {
     entries.iter().map(Entry::encode).collect()
 }
 
-/// Whether two lists differ at most in their times, and so in their order.
+/// Whether two JSON lists differ at most in their times, and in the order that results from those.
 pub(super) fn same_owners(a: &[u8], b: &[u8]) -> bool {
     let owners = |json: &[u8]| {
         let mut entries = decode(Some(&serde_json::from_slice(json).ok()?))?;
@@ -173,7 +179,8 @@ pub(crate) fn put(object: &mut Value, entries: Vec<Value>) {
     }
 }
 
-/// Melts the oldest updates into one entry per version when there are too many.
+/// If there are too many `Update` entries, merges the oldest into one bucket for each API version.
+/// A bucket is an entry of the manager [`ANCIENT`].
 fn cap(entries: &mut Vec<Entry>) {
     let mut updates: Vec<usize> = (0..entries.len())
         .filter(|index| !entries[*index].apply)
@@ -183,7 +190,7 @@ fn cap(entries: &mut Vec<Entry>) {
     }
     updates.sort_by(|a, b| entries[*a].time.cmp(&entries[*b].time));
     let mut excess = updates.len() - MAX_UPDATE_MANAGERS;
-    let mut gone = HashSet::new();
+    let mut merged = HashSet::new();
     let mut buckets: HashMap<String, usize> = HashMap::new();
     for index in updates.iter().rev() {
         let entry = &entries[*index];
@@ -205,10 +212,10 @@ fn cap(entries: &mut Vec<Entry>) {
             Some(bucket) => {
                 bucket.fields.union(&old.fields);
                 bucket.time = bucket.time.clone().max(old.time);
-                gone.insert(index);
+                merged.insert(index);
                 excess -= 1;
             }
-            // The first to melt becomes the bucket itself, so it saves nothing.
+            // The first entry of a version becomes the bucket itself, so `excess` does not fall.
             None => {
                 buckets.insert(old.api_version.clone(), index);
                 entries[index] = old;
@@ -216,5 +223,5 @@ fn cap(entries: &mut Vec<Entry>) {
         }
     }
     let mut indices = 0..;
-    entries.retain(|_| indices.next().is_none_or(|index| !gone.contains(&index)));
+    entries.retain(|_| indices.next().is_none_or(|index| !merged.contains(&index)));
 }

@@ -1,5 +1,9 @@
-//! The annotation in which client-side apply keeps what it applied last, where `kubectl apply --server-side` takes over or shares
-//! an object: it still holds then, and what it tells to be kubectl's own is no conflict.
+//! Lets `kubectl apply --server-side` work on objects that client-side `kubectl apply` also
+//! manages.
+//!
+//! Client-side apply records its last configuration in an annotation. For a server-side apply by
+//! kubectl, the fields in that annotation cause no conflicts, and the annotation is kept up to
+//! date, so that a user can switch between both modes.
 //!
 //! Upstream: `managedfields/internal/{lastappliedupdater,lastappliedmanager}.go`.
 
@@ -11,25 +15,26 @@ use super::{Writer, walk};
 use crate::tree::TypeRef;
 
 const ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
-/// All annotations of an object together; the annotation goes where they are larger.
-const MOST: usize = 256 * 1024;
+/// The limit for all annotations of an object together. If updating [`ANNOTATION`] would exceed it,
+/// that annotation is removed.
+const MAX_ANNOTATION_BYTES: usize = 256 * 1024;
 
-fn follows(writer: &Writer<'_>) -> bool {
-    // Another field manager is how users say that they do not want this.
+fn is_kubectl(writer: &Writer<'_>) -> bool {
+    // Users opt out by choosing another field manager.
     writer.manager == "kubectl" && writer.subresource.is_empty()
 }
 
-fn text(object: &Value) -> Option<&str> {
+fn annotation(object: &Value) -> Option<&str> {
     let text = object["metadata"]["annotations"]
         .get(ANNOTATION)?
         .as_str()?;
     (!text.is_empty()).then_some(text)
 }
 
-/// What client-side apply set and nobody has changed since.
+/// The fields that client-side apply set and that nobody has changed since.
 pub(super) fn owned(live: &Value, ty: TypeRef<'_>, writer: &Writer<'_>) -> Set {
-    let last = text(live)
-        .filter(|_| follows(writer))
+    let last = annotation(live)
+        .filter(|_| is_kubectl(writer))
         .and_then(|text| serde_json::from_str::<Value>(text).ok())
         .filter(|last| last["apiVersion"] == writer.api_version);
     let Some(last) = last else {
@@ -45,7 +50,7 @@ pub(super) fn owned(live: &Value, ty: TypeRef<'_>, writer: &Writer<'_>) -> Set {
 
 /// Writes `applied` into the annotation of an object that has one.
 pub(super) fn renew(object: &mut Value, applied: &Value, writer: &Writer<'_>) {
-    if !follows(writer) || text(object).is_none() {
+    if !is_kubectl(writer) || annotation(object).is_none() {
         return;
     }
     let mut applied = applied.clone();
@@ -57,7 +62,7 @@ pub(super) fn renew(object: &mut Value, applied: &Value, writer: &Writer<'_>) {
     };
     annotations.insert(ANNOTATION.to_owned(), format!("{applied}\n").into());
     let size = |(name, value): (&String, &Value)| name.len() + value.as_str().map_or(0, str::len);
-    if annotations.iter().map(size).sum::<usize>() > MOST {
+    if annotations.iter().map(size).sum::<usize>() > MAX_ANNOTATION_BYTES {
         annotations.remove(ANNOTATION);
     }
 }

@@ -1,6 +1,8 @@
-//! Translates ownership between a workload and its Scale, which has the replicas at `.spec.replicas`.
+//! Translates the ownership of the replicas field between a workload and its Scale subresource.
 //!
-//! A write to the subresource is tracked on the Scale like any other, between these two steps. Upstream: `managedfields/scalehandler.go`.
+//! A write to the subresource first calls [`to_subresource`]. Ownership is then tracked on the
+//! Scale as on any other object, and [`to_parent`] copies the result back. Upstream:
+//! `managedfields/scalehandler.go`.
 
 use serde_json::Value;
 
@@ -9,34 +11,37 @@ use super::set::Set;
 use super::set::field_key;
 
 const SCALE_VERSION: &str = "autoscaling/v1";
-/// Where a Scale and every built-in workload have their replicas.
+/// The path of the replicas in a Scale and in every built-in workload. A CRD can specify another
+/// path.
 pub const REPLICAS: &str = ".spec.replicas";
 
-/// Gives `scale` the managers of `parent` that own the field at `path`.
+/// Makes the managers that own the replicas of `parent`, which are at `path`, own the replicas of
+/// `scale`.
 pub fn to_subresource(parent: &Value, path: &str, scale: &mut Value) {
     let owners = owners(parent, &field(path), REPLICAS, SCALE_VERSION);
     entries::put(scale, entries::encode(owners));
 }
 
-/// Makes the managers that own the replicas of `scale` own the field at `path` in `parent`. An earlier owner loses it only if it owns
-/// nothing in `scale`.
+/// Makes the managers that own the replicas of `scale` own the replicas of `parent`, which are at
+/// `path`. A previous owner in `parent` loses the field only if it has no entry left in `scale`.
 pub fn to_parent(scale: &Value, path: &str, parent: &mut Value) {
     let api_version = parent["apiVersion"].as_str().unwrap_or_default();
     let mut owners = owners(scale, &field(REPLICAS), path, api_version);
     let (mut all, replicas) = (managers(parent), field(path));
-    let remaining = managers(scale);
+    let scale_managers = managers(scale);
     for entry in all.iter_mut().filter(|entry| owns(entry, &replicas)) {
-        // Earlier updates of the scale move to the version of this request.
-        let moves =
+        // An earlier update through `scale` in another API version never matches. It therefore
+        // loses the field, and is replaced by an entry in this request's version.
+        let changes_version =
             !entry.apply && entry.subresource == "scale" && entry.api_version != api_version;
         let is_same = |owner: &Entry| {
-            !moves
+            !changes_version
                 && (&owner.manager, owner.apply, &owner.subresource)
                     == (&entry.manager, entry.apply, &entry.subresource)
         };
         match owners.iter().position(is_same) {
             Some(index) => entry.time = owners.swap_remove(index).time,
-            None if remaining.iter().any(is_same) => {}
+            None if scale_managers.iter().any(is_same) => {}
             None => entry.fields.subtract(&replicas),
         }
     }
@@ -44,7 +49,8 @@ pub fn to_parent(scale: &Value, path: &str, parent: &mut Value) {
     entries::put(parent, entries::encode(all));
 }
 
-/// The managers of `object` that own `replicas`, as owners of only the field at `path`.
+/// The managers of `object` that own `replicas`. Their entries are rewritten to own only the field
+/// at `path`, in `api_version`.
 fn owners(object: &Value, replicas: &Set, path: &str, api_version: &str) -> Vec<Entry> {
     let mut owners = managers(object);
     owners.retain(|entry| owns(entry, replicas));
@@ -63,6 +69,7 @@ fn owns(entry: &Entry, field: &Set) -> bool {
     !field.intersection(&entry.fields).is_empty()
 }
 
+/// The set that contains only the field at `path`.
 fn field(path: &str) -> Set {
     let leaf = Set {
         member: true,

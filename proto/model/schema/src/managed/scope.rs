@@ -1,16 +1,21 @@
-//! The fields that a write can own: those that its strategy does not reset. Upstream: `GetResetFields`.
+//! The fields that a write can own in `managedFields`.
+//!
+//! The API server ignores some fields of each write. For example, a write to the `status`
+//! subresource cannot change `spec`, so its scope is `Except(&["spec"])`. Upstream:
+//! `GetResetFields`.
 
-/// Paths such as `metadata.labels`. They pass through lists without naming an item.
+/// All fields except, or only, those at and below the given paths. A path has no list indexes:
+/// `spec.containers.resources` means the resources of every container.
 #[derive(Clone, Copy, Debug)]
 pub enum Scope {
     Except(&'static [&'static str]),
     Only(&'static [&'static str]),
 }
 
-/// Nobody owns these members of an object.
+/// The top-level fields that no manager can own.
 pub(super) const TYPE_META: &[&str] = &["apiVersion", "kind"];
-/// Nobody owns these members of its metadata.
-pub(crate) const SERVERS_OWN: &[&str] = &[
+/// The fields of `metadata` that no manager can own.
+pub(crate) const UNOWNED_METADATA: &[&str] = &[
     "name",
     "namespace",
     "creationTimestamp",
@@ -22,7 +27,7 @@ pub(crate) const SERVERS_OWN: &[&str] = &[
     "resourceVersion",
 ];
 
-/// A scope, as it applies below one field.
+/// The state of a walk down an object: a scope, and the field that the walk has reached.
 #[derive(Clone, Copy)]
 pub(super) struct Position {
     scope: Scope,
@@ -47,13 +52,15 @@ impl Scope {
 }
 
 impl Position {
-    /// Returns `None` if the member is out of scope.
+    /// Descends into the field `name`. Returns `None` if it is out of scope.
     pub(super) fn enter(self, name: &str) -> Option<Self> {
         let (Scope::Except(paths) | Scope::Only(paths)) = self.scope;
         let is_inclusive = matches!(self.scope, Scope::Only(_));
         for path in paths {
             let rest = path.strip_prefix(self.prefix);
             match rest.and_then(|rest| rest.strip_prefix(name)) {
+                // return => The path ends at this field, so everything below is in scope, or else
+                // nothing is.
                 Some("") => return is_inclusive.then(|| Scope::ALL.root()),
                 Some(rest) if rest.starts_with('.') => {
                     let prefix = &path[..=path.len() - rest.len()];

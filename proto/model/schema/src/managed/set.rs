@@ -1,19 +1,20 @@
-//! A set of field paths, kept as the tree that `FieldsV1` is on the wire.
+//! A set of field paths, stored as a tree in the shape of FieldsV1, the format of `managedFields`.
 //!
-//! The keys are FieldsV1's own (`f:name`, `k:{"name":"web"}`, `v:"x"`, `i:3`), so that reading and writing an entry
-//! costs next to nothing. A path is in the set when its node is a `member`; having children does not make it one.
+//! The tree uses FieldsV1's keys (`f:name`, `k:{"name":"web"}`, `v:"x"`, `i:3`), which makes
+//! decoding and encoding cheap. A path is in the set if its node has `member` set. Having children
+//! is not enough: a set can contain `.data.x` without `.data`.
 
 use std::collections::BTreeMap;
 
 use caravel_api::field::abbreviated;
 use serde_json::{Map, Value};
 
-use super::scope::{Position, SERVERS_OWN, Scope, TYPE_META};
+use super::scope::{Position, Scope, TYPE_META, UNOWNED_METADATA};
 
-/// Conflicts that are named for one manager.
+/// The most paths that are listed for one manager in a conflict error.
 const MAX_PATHS: usize = 1000;
 
-/// A node of the tree; as a root, the set itself.
+/// A node of the tree. The root node represents the whole set.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Set {
     pub member: bool,
@@ -25,20 +26,20 @@ impl Set {
         !self.member && self.children.is_empty()
     }
 
-    /// Puts a subtree under a key; an empty one leaves no trace.
+    /// Inserts a subtree under a key, unless the subtree is empty.
     pub(crate) fn put(&mut self, key: String, child: Set) {
         if !child.is_empty() {
             self.children.insert(key, child);
         }
     }
 
-    /// From FieldsV1; what is not understood is left out.
+    /// Decodes FieldsV1. Invalid keys are skipped.
     pub(crate) fn decode(fields: &Value) -> Set {
         let mut set = Set::default();
         let Some(map) = fields.as_object() else {
             return set;
         };
-        for (key, below) in map {
+        for (key, child_fields) in map {
             if key == "." {
                 set.member = true;
                 continue;
@@ -46,15 +47,15 @@ impl Set {
             if !matches!(key.as_bytes(), [b'f' | b'i' | b'k' | b'v', b':', ..]) {
                 continue;
             }
-            let mut child = Set::decode(below);
-            // A leaf stands for itself: `{"f:a":{}}` holds the path `.a`.
+            let mut child = Set::decode(child_fields);
+            // A leaf needs no `.` to be a member: `{"f:a":{}}` contains the path `.a`.
             child.member |= child.children.is_empty();
             set.children.insert(key.clone(), child);
         }
         set
     }
 
-    /// To FieldsV1.
+    /// Encodes the set as FieldsV1.
     pub(crate) fn encode(&self) -> Value {
         let mut map = Map::new();
         if self.member && !self.children.is_empty() {
@@ -78,10 +79,11 @@ impl Set {
         }
     }
 
-    /// Takes the members of `other` out, path by path.
+    /// Removes the paths of `other`. Removing a path does not remove the paths below it.
     pub(crate) fn subtract(&mut self, other: &Set) {
         self.member &= !other.member;
-        // Walk the smaller side: many small managers each lose one large change.
+        // Iterate over the smaller set. Otherwise, subtracting one large change from each of many
+        // small managers would take quadratic time.
         if self.children.len() < other.children.len() {
             return self.children.retain(|key, ours| {
                 if let Some(theirs) = other.children.get(key) {
@@ -118,7 +120,8 @@ impl Set {
         both
     }
 
-    /// Takes out the fields that nobody owns, and those outside the writer's scope.
+    /// Removes the fields that no manager can own, and those outside `scope`, which is the part of
+    /// the object that a write may change.
     pub(super) fn restrict_to(&mut self, scope: Scope) {
         let remove = |set: &mut Set, names: &[&str]| {
             for name in names {
@@ -128,7 +131,7 @@ impl Set {
         remove(self, TYPE_META);
         if let Some(metadata) = self.children.get_mut("f:metadata") {
             metadata.member = false;
-            remove(metadata, SERVERS_OWN);
+            remove(metadata, UNOWNED_METADATA);
         }
         self.restrict(scope.root());
     }
@@ -141,7 +144,7 @@ impl Set {
         });
     }
 
-    /// The first members as people read them: `.spec.containers[name="web"].image`.
+    /// Up to [`MAX_PATHS`] paths of the set, in the form `.spec.containers[name="web"].image`.
     pub(crate) fn paths(&self) -> Vec<String> {
         fn walk(set: &Set, path: &str, found: &mut Vec<String>) {
             if set.member {
@@ -182,7 +185,7 @@ fn readable(key: &str) -> String {
     }
 }
 
-/// The FieldsV1 key of a member.
+/// The FieldsV1 key of an object's field.
 pub(crate) fn field_key(name: &str) -> String {
     let mut key = String::with_capacity(name.len() + 2);
     key.push_str("f:");

@@ -1,11 +1,12 @@
-//! Ownership as upstream's documentation tells it, one story per test.
+//! Tests of `managedFields` and server-side apply, following the scenarios in Kubernetes'
+//! documentation.
 
 use serde_json::{Value, json};
 
 use super::*;
 use crate::Schema;
 
-const MAP: &str = "io.k8s.api.core.v1.ConfigMap";
+const CONFIG_MAP: &str = "io.k8s.api.core.v1.ConfigMap";
 const DEPLOYMENT: &str = "io.k8s.api.apps.v1.Deployment";
 
 fn writer(manager: &'static str) -> Writer<'static> {
@@ -18,10 +19,11 @@ fn writer(manager: &'static str) -> Writer<'static> {
     }
 }
 
-fn map(data: Value) -> Value {
+fn config_map(data: Value) -> Value {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m", "namespace": "default"}, "data": data})
 }
 
+/// The manager, operation and fields of each entry in `managedFields`.
 fn owners(object: &Value) -> Value {
     let list = object["metadata"]["managedFields"]
         .as_array()
@@ -32,11 +34,13 @@ fn owners(object: &Value) -> Value {
         .collect()
 }
 
+/// Returns `new` with the `managedFields` that result from a create, or from an update of `old`.
 fn tracked(old: Option<&Value>, mut new: Value, definition: &str, writer: &Writer<'_>) -> Value {
     track_values(old, &mut new, Schema::get().of(definition), writer);
     new
 }
 
+/// Applies a ConfigMap with server-side apply.
 fn applied(
     live: Option<&Value>,
     config: Value,
@@ -46,7 +50,7 @@ fn applied(
     apply(
         live,
         &config,
-        Schema::get().of(MAP),
+        Schema::get().of(CONFIG_MAP),
         &writer(manager),
         force,
     )
@@ -54,7 +58,12 @@ fn applied(
 
 #[test]
 fn create_owns_everything() {
-    let created = tracked(None, map(json!({"a": "1"})), MAP, &writer("kubectl-create"));
+    let created = tracked(
+        None,
+        config_map(json!({"a": "1"})),
+        CONFIG_MAP,
+        &writer("kubectl-create"),
+    );
     assert_eq!(
         created["metadata"]["managedFields"],
         json!([{
@@ -65,7 +74,7 @@ fn create_owns_everything() {
 }
 
 #[test]
-fn create_of_a_deployment_reads_as_upstreams() {
+fn a_created_deployment_has_the_same_managed_fields_as_in_kubernetes() {
     let object = json!({
         "metadata": {"name": "d", "labels": {"app": "web"}},
         "spec": {
@@ -97,16 +106,16 @@ fn create_of_a_deployment_reads_as_upstreams() {
 }
 
 #[test]
-fn an_update_takes_what_it_changes_and_forgets_what_it_removes() {
+fn an_update_owns_changed_fields_and_removed_fields_lose_their_owner() {
     let created = tracked(
         None,
-        map(json!({"a": "1", "b": "2", "c": "3"})),
-        MAP,
+        config_map(json!({"a": "1", "b": "2", "c": "3"})),
+        CONFIG_MAP,
         &writer("one"),
     );
     let mut next = created.clone();
     next["data"] = json!({"a": "9", "b": "2", "d": "4"});
-    let updated = tracked(Some(&created), next, MAP, &writer("two"));
+    let updated = tracked(Some(&created), next, CONFIG_MAP, &writer("two"));
     assert_eq!(
         owners(&updated),
         json!([
@@ -114,25 +123,40 @@ fn an_update_takes_what_it_changes_and_forgets_what_it_removes() {
             ["two", "Update", {"f:data": {"f:a": {}, "f:d": {}}}],
         ])
     );
-    let same = tracked(Some(&updated), updated.clone(), MAP, &writer("three"));
+    let same = tracked(
+        Some(&updated),
+        updated.clone(),
+        CONFIG_MAP,
+        &writer("three"),
+    );
     assert_eq!(same, updated);
 }
 
 #[test]
-fn a_list_sent_empty_forgets_ownership_and_one_left_out_keeps_it() {
-    let created = tracked(None, map(json!({"a": "1"})), MAP, &writer("one"));
+fn empty_managed_fields_clear_ownership_and_omitted_ones_keep_it() {
+    let created = tracked(
+        None,
+        config_map(json!({"a": "1"})),
+        CONFIG_MAP,
+        &writer("one"),
+    );
     for reset in [json!([]), json!([{}])] {
         let mut next = created.clone();
         next["metadata"]["managedFields"] = reset;
-        let forgotten = tracked(Some(&created), next, MAP, &writer("one"));
-        assert_eq!(forgotten["metadata"].get("managedFields"), None);
+        let cleared = tracked(Some(&created), next, CONFIG_MAP, &writer("one"));
+        assert_eq!(cleared["metadata"].get("managedFields"), None);
     }
-    let kept = tracked(Some(&created), map(json!({"a": "1"})), MAP, &writer("two"));
+    let kept = tracked(
+        Some(&created),
+        config_map(json!({"a": "1"})),
+        CONFIG_MAP,
+        &writer("two"),
+    );
     assert_eq!(kept, created);
 }
 
 #[test]
-fn status_belongs_to_who_writes_the_subresource() {
+fn status_is_owned_by_the_writer_of_the_subresource() {
     let created = tracked(
         None,
         json!({"metadata": {}, "spec": {"replicas": 1}}),
@@ -158,17 +182,23 @@ fn status_belongs_to_who_writes_the_subresource() {
 
 #[test]
 fn apply_creates_repeats_and_removes() {
-    let one = applied(None, map(json!({"a": "1", "b": "2"})), "one", false).unwrap();
+    let one = applied(None, config_map(json!({"a": "1", "b": "2"})), "one", false).unwrap();
     assert_eq!(one["data"], json!({"a": "1", "b": "2"}));
     assert_eq!(
         owners(&one),
         json!([["one", "Apply", {"f:data": {"f:a": {}, "f:b": {}}}]])
     );
     assert_eq!(
-        applied(Some(&one), map(json!({"a": "1", "b": "2"})), "one", false).unwrap(),
+        applied(
+            Some(&one),
+            config_map(json!({"a": "1", "b": "2"})),
+            "one",
+            false
+        )
+        .unwrap(),
         one
     );
-    let less = applied(Some(&one), map(json!({"a": "1"})), "one", false).unwrap();
+    let less = applied(Some(&one), config_map(json!({"a": "1"})), "one", false).unwrap();
     assert_eq!(less["data"], json!({"a": "1"}));
     let none = applied(
         Some(&less),
@@ -181,28 +211,33 @@ fn apply_creates_repeats_and_removes() {
 }
 
 #[test]
-fn the_last_label_goes_without_the_name() {
+fn removing_the_last_label_keeps_the_name() {
     let labelled = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m", "labels": {"a": "b"}}});
     let one = applied(None, labelled, "one", false).unwrap();
-    let less = applied(Some(&one), map(json!({"a": "1"})), "one", false).unwrap();
+    let less = applied(Some(&one), config_map(json!({"a": "1"})), "one", false).unwrap();
     assert_eq!(less["metadata"]["name"], "m");
     assert_eq!(less["metadata"].get("labels"), None);
 }
 
 #[test]
-fn what_kubectl_prints_can_be_applied() {
-    let mut live = applied(None, map(json!({"a": "1"})), "one", false).unwrap();
+fn applying_a_null_creation_timestamp_changes_nothing() {
+    let mut live = applied(None, config_map(json!({"a": "1"})), "one", false).unwrap();
     live["metadata"]["creationTimestamp"] = json!("2026-01-01T00:00:00Z");
     live["metadata"]["uid"] = json!("u");
-    let mut printed = map(json!({"a": "1"}));
+    let mut printed = config_map(json!({"a": "1"}));
     printed["metadata"]["creationTimestamp"] = Value::Null;
     assert_eq!(applied(Some(&live), printed, "one", false).unwrap(), live);
 }
 
 #[test]
 fn apply_refuses_what_others_own_unless_forced() {
-    let created = tracked(None, map(json!({"a": "1", "b": "2"})), MAP, &writer("one"));
-    let refused = applied(Some(&created), map(json!({"a": "9"})), "two", false).unwrap_err();
+    let created = tracked(
+        None,
+        config_map(json!({"a": "1", "b": "2"})),
+        CONFIG_MAP,
+        &writer("one"),
+    );
+    let refused = applied(Some(&created), config_map(json!({"a": "9"})), "two", false).unwrap_err();
     assert_eq!(
         refused.to_string(),
         "Apply failed with 1 conflict: conflict with \"one\" using v1: .data.a"
@@ -220,7 +255,7 @@ fn apply_refuses_what_others_own_unless_forced() {
 
     let refused = applied(
         Some(&created),
-        map(json!({"a": "9", "b": "8"})),
+        config_map(json!({"a": "9", "b": "8"})),
         "two",
         false,
     )
@@ -230,7 +265,7 @@ fn apply_refuses_what_others_own_unless_forced() {
         "Apply failed with 2 conflicts: conflicts with \"one\" using v1:\n- .data.a\n- .data.b"
     );
 
-    let forced = applied(Some(&created), map(json!({"a": "9"})), "two", true).unwrap();
+    let forced = applied(Some(&created), config_map(json!({"a": "9"})), "two", true).unwrap();
     assert_eq!(forced["data"], json!({"a": "9", "b": "2"}));
     assert_eq!(
         owners(&forced),
@@ -239,10 +274,10 @@ fn apply_refuses_what_others_own_unless_forced() {
 }
 
 #[test]
-fn shared_fields_stay_until_the_last_owner_lets_go() {
-    let one = applied(None, map(json!({"a": "1"})), "one", false).unwrap();
-    let both = applied(Some(&one), map(json!({"a": "1"})), "two", false).unwrap();
-    let refused = applied(Some(&both), map(json!({"a": "2"})), "two", false).unwrap_err();
+fn a_shared_field_stays_until_its_last_owner_omits_it() {
+    let one = applied(None, config_map(json!({"a": "1"})), "one", false).unwrap();
+    let both = applied(Some(&one), config_map(json!({"a": "1"})), "two", false).unwrap();
+    let refused = applied(Some(&both), config_map(json!({"a": "2"})), "two", false).unwrap_err();
     assert_eq!(
         refused.to_string(),
         "Apply failed with 1 conflict: conflict with \"one\": .data.a"
@@ -257,8 +292,8 @@ fn shared_fields_stay_until_the_last_owner_lets_go() {
 #[test]
 fn what_was_never_tracked_belongs_to_before_first_apply() {
     let refused = applied(
-        Some(&map(json!({"a": "1"}))),
-        map(json!({"a": "2"})),
+        Some(&config_map(json!({"a": "1"}))),
+        config_map(json!({"a": "2"})),
         "two",
         false,
     )
@@ -270,7 +305,7 @@ fn what_was_never_tracked_belongs_to_before_first_apply() {
 }
 
 #[test]
-fn a_container_applied_before_goes_without_touching_its_neighbour() {
+fn an_omitted_container_is_removed_unless_another_manager_owns_it() {
     let ty = Schema::get().of(DEPLOYMENT);
     let deployment = |containers: Value| json!({"metadata": {"name": "d"}, "spec": {"template": {"spec": {"containers": containers}}}});
     let (a, b) = (
@@ -301,7 +336,7 @@ fn a_container_applied_before_goes_without_touching_its_neighbour() {
 }
 
 #[test]
-fn a_new_order_is_applied_without_a_conflict_and_only_once() {
+fn reordering_a_list_is_no_conflict_and_repeating_it_changes_only_times() {
     let ty = Schema::get().of(DEPLOYMENT);
     let at = |manager: &'static str, second: i64| Writer {
         now: jiff::Timestamp::from_second(second).unwrap(),
@@ -325,15 +360,20 @@ fn a_new_order_is_applied_without_a_conflict_and_only_once() {
 }
 
 #[test]
-fn too_many_updaters_melt_into_one() {
-    let mut object = tracked(None, map(json!({"k": "0"})), MAP, &writer("m00"));
+fn the_oldest_of_too_many_updaters_are_merged() {
+    let mut object = tracked(
+        None,
+        config_map(json!({"k": "0"})),
+        CONFIG_MAP,
+        &writer("m00"),
+    );
     let names = [
         "m01", "m02", "m03", "m04", "m05", "m06", "m07", "m08", "m09", "m10", "m11", "m12",
     ];
     for name in names {
         let mut next = object.clone();
         next["data"][name] = json!("x");
-        object = tracked(Some(&object), next, MAP, &writer(name));
+        object = tracked(Some(&object), next, CONFIG_MAP, &writer(name));
     }
     let list = object["metadata"]["managedFields"].as_array().unwrap();
     assert_eq!(list.len(), 10);
@@ -347,8 +387,8 @@ fn too_many_updaters_melt_into_one() {
 fn client_side_apply_and_kubectls_server_side_apply_share_an_object() {
     const LAST: &str = "kubectl.kubernetes.io/last-applied-configuration";
     let annotated = |data: Value, last: Value| {
-        let mut object = map(data);
-        object["metadata"]["annotations"] = json!({LAST: format!("{}\n", map(last))});
+        let mut object = config_map(data);
+        object["metadata"]["annotations"] = json!({LAST: format!("{}\n", config_map(last))});
         object
     };
     let last = |object: &Value| {
@@ -356,32 +396,35 @@ fn client_side_apply_and_kubectls_server_side_apply_share_an_object() {
         serde_json::from_str::<Value>(text).unwrap()["data"].clone()
     };
     let client = writer("kubectl-client-side-apply");
-    let made = annotated(json!({"a": "1", "b": "1"}), json!({"a": "1", "b": "1"}));
-    let live = tracked(None, made, MAP, &client);
-    let wanted = map(json!({"a": "2", "c": "3"}));
-    // What client-side apply set is kubectl's own; another manager has to force it.
-    let ours = applied(Some(&live), wanted.clone(), "kubectl", false).unwrap();
-    assert_eq!(ours["data"], json!({"a": "2", "b": "1", "c": "3"}));
-    assert_eq!(ours["metadata"]["annotations"][LAST], format!("{wanted}\n"));
+    let created = annotated(json!({"a": "1", "b": "1"}), json!({"a": "1", "b": "1"}));
+    let live = tracked(None, created, CONFIG_MAP, &client);
+    let wanted = config_map(json!({"a": "2", "c": "3"}));
+    // kubectl may change what client-side apply set. Another manager has to force that.
+    let by_kubectl = applied(Some(&live), wanted.clone(), "kubectl", false).unwrap();
+    assert_eq!(by_kubectl["data"], json!({"a": "2", "b": "1", "c": "3"}));
+    assert_eq!(
+        by_kubectl["metadata"]["annotations"][LAST],
+        format!("{wanted}\n")
+    );
     assert!(applied(Some(&live), wanted.clone(), "me", false).is_err());
-    let mine = applied(Some(&live), wanted.clone(), "me", true).unwrap();
-    assert_eq!(last(&mine), json!({"a": "1", "b": "1"}));
-    // Somebody else has changed it since.
+    let by_other = applied(Some(&live), wanted.clone(), "me", true).unwrap();
+    assert_eq!(last(&by_other), json!({"a": "1", "b": "1"}));
+    // A field that someone has edited since the client-side apply is a conflict for kubectl too.
     let edited = annotated(json!({"a": "9"}), json!({"a": "1"}));
-    let edited = tracked(Some(&live), edited, MAP, &writer("kubectl-edit"));
+    let edited = tracked(Some(&live), edited, CONFIG_MAP, &writer("kubectl-edit"));
     assert!(applied(Some(&edited), wanted, "kubectl", false).is_err());
-    // None is made where there was none.
-    let plain = applied(None, map(json!({"a": "1"})), "kubectl", false).unwrap();
+    // The annotation is not added to an object that lacks it.
+    let plain = applied(None, config_map(json!({"a": "1"})), "kubectl", false).unwrap();
     assert!(plain["metadata"].get("annotations").is_none());
 }
 
 #[test]
 fn items_that_share_a_key_conflict_only_when_they_are_applied() {
-    let deployment = |labels: Value, spec: Value| {
+    let deployment = |labels: Value, env: Value| {
         let mut object = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "d", "labels": labels}});
-        if !spec.is_null() {
+        if !env.is_null() {
             object["spec"] =
-                json!({"template": {"spec": {"containers": [{"name": "c", "env": spec}]}}});
+                json!({"template": {"spec": {"containers": [{"name": "c", "env": env}]}}});
         }
         object
     };
@@ -421,14 +464,19 @@ fn a_writer_owns_the_fields_that_go_always_writes_and_only_those_in_its_scope() 
 }
 
 #[test]
-fn a_sent_list_is_normalised_or_ignored() {
+fn managed_fields_from_a_client_are_normalised_or_ignored() {
     let entry = |key: &str, value: Value| {
         let mut entry = json!({"manager": "m", "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1",
             "fieldsV1": {"f:data": {"f:a": {}}}});
         entry[key] = value;
         entry
     };
-    let created = tracked(None, map(json!({"a": "1"})), MAP, &writer("one"));
+    let created = tracked(
+        None,
+        config_map(json!({"a": "1"})),
+        CONFIG_MAP,
+        &writer("one"),
+    );
     let owning = |fields: Value| json!([["m", "Update", fields]]);
     for (list, expected) in [
         (
@@ -454,7 +502,7 @@ fn a_sent_list_is_normalised_or_ignored() {
     ] {
         let mut next = created.clone();
         next["metadata"]["managedFields"] = list.clone();
-        let updated = tracked(Some(&created), next, MAP, &writer("two"));
+        let updated = tracked(Some(&created), next, CONFIG_MAP, &writer("two"));
         assert_eq!(owners(&updated), expected, "{list}");
     }
 }
@@ -474,12 +522,12 @@ fn an_empty_struct_that_is_applied_again_keeps_its_defaults() {
 }
 
 #[test]
-fn the_last_label_goes_without_the_finalizers_that_nobody_owns() {
-    let mut config = map(json!({}));
+fn removing_the_last_label_keeps_unowned_finalizers() {
+    let mut config = config_map(json!({}));
     config["metadata"]["labels"] = json!({"a": "b"});
     let mut live = applied(None, config, "one", false).unwrap();
     live["metadata"]["finalizers"] = json!(["foregroundDeletion"]);
-    let again = applied(Some(&live), map(json!({})), "one", false).unwrap();
+    let again = applied(Some(&live), config_map(json!({})), "one", false).unwrap();
     assert_eq!(
         again["metadata"]["finalizers"],
         json!(["foregroundDeletion"])
@@ -513,11 +561,11 @@ fn the_binder_owns_only_what_it_adds_to_a_volumes_claim_reference() {
 
 #[test]
 fn an_applied_empty_list_does_not_prune_the_metadata() {
-    let mut config = map(json!({"a": "1"}));
+    let mut config = config_map(json!({"a": "1"}));
     config["metadata"]["labels"] = json!({"a": "b"});
     let mut live = applied(None, config, "me", false).unwrap();
     live["metadata"]["finalizers"] = json!(["e.com/unowned"]);
-    let mut config = map(json!({"a": "1"}));
+    let mut config = config_map(json!({"a": "1"}));
     config["metadata"] = json!({"ownerReferences": [], "resourceVersion": "1"});
     let metadata = &applied(Some(&live), config, "me", false).unwrap()["metadata"];
     assert_eq!(metadata["finalizers"], live["metadata"]["finalizers"]);

@@ -1,6 +1,12 @@
-//! Ownership after a create, an update or a patch: whoever changes a field owns it, alone.
+//! Updates `managedFields` for a create, an update or a patch. The manager that changes a field
+//! becomes its only owner.
 //!
-//! It rewrites the JSON of managedFields, and copies the untouched fields as text. Upstream: `structured-merge-diff/v6/merge/update.go` (`Update`).
+//! This runs for every write, so it avoids decoding the list. It walks the JSON text through a
+//! [`Tape`], an index in which each value is a [`Node`], and copies untouched fields as text. That
+//! requires the list to be *normalised*: in the form that `entries::encode` writes. Any other list
+//! is first decoded and encoded again.
+//!
+//! Upstream: `structured-merge-diff/v6/merge/update.go` (`Update`).
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -12,10 +18,10 @@ use super::Writer;
 use super::changes::{Change, Changes};
 use super::entries::{self, MAX_UPDATE_MANAGERS, seconds};
 
-/// Marks a field that is owned itself, besides fields in it.
+/// The FieldsV1 marker which says that a field with children is itself owned too.
 const ITSELF: &str = r#"".":{}"#;
 
-/// One manager's entry. Its strings are escaped.
+/// One manager's entry. Its strings still have their JSON escapes.
 #[derive(Default)]
 struct Entry<'a> {
     operation: &'a str,
@@ -24,12 +30,14 @@ struct Entry<'a> {
     api_version: &'a str,
     subresource: &'a str,
     old_fields: Option<Node<'a>>,
-    /// A range of the buffer that all entries share.
+    /// The entry's FieldsV1 after the write, as a range of the buffer `fields` in [`rewrite`].
     new_fields: Range<usize>,
+    /// Whether this is the entry of the manager that makes the write.
     is_writer: bool,
 }
 
-/// The list that an update builds on: the one that the writer sent if it is valid, and otherwise the stored one.
+/// Returns the list that the client sent, normalised, if it is valid and differs from the stored
+/// one. `None` means that the update starts from the stored list.
 pub(super) fn starting_point(sent: Option<&[u8]>, stored: &[u8]) -> Option<String> {
     let sent = serde_json::from_slice(sent.filter(|sent| *sent != stored)?).ok()?;
     entries::sent(&sent).map(normal_text)
@@ -43,7 +51,8 @@ pub(super) fn update(list: &[u8], changes: &Changes, writer: &Writer<'_>) -> Str
         .unwrap_or_else(|| "[]".to_owned())
 }
 
-/// A list that cannot be decoded has no entries.
+/// Decodes and encodes a list, which also merges the oldest updates if there are too many. A list
+/// that cannot be decoded becomes `[]`.
 fn normalised(list: &[u8]) -> String {
     let list = serde_json::from_slice(list).ok();
     normal_text(entries::decode(list.as_ref()).unwrap_or_default())
@@ -67,7 +76,7 @@ fn rewrite(list: Node<'_>, changes: &Changes, writer: &Writer<'_>) -> Option<Str
     let now = seconds(writer.now);
     let quoted_manager = serde_json::to_string(writer.manager).ok()?;
     if changes.has_written() {
-        let mut own = Entry {
+        let mut writer_entry = Entry {
             operation: "Update",
             time: &now,
             manager: &quoted_manager[1..quoted_manager.len() - 1],
@@ -76,11 +85,11 @@ fn rewrite(list: Node<'_>, changes: &Changes, writer: &Writer<'_>) -> Option<Str
             is_writer: true,
             ..Entry::default()
         };
-        let identity = own.identity();
+        let identity = writer_entry.identity();
         for earlier in entries.extract_if(.., |entry| entry.identity() == identity) {
-            own.old_fields = earlier.old_fields;
+            writer_entry.old_fields = earlier.old_fields;
         }
-        entries.push(own);
+        entries.push(writer_entry);
     }
 
     let mut fields = String::with_capacity(list.len() + changes.encoded_size());
@@ -124,12 +133,12 @@ impl<'a> Entry<'a> {
             old_fields: Some(fields),
             ..Self::default()
         };
-        let is_usual = matches!(entry.operation, "Apply" | "Update")
+        let is_normalised = matches!(entry.operation, "Apply" | "Update")
             && string("fieldsType") == "FieldsV1"
             && !entry.time.starts_with('-')
             && !is_owned(fields)
             && is_normal(fields);
-        is_usual.then_some(entry)
+        is_normalised.then_some(entry)
     }
 
     fn identity(&self) -> [&'a str; 4] {
@@ -170,7 +179,8 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Whether decoding and encoding this FieldsV1 would give the same text, with `.` as the first key wherever it occurs.
+/// Whether decoding and encoding this FieldsV1 would give the same text. Only lowercase keys are
+/// allowed besides `.`, so that `.` always sorts first.
 fn is_normal(fields: Node<'_>) -> bool {
     fields.is_object()
         && fields.children().all(|field| match field.key().as_bytes() {
@@ -180,6 +190,7 @@ fn is_normal(fields: Node<'_>) -> bool {
         })
 }
 
+/// Whether a FieldsV1 node marks its field itself as owned: it is a leaf, or has the key `.`.
 fn is_owned(field: Node<'_>) -> bool {
     field
         .children()
@@ -187,7 +198,9 @@ fn is_owned(field: Node<'_>) -> bool {
         .is_none_or(|first| first.key() == ".")
 }
 
-/// Appends what a manager owns of a field after the changes. Returns false if that is nothing.
+/// Appends the FieldsV1 of what a manager owns in one field after the write. `owned` is what it
+/// owned there before, and `change` is the write's effect on the field. Returns false if the
+/// manager owns nothing there any more.
 fn write_fields(
     out: &mut String,
     owned: Option<Node<'_>>,
@@ -208,7 +221,8 @@ fn write_fields(
     let children_start = out.len();
     let children = owned.into_iter().flat_map(Node::members);
     let children = children.filter(|(key, _)| *key != ".");
-    // Only the writer visits every change, so that many small entries stay cheap.
+    // Only the writer can gain fields. Other managers look up just the fields that they own, so a
+    // large change stays cheap even with many entries.
     let written = is_writer.then(|| changes.children(change));
     for (key, (owned, inner)) in outer_join(children, written.into_iter().flatten()) {
         if let Some(inner) = inner.or_else(|| changes.child(change, key)) {

@@ -1,8 +1,8 @@
-//! Walks over values with their types beside them: which fields there are, what merging makes of two,
-//! and what is left when some are removed.
+//! The operations of server-side apply on a value and its schema: listing its fields, merging two
+//! values, and removing fields.
 //!
-//! Upstream: `structured-merge-diff/v6/typed` (`tofieldset.go`, `merge.go`, `remove.go`). A value whose
-//! form is not what its type says counts as a leaf; nothing here fails.
+//! Upstream: `structured-merge-diff/v6/typed` (`tofieldset.go`, `merge.go`, `remove.go`). A value that
+//! does not match its type is treated as a leaf, so none of these operations can fail.
 
 use std::collections::{HashMap, HashSet};
 
@@ -13,7 +13,7 @@ use super::set::{Set, field_key};
 use crate::equality::zero_value;
 use crate::tree::{ListKind, Shape, TypeRef};
 
-/// What a value is to ownership.
+/// How a value is divided into fields that can have different owners.
 enum Form<'v> {
     /// Owned as a whole.
     Leaf,
@@ -43,11 +43,12 @@ fn form<'v>(value: &'v Value, ty: TypeRef<'_>) -> Form<'v> {
     }
 }
 
-fn is_named(ty: TypeRef<'_>, key: &str) -> bool {
+fn is_struct_field(ty: TypeRef<'_>, key: &str) -> bool {
     ty.field(key).is_some()
 }
 
-/// The FieldsV1 key of a list's item: its keys for a list of maps, itself for a set, else its place.
+/// The FieldsV1 key of a list item: its key fields in a list of type `map`, its value in a `set`,
+/// and otherwise its index.
 fn item_key(item: &Value, index: usize, kind: &ListKind) -> String {
     match kind {
         ListKind::Set => format!("v:{item}"),
@@ -63,8 +64,8 @@ fn item_key(item: &Value, index: usize, kind: &ListKind) -> String {
             }
             found.sort_by_key(|(name, _)| *name);
             let mut text = String::from("k:{");
-            for (place, (name, value)) in found.iter().enumerate() {
-                if place > 0 {
+            for (position, (name, value)) in found.iter().enumerate() {
+                if position > 0 {
                     text.push(',');
                 }
                 text.push_str(&format!("{}:{value}", Value::from(*name)));
@@ -83,10 +84,10 @@ pub(crate) fn field_set(value: &Value, ty: TypeRef<'_>) -> Set {
         Form::Leaf => set.member = true,
         Form::Map(map) => {
             for (key, value) in map {
-                let below = ty.child_or_untyped(key);
-                let mut inner = field_set(value, below);
+                let child_type = ty.child_or_untyped(key);
+                let mut inner = field_set(value, child_type);
                 let empty = value.is_null() || value.as_object().is_some_and(Map::is_empty);
-                inner.member |= empty || !is_named(ty, key);
+                inner.member |= empty || !is_struct_field(ty, key);
                 set.put(field_key(key), inner);
             }
         }
@@ -101,7 +102,8 @@ pub(crate) fn field_set(value: &Value, ty: TypeRef<'_>) -> Set {
     set
 }
 
-/// The path of a list in which an item lacks a key or repeats one. Its items then have no names in FieldsV1.
+/// The path of the first list in which an item lacks its keys or has the same key as another.
+/// FieldsV1 cannot identify the items of such a list.
 pub fn ambiguous_list(value: &Value, ty: TypeRef<'_>) -> Option<String> {
     match value {
         Value::Object(map) => map.iter().find_map(|(key, value)| {
@@ -122,7 +124,8 @@ pub fn ambiguous_list(value: &Value, ty: TypeRef<'_>) -> Option<String> {
     }
 }
 
-/// `live` with `applied` merged in (upstream's `Merge`): what is applied wins, what is not stays.
+/// Merges `applied` into `live` (upstream's `Merge`). Applied fields win, and the other live fields
+/// stay.
 pub(crate) fn merge(live: &Value, applied: &Value, ty: TypeRef<'_>) -> Value {
     match (form(live, ty), form(applied, ty)) {
         (Form::Map(live), Form::Map(applied)) => {
@@ -140,13 +143,14 @@ pub(crate) fn merge(live: &Value, applied: &Value, ty: TypeRef<'_>) -> Value {
             Value::Object(merged)
         }
         (Form::List(live), Form::List(applied)) => Value::Array(merge_lists(live, applied, ty)),
-        // A null names no item, so it takes none away.
+        // An applied `null` leaves a map or list unchanged.
         (Form::Map(_) | Form::List(_), _) if applied.is_null() => live.clone(),
         _ => applied.clone(),
     }
 }
 
-/// The order is that of `applied`; items only in `live` keep their place among their neighbours.
+/// Merges two lists by their items' keys. Applied items get the order of `applied`, and items that
+/// are only in `live` keep their position among their neighbours.
 fn merge_lists(live: &[Value], applied: &[Value], ty: TypeRef<'_>) -> Vec<Value> {
     let kind = ty.list_kind();
     let keys = |list: &[Value]| -> Vec<String> {
@@ -165,6 +169,7 @@ fn merge_lists(live: &[Value], applied: &[Value], ty: TypeRef<'_>) -> Vec<Value>
         .filter(|key| !seen.insert(*key))
         .collect();
     let in_applied: HashSet<&str> = applied_keys.iter().map(String::as_str).collect();
+    // These are the keys that are in both lists, in the applied order.
     let mut shared = applied_keys
         .iter()
         .map(String::as_str)
@@ -172,93 +177,101 @@ fn merge_lists(live: &[Value], applied: &[Value], ty: TypeRef<'_>) -> Vec<Value>
         .peekable();
     let mut done: HashSet<&str> = HashSet::new();
     let mut merged = Vec::with_capacity(live.len() + applied.len());
-    let (mut left, mut right) = (0, 0);
-    while left < live.len() || right < applied.len() {
-        if left < live.len() {
-            let key = live_keys[left].as_str();
+    let (mut live_index, mut applied_index) = (0, 0);
+    while live_index < live.len() || applied_index < applied.len() {
+        if live_index < live.len() {
+            let key = live_keys[live_index].as_str();
             if !in_applied.contains(key) {
-                merged.push(live[left].clone());
-                left += 1;
+                merged.push(live[live_index].clone());
+                live_index += 1;
                 continue;
             }
-            // Shared, but merged already or not next in the applied order: it comes when its turn does.
+            // This item is in both lists, but is not the next one in the applied order. Skip it
+            // here, because it is merged when `applied_index` reaches it, or already has been.
             if shared.peek() != Some(&key) {
-                left += 1;
+                live_index += 1;
                 continue;
             }
         }
-        if right < applied.len() {
-            let key = applied_keys[right].as_str();
-            // Live items that share a key are replaced. A key that is applied twice merges once.
+        if applied_index < applied.len() {
+            let key = applied_keys[applied_index].as_str();
+            // If several live items have this key, the applied item replaces them instead of
+            // merging. If a key is applied twice, only the first item is merged with the live one.
             merged.push(
                 match live_items
                     .get(key)
                     .filter(|_| !done.contains(key) && !repeated.contains(key))
                 {
-                    Some(live) => merge(live, &applied[right], ty.item()),
-                    None => applied[right].clone(),
+                    Some(live) => merge(live, &applied[applied_index], ty.item()),
+                    None => applied[applied_index].clone(),
                 },
             );
             done.insert(key);
             if shared.next_if_eq(&key).is_some() {
-                left += 1;
+                live_index += 1;
             }
-            right += 1;
+            applied_index += 1;
         }
     }
     merged
 }
 
-/// `value` without the members of `gone` (upstream's `RemoveItems`); `None` when nothing is left of an object or list.
-/// A member that loses all its content becomes null, so that it still counts as a field.
-pub(crate) fn remove(value: &Value, gone: &Set, ty: TypeRef<'_>) -> Option<Value> {
+/// Returns `value` without the fields in `to_remove` (upstream's `RemoveItems`), or `None` if that
+/// empties an object or list. A nested field that is emptied becomes null, so that it still counts
+/// as a field.
+pub(crate) fn remove(value: &Value, to_remove: &Set, ty: TypeRef<'_>) -> Option<Value> {
     match form(value, ty) {
         Form::Leaf => Some(value.clone()),
         Form::Map(map) => {
-            let mut left = Map::new();
+            let mut remaining = Map::new();
             for (key, value) in map {
-                match gone.children.get(&field_key(key)) {
+                match to_remove.children.get(&field_key(key)) {
                     None => {
-                        left.insert(key.clone(), value.clone());
+                        remaining.insert(key.clone(), value.clone());
                     }
-                    Some(gone) if gone.member => {}
-                    Some(gone) => {
-                        let value = remove(value, gone, ty.child_or_untyped(key));
-                        left.insert(key.clone(), value.unwrap_or_default());
+                    Some(to_remove) if to_remove.member => {}
+                    Some(to_remove) => {
+                        let value = remove(value, to_remove, ty.child_or_untyped(key));
+                        remaining.insert(key.clone(), value.unwrap_or_default());
                     }
                 }
             }
-            // Upstream's object also has the zero values that Go writes, such as `time: null`.
+            // In Kubernetes, the object would also contain the zero values that Go always writes,
+            // such as `time: null`. It would not become empty there, so it must not here either.
             let mut zeros = zero_value(ty).into_iter().flat_map(Node::members);
-            let has_content = !left.is_empty() || zeros.any(|(key, _)| !map.contains_key(key));
-            has_content.then_some(Value::Object(left))
+            let has_content = !remaining.is_empty() || zeros.any(|(key, _)| !map.contains_key(key));
+            has_content.then_some(Value::Object(remaining))
         }
         Form::List(items) => {
-            let mut left = Vec::new();
+            let mut remaining = Vec::new();
             for (index, item) in items.iter().enumerate() {
-                match gone.children.get(&item_key(item, index, ty.list_kind())) {
-                    None => left.push(item.clone()),
-                    Some(gone) if gone.member => {}
-                    Some(gone) => left.extend(remove(item, gone, ty.item())),
+                match to_remove
+                    .children
+                    .get(&item_key(item, index, ty.list_kind()))
+                {
+                    None => remaining.push(item.clone()),
+                    Some(to_remove) if to_remove.member => {}
+                    Some(to_remove) => remaining.extend(remove(item, to_remove, ty.item())),
                 }
             }
-            (!left.is_empty()).then_some(Value::Array(left))
+            (!remaining.is_empty()).then_some(Value::Array(remaining))
         }
     }
 }
 
-/// The set with every named field on the way to a member made a member too (upstream's `EnsureNamedFieldsAreMembers`).
+/// Adds to a set every struct field on the path to one of its members, but no map keys or list
+/// items (upstream's `EnsureNamedFieldsAreMembers`).
 pub(crate) fn with_named(set: &Set, ty: TypeRef<'_>) -> Set {
     let mut full = Set {
         member: set.member,
         children: Default::default(),
     };
     for (key, inner) in &set.children {
-        let (named, below) = match key.strip_prefix("f:") {
-            Some(name) => (is_named(ty, name), ty.child_or_untyped(name)),
+        let (named, child_type) = match key.strip_prefix("f:") {
+            Some(name) => (is_struct_field(ty, name), ty.child_or_untyped(name)),
             None => (false, ty.item()),
         };
-        let mut inner = with_named(inner, below);
+        let mut inner = with_named(inner, child_type);
         inner.member |= named;
         full.children.insert(key.clone(), inner);
     }

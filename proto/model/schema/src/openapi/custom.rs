@@ -62,12 +62,12 @@ fn kind(resource_type: &ResourceType, dialect: Dialect) -> Value {
         .custom
         .as_ref()
         .is_some_and(|custom| custom.definition.spec.preserve_unknown_fields == Some(true));
-    // A v2 client rejects fields that the schema does not list, so a kind that preserves unknown
-    // fields lists none.
+    // A v2 client rejects fields that are missing from a schema's `properties`. A kind that
+    // preserves unknown fields is therefore published without any.
     if dialect == Dialect::V2 && (preserves_unknown || is_true(&schema, PRESERVE)) {
         return any_object();
     }
-    node(&mut schema, dialect);
+    convert(&mut schema, dialect);
     add_meta_properties(&mut schema, dialect);
     Value::Object(schema)
 }
@@ -103,23 +103,23 @@ fn is_true(node: &Map<String, Value>, name: &str) -> bool {
 }
 
 /// Converts a schema and its descendants to the dialect.
-fn node(schema: &mut Map<String, Value>, dialect: Dialect) {
+fn convert(schema: &mut Map<String, Value>, dialect: Dialect) {
     match dialect {
         Dialect::V2 => simplify(schema),
-        Dialect::V3 => unfold(schema),
+        Dialect::V3 => unfold_int_or_string(schema),
     }
     if let Some(Value::Object(properties)) = schema.get_mut("properties") {
         for property in properties.values_mut().filter_map(Value::as_object_mut) {
-            node(property, dialect);
+            convert(property, dialect);
         }
     }
     for part in ["items", "additionalProperties"] {
-        if let Some(Value::Object(below)) = schema.get_mut(part) {
-            node(below, dialect);
+        if let Some(Value::Object(child)) = schema.get_mut(part) {
+            convert(child, dialect);
         }
     }
-    let open = dialect == Dialect::V2 && is_true(schema, PRESERVE);
-    if is_true(schema, "x-kubernetes-embedded-resource") && !open {
+    let preserves_unknown = dialect == Dialect::V2 && is_true(schema, PRESERVE);
+    if is_true(schema, "x-kubernetes-embedded-resource") && !preserves_unknown {
         add_meta_properties(schema, dialect);
         let required = schema.entry("required").or_insert_with(|| json!([]));
         if let Value::Array(required) = required {
@@ -134,31 +134,32 @@ fn node(schema: &mut Map<String, Value>, dialect: Dialect) {
 
 /// Adds the `anyOf` that expresses `x-kubernetes-int-or-string` in plain OpenAPI, unless it is
 /// present.
-fn unfold(schema: &mut Map<String, Value>) {
+fn unfold_int_or_string(schema: &mut Map<String, Value>) {
     if !is_true(schema, "x-kubernetes-int-or-string") {
         return;
     }
-    let either = json!([{"type": "integer"}, {"type": "string"}]);
-    let has_any_of = |node: &Map<String, Value>| node.get("anyOf") == Some(&either);
+    let int_or_string = json!([{"type": "integer"}, {"type": "string"}]);
+    let has_any_of = |node: &Map<String, Value>| node.get("anyOf") == Some(&int_or_string);
     let first = schema.get("allOf").and_then(|all| all.get(0)?.as_object());
     if has_any_of(schema) || first.is_some_and(has_any_of) {
         return;
     }
     if !schema.contains_key("anyOf") {
-        schema.insert("anyOf".to_owned(), either);
+        schema.insert("anyOf".to_owned(), int_or_string);
         return;
     }
     let all = schema.entry("allOf").or_insert_with(|| json!([]));
     if let Value::Array(all) = all {
-        all.insert(0, json!({"anyOf": either}));
+        all.insert(0, json!({"anyOf": int_or_string}));
     }
 }
 
-/// Removes what v2 cannot express: `allOf`, `anyOf`, `oneOf`, `not` and `nullable`. A nullable or
-/// open schema also loses its structure, because clients would reject valid values.
+/// Removes what v2 cannot express: `allOf`, `anyOf`, `oneOf`, `not` and `nullable`. A schema that
+/// is nullable or preserves unknown fields also loses its `items` and `properties`, because clients
+/// would otherwise reject valid values.
 fn simplify(schema: &mut Map<String, Value>) {
-    for junctor in ["allOf", "anyOf", "oneOf", "not"] {
-        schema.remove(junctor);
+    for combinator in ["allOf", "anyOf", "oneOf", "not"] {
+        schema.remove(combinator);
     }
     let nullable = |node: &Value| node.get("nullable") == Some(&Value::Bool(true));
     let empty = Map::new();
@@ -175,17 +176,18 @@ fn simplify(schema: &mut Map<String, Value>) {
     if schema.get("additionalProperties").is_some_and(nullable) {
         schema.remove("required");
     }
-    let open = is_true(schema, PRESERVE);
+    let preserves_unknown = is_true(schema, PRESERVE);
     if is_true(schema, "nullable") {
         schema.remove("type");
     }
-    if is_true(schema, "nullable") || open {
+    if is_true(schema, "nullable") || preserves_unknown {
         schema.remove("items");
         schema.remove("properties");
     }
     schema.remove("nullable");
     let kind = schema.get("type").and_then(Value::as_str);
-    if (kind == Some("array") && !schema.contains_key("items")) || (kind == Some("object") && open)
+    if (kind == Some("array") && !schema.contains_key("items"))
+        || (kind == Some("object") && preserves_unknown)
     {
         schema.remove("type");
     }

@@ -133,7 +133,8 @@ impl Source {
                     object.insert("format".into(), "int-or-string".into());
                 }
             }
-            // Any JSON value. With a type, kubectl would refuse `default: red`.
+            // These types hold any JSON value, such as a `default` in a CRD. If they were published
+            // as objects, kubectl would reject `default: red`.
             _ if name.ends_with(".v1.JSON") || name.contains(".JSONSchemaPropsOr") => {
                 object.remove("type");
             }
@@ -159,7 +160,8 @@ impl Source {
     }
 }
 
-/// Fields that `k8s-openapi` requires, to spare its users an `Option`, and that Kubernetes does not.
+/// Whether a field is optional in Kubernetes although `k8s-openapi` marks it as required, which it
+/// does to spare its users an `Option`.
 fn is_optional(definition: &str, field: &Value) -> bool {
     match definition.strip_prefix("io.k8s.api.core.v1.") {
         Some("Event") => false,
@@ -212,16 +214,16 @@ fn annotate(property: &mut Value, fact: &Fact) {
     let Some(property) = property.as_object_mut() else {
         return;
     };
-    let mut note = |name: &str, value: &str| {
+    let mut set = |name: &str, value: &str| {
         if !value.is_empty() {
             property.insert(name.into(), value.into());
         }
     };
-    note("x-kubernetes-patch-strategy", fact.patch_strategy);
-    note("x-kubernetes-patch-merge-key", fact.patch_merge_key);
-    note("x-kubernetes-list-type", fact.list_type);
-    note("x-kubernetes-map-type", fact.map_type);
-    note("default", fact.default);
+    set("x-kubernetes-patch-strategy", fact.patch_strategy);
+    set("x-kubernetes-patch-merge-key", fact.patch_merge_key);
+    set("x-kubernetes-list-type", fact.list_type);
+    set("x-kubernetes-map-type", fact.map_type);
+    set("default", fact.default);
     if !fact.list_map_keys.is_empty() {
         let keys: Vec<&str> = fact.list_map_keys.split(',').collect();
         property.insert("x-kubernetes-list-map-keys".into(), json!(keys));

@@ -11,7 +11,7 @@ use sha2::{Digest, Sha512};
 use super::custom;
 use super::definitions::Dialect;
 
-/// The paths of one group version, and the definitions that they need.
+/// The paths of one aggregated group version, and the definitions that they refer to.
 #[derive(Clone, Debug)]
 pub struct Extension {
     addition: Arc<Value>,

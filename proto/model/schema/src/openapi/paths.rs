@@ -9,6 +9,8 @@ use serde_json::{Map, Value, json};
 
 use super::definitions::{Dialect, META, definition_of, gvk, list_definition};
 
+/// The query parameters of a list request. Here and below, each is a name, a type and a
+/// description.
 const LISTING: &[(&str, &str, &str)] = &[
     (
         "allowWatchBookmarks",
@@ -363,6 +365,8 @@ struct Target<'a> {
 }
 
 impl Target<'_> {
+    /// A reference to `definition`, or a plain string if the document has no such schema, as for
+    /// `PodExecOptions`.
     fn schema(&self, definition: &str) -> Value {
         let listed = definition
             .strip_suffix("List")
@@ -438,6 +442,8 @@ fn query(name: &str, kind: &str, text: &str) -> Value {
     json!({"name": name, "in": "query", "description": text, "schema": {"type": kind, "uniqueItems": true}})
 }
 
+/// Builds a path item from its operations. The flags say whether the path has the parameters
+/// `{namespace}` and `{name}`.
 fn item(mut operations: Value, namespaced: bool, named: bool) -> Value {
     let path = |name: &str, text: &str| json!({"name": name, "in": "path", "required": true, "description": text, "schema": {"type": "string", "uniqueItems": true}});
     let mut parameters = vec![query(

@@ -1,4 +1,4 @@
-//! What kubectl looks for in the documents.
+//! Checks that the OpenAPI documents contain what kubectl looks for.
 
 use serde_json::Value;
 
@@ -88,7 +88,7 @@ fn every_patch_takes_validation_dry_run_and_strategic_merge() {
             .as_array()
             .unwrap()
             .iter()
-            .filter_map(|one| one["name"].as_str())
+            .filter_map(|parameter| parameter["name"].as_str())
             .collect();
         assert!(
             names.contains(&"fieldValidation") && names.contains(&"dryRun"),
@@ -104,19 +104,19 @@ fn every_patch_takes_validation_dry_run_and_strategic_merge() {
 }
 
 #[test]
-fn every_reference_leads_somewhere() {
-    fn check(value: &Value, whole: &Value) {
+fn every_reference_resolves() {
+    fn check(value: &Value, root: &Value) {
         match value {
             Value::Object(object) => {
                 if let Some(target) = object.get("$ref").and_then(Value::as_str) {
                     assert!(
-                        whole.pointer(target.trim_start_matches('#')).is_some(),
+                        root.pointer(target.trim_start_matches('#')).is_some(),
                         "{target}"
                     );
                 }
-                object.values().for_each(|value| check(value, whole));
+                object.values().for_each(|value| check(value, root));
             }
-            Value::Array(items) => items.iter().for_each(|value| check(value, whole)),
+            Value::Array(items) => items.iter().for_each(|value| check(value, root)),
             _ => {}
         }
     }
@@ -140,7 +140,7 @@ fn every_reference_leads_somewhere() {
 }
 
 #[test]
-fn the_protobuf_begins_as_a_document_does() {
+fn the_protobuf_document_starts_with_the_swagger_version() {
     let body = v2_document(&Catalog::built_in(), Vec::new(), true).body();
     // Field 1, "2.0"; then field 2, the info.
     assert_eq!(&body[..6], b"\x0a\x032.0\x12");

@@ -32,6 +32,7 @@ pub(super) fn addition(groups: &[(&str, &str, Vec<&ResourceType>)]) -> Value {
     json!({"paths": paths(groups, &knows), "definitions": definitions})
 }
 
+/// The v2 paths of these group versions. `knows` says whether the document defines a schema name.
 fn paths(
     groups: &[(&str, &str, Vec<&ResourceType>)],
     knows: &dyn Fn(&str) -> bool,

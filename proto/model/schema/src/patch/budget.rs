@@ -1,12 +1,16 @@
-//! The work that one patch may cause: a small multiple of the object and the patch together.
+//! Limits the work that one patch may cause to a multiple of the combined size of the object and
+//! the patch.
 //!
-//! A patch can name the same large list thousands of times, so neither size alone bounds the cost.
+//! Limiting the two sizes is not enough. A small patch can refer to the same large list thousands
+//! of times, so its cost can be their product.
 
 use serde_json::Value;
 
+/// The number of bytes that the patch may still process.
 pub(super) struct Budget(usize);
 
-/// About the length of a value as JSON. Lists and objects count for more, as they do in memory.
+/// The approximate length of a value as JSON, in bytes. Each list and object adds a fixed amount
+/// for its overhead in memory.
 pub fn weight(value: &Value) -> usize {
     match value {
         Value::String(text) => text.len() + 3,

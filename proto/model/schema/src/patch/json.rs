@@ -1,4 +1,5 @@
-//! JSON patch (RFC 6902), bounded in operations, in what its copies may add, and in depth.
+//! JSON patch (RFC 6902), with limits on the number of operations, the bytes that copies add, the
+//! list items that are shifted, and the nesting depth.
 //!
 //! Upstream: `jsonpatch` as used by `patch.go` (`maxJSONPatchOperations`, `AccumulatedCopySizeLimit`).
 
@@ -16,7 +17,8 @@ const MAX_OPERATIONS: usize = 10_000;
 /// request limit).
 const MAX_COPIED: usize = 3 * 1024 * 1024;
 
-/// List items that all insertions and removals of one patch may shift.
+/// The most list items that the insertions and removals of one patch may shift in total. Each
+/// insertion at the start of a long list moves the whole list in memory.
 const MAX_SHIFTED: usize = 50_000_000;
 
 /// The deepest nesting that the JSON decoder accepts. Repeated `move` operations could otherwise
@@ -68,7 +70,7 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
             ));
         }
         perform(&mut patched, operation)?;
-        depth_bound = depth_bound.max(deepest(operation, depth_bound));
+        depth_bound = depth_bound.max(depth_bound_after(operation, depth_bound));
         if depth_bound > MAX_DEPTH {
             depth_bound = depth(&patched);
             measured += 1;
@@ -82,8 +84,8 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
     Ok(patched)
 }
 
-/// Applies one operation. The crate takes `1.0` for `1` in a test and can move the root onto
-/// itself, but upstream does neither.
+/// Applies one operation. The `json_patch` crate treats `1.0` and `1` as equal in a `test`, and can
+/// move the root onto itself. Kubernetes does neither, so both are rejected here.
 fn perform(document: &mut Value, operation: &PatchOperation) -> Result<(), PatchError> {
     match operation {
         PatchOperation::Test(test) if document.pointer(test.path.as_str()) != Some(&test.value) => {
@@ -99,7 +101,7 @@ fn perform(document: &mut Value, operation: &PatchOperation) -> Result<(), Patch
 
 /// Returns the number of list items that an operation shifts.
 fn shifts(document: &Value, operation: &PatchOperation) -> usize {
-    let behind = |path: &str| {
+    let items_after = |path: &str| {
         let (list, index) = path.rsplit_once('/')?;
         let index: usize = index.parse().ok()?;
         document.pointer(list)?.as_array()?.len().checked_sub(index)
@@ -109,12 +111,12 @@ fn shifts(document: &Value, operation: &PatchOperation) -> usize {
         PatchOperation::Replace(_) | PatchOperation::Test(_) => [None, None],
         other => [Some(other.path().as_str()), None],
     };
-    paths.into_iter().flatten().filter_map(behind).sum()
+    paths.into_iter().flatten().filter_map(items_after).sum()
 }
 
-/// Returns an upper bound of the depth at the operation's target, given the document's depth
-/// `before` it.
-fn deepest(operation: &PatchOperation, before: usize) -> usize {
+/// An upper bound of the depth at the operation's target once it has been applied. `before` is the
+/// document's depth before the operation.
+fn depth_bound_after(operation: &PatchOperation, before: usize) -> usize {
     let levels = |path: &str| path.matches('/').count();
     match operation {
         PatchOperation::Add(add) => levels(add.path.as_str()) + depth(&add.value),
@@ -168,6 +170,7 @@ mod tests {
 
     #[test]
     fn operations() {
+        // Each case is an object, a patch, and the result or the HTTP status of the error.
         let cases = [
             (
                 json!({"a": 1}),
@@ -222,12 +225,12 @@ mod tests {
     #[test]
     fn depth_is_bounded() {
         let nest = |times: usize| {
-            let one = [
+            let nest_once = [
                 json!({"op": "move", "from": "/a", "path": "/t"}),
                 json!({"op": "add", "path": "/a", "value": {}}),
                 json!({"op": "move", "from": "/t", "path": "/a/x"}),
             ];
-            let operations: Vec<Value> = (0..times).flat_map(|_| one.clone()).collect();
+            let operations: Vec<Value> = (0..times).flat_map(|_| nest_once.clone()).collect();
             apply(&json!({"a": {}}), json!(operations).to_string().as_bytes())
         };
         assert_eq!(depth(&nest(100).unwrap()), 102);

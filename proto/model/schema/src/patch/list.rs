@@ -1,10 +1,11 @@
-//! Finds and orders the items of a list by their merge key, through an index instead of a search per item.
+//! Finds and orders list items by their merge key, for strategic merge patch. An index of positions
+//! avoids searching the list for each item.
 
 use std::collections::HashMap;
 
 use serde_json::Value;
 
-/// What identifies an item: its merge key's value, or the item itself in a list without a merge key.
+/// The identity of an item: the value of its merge key, or the item itself if `key` is empty.
 pub(super) fn identity<'v>(item: &'v Value, key: &str) -> Option<&'v Value> {
     if key.is_empty() {
         Some(item)
@@ -23,8 +24,9 @@ pub(super) fn positions(list: &[Value], key: &str) -> Positions {
         .collect()
 }
 
-/// Sorts the items that the patch names by `order`. The others keep their position relative to
-/// them, as it was `before` the patch.
+/// Sorts a merged list. Items that are in `order`, which comes from the patch, get that order. Each
+/// other item is placed ahead of the first ordered item that it preceded `before` the patch, or
+/// else at the end.
 pub(super) fn in_order(
     merged: Vec<Value>,
     order: &Positions,
@@ -32,19 +34,21 @@ pub(super) fn in_order(
     key: &str,
 ) -> Vec<Value> {
     let mut result = Vec::with_capacity(merged.len());
-    let (mut named, mut others) = (Vec::new(), Vec::new());
+    let (mut ordered, mut others) = (Vec::new(), Vec::new());
     for item in merged {
-        let place = |list: &Positions| list.get(identity(&item, key)?).copied();
-        match (place(order), place(before)) {
-            (Some(wanted), was) => named.push((wanted, was, item)),
-            (None, was) => others.push((was, item)),
+        let position_in = |list: &Positions| list.get(identity(&item, key)?).copied();
+        match (position_in(order), position_in(before)) {
+            (Some(wanted), old_position) => ordered.push((wanted, old_position, item)),
+            (None, old_position) => others.push((old_position, item)),
         }
     }
-    named.sort_by_key(|(wanted, ..)| *wanted);
-    others.sort_by_key(|(was, _)| was.unwrap_or(usize::MAX));
+    ordered.sort_by_key(|(wanted, ..)| *wanted);
+    others.sort_by_key(|(old_position, _)| old_position.unwrap_or(usize::MAX));
     let mut others = others.into_iter().peekable();
-    for (_, was, item) in named {
-        while let Some((_, other)) = others.next_if(|(other, _)| other.is_some() && *other < was) {
+    for (_, old_position, item) in ordered {
+        while let Some((_, other)) =
+            others.next_if(|(other, _)| other.is_some() && *other < old_position)
+        {
             result.push(other);
         }
         result.push(item);

@@ -82,8 +82,8 @@ fn merge_map(
             (Some(Value::Object(old)), Value::Object(new))
                 if !field.is_some_and(|field| field.replace) =>
             {
-                let below = ty.child(&key).unwrap_or_else(|| crate::Schema::untyped());
-                Value::Object(merge_map(old, new, below, budget)?)
+                let child_type = ty.child(&key).unwrap_or_else(|| crate::Schema::untyped());
+                Value::Object(merge_map(old, new, child_type, budget)?)
             }
             (Some(Value::Array(old)), Value::Array(new))
                 if field.is_some_and(|field| field.merge) =>
@@ -97,7 +97,7 @@ fn merge_map(
     Ok(original)
 }
 
-/// Charges the budget for one pass over a list of the object.
+/// Charges the budget, which limits the total work of one patch, for one pass over a list.
 fn charge(budget: &mut Budget, list: &[Value]) -> Result<(), PatchError> {
     if budget.spend(list.iter().map(weight).sum()) {
         return Ok(());
@@ -121,17 +121,17 @@ fn retain_keys(original: &mut Object, patch: &mut Object) -> Result<(), PatchErr
         return Err(bad_list(RETAIN_KEYS));
     };
     let keys: HashSet<&str> = keys.iter().filter_map(Value::as_str).collect();
-    let named = |key: &String| keys.contains(key.as_str()) || key.starts_with('$');
+    let is_retained = |key: &String| keys.contains(key.as_str()) || key.starts_with('$');
     if !patch
         .iter()
         .filter(|(_, value)| !value.is_null())
-        .all(|(key, _)| named(key))
+        .all(|(key, _)| is_retained(key))
     {
         return Err(PatchError::Malformed(
             "invalid patch format of retainKeys".into(),
         ));
     }
-    original.retain(|key, _| named(key));
+    original.retain(|key, _| is_retained(key));
     Ok(())
 }
 
@@ -163,7 +163,7 @@ fn order_lists(
             _ => None,
         };
         let deletions = patch.remove(&format!("{DELETE}{name}"));
-        let old_places = positions(before.as_deref().unwrap_or_default(), key);
+        let old_positions = positions(before.as_deref().unwrap_or_default(), key);
         let merged = match (before, patch.remove(name)) {
             (Some(old), Some(Value::Array(new))) => {
                 check_order(&new, &order, key, name)?;
@@ -192,7 +192,12 @@ fn order_lists(
             .collect();
         original.insert(
             name.to_owned(),
-            Value::Array(in_order(merged, &positions(&order, key), &old_places, key)),
+            Value::Array(in_order(
+                merged,
+                &positions(&order, key),
+                &old_positions,
+                key,
+            )),
         );
     }
     Ok(())
@@ -280,14 +285,14 @@ fn merge_list(
     if replace {
         return Ok(strip_list(plain_patch));
     }
-    let old_places = positions(&original, key);
+    let old_positions = positions(&original, key);
     let order = positions(&plain_patch, key);
     let mut merged = original;
     merged.retain(|old| old.get(key).is_none_or(|name| !deleted.contains(name)));
-    let mut places = positions(&merged, key);
+    let mut merged_positions = positions(&merged, key);
     for value in plain_patch {
         let name = value.get(key).ok_or_else(|| no_merge_key(&value, key))?;
-        let at = *places.entry(name.clone()).or_insert(merged.len());
+        let at = *merged_positions.entry(name.clone()).or_insert(merged.len());
         match (merged.get_mut(at), value) {
             (Some(Value::Object(old)), Value::Object(new)) => {
                 *old = merge_map(std::mem::take(old), new, item, budget)?;
@@ -295,7 +300,7 @@ fn merge_list(
             (_, value) => merged.push(strip_directives(value)),
         }
     }
-    Ok(in_order(merged, &order, &old_places, key))
+    Ok(in_order(merged, &order, &old_positions, key))
 }
 
 /// Removes directives and null members from a patch's value, so that it can be put into the object.
@@ -373,7 +378,7 @@ mod tests {
     fn examples() {
         let cases = [
             (
-                "a new container goes first, as upstream's task page shows",
+                "a new container is inserted first, as in Kubernetes' documentation",
                 POD,
                 json!({"containers": [{"name": "a", "image": "nginx"}]}),
                 json!({"containers": [{"name": "b", "image": "redis"}]}),
@@ -415,14 +420,14 @@ mod tests {
                 json!({"labels": {"c": "3"}}),
             ),
             (
-                "the order asked for",
+                "$setElementOrder reorders a patched list",
                 POD,
                 json!({"containers": [{"name": "a", "image": "1"}, {"name": "server"}, {"name": "b", "image": "2"}]}),
                 json!({"$setElementOrder/containers": [{"name": "b"}, {"name": "a"}], "containers": [{"name": "a", "image": "9"}]}),
                 json!({"containers": [{"name": "server"}, {"name": "b", "image": "2"}, {"name": "a", "image": "9"}]}),
             ),
             (
-                "an order over a list that the patch leaves alone",
+                "$setElementOrder reorders a list that is not otherwise patched",
                 POD,
                 json!({"containers": [{"name": "a"}, {"name": "b"}]}),
                 json!({"$setElementOrder/containers": [{"name": "b"}, {"name": "a"}]}),
@@ -436,7 +441,7 @@ mod tests {
                 json!({"finalizers": ["c", "a", "d"]}),
             ),
             (
-                "primitive lists unite",
+                "primitive lists merge as sets",
                 META,
                 json!({"finalizers": ["a"]}),
                 json!({"finalizers": ["b", "a"]}),
@@ -450,7 +455,7 @@ mod tests {
                 json!({"strategy": {"type": "Recreate"}}),
             ),
             (
-                "null removes, and is not written",
+                "null removes a key and is never stored",
                 META,
                 json!({"labels": {"a": "1", "b": "2"}}),
                 json!({"labels": {"a": null, "z": null}, "annotations": {"x": null, "y": "1"}}),

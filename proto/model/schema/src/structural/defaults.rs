@@ -15,7 +15,8 @@ pub const MAX_DEFAULTED: usize = 3 << 20;
 #[error("defaults must not expand to more than {MAX_DEFAULTED} bytes")]
 pub struct TooManyDefaults;
 
-/// About the length of a value in JSON; an object counts for more, as it does in memory.
+/// The approximate length of a value as JSON, in bytes. Each object adds a fixed amount for its
+/// overhead in memory.
 fn weight(value: &Value) -> usize {
     match value {
         Value::String(text) => text.len() + 3,
@@ -30,6 +31,7 @@ fn weight(value: &Value) -> usize {
     }
 }
 
+/// Clones the default of the field `name`, and subtracts the size of both from `remaining_bytes`.
 fn copy(
     name: &str,
     default: &Value,
@@ -61,17 +63,17 @@ impl Structural {
                     }
                 }
                 for (key, value) in members {
-                    if let Some(below) = self.child(key) {
-                        below.replace_null(value, remaining_bytes)?;
-                        below.fill(value, remaining_bytes)?;
+                    if let Some(child_schema) = self.child(key) {
+                        child_schema.replace_null(value, remaining_bytes)?;
+                        child_schema.fill(value, remaining_bytes)?;
                     }
                 }
             }
             Value::Array(items) => {
-                if let Some(below) = &self.items {
+                if let Some(child_schema) = &self.items {
                     for item in items {
-                        below.replace_null(item, remaining_bytes)?;
-                        below.fill(item, remaining_bytes)?;
+                        child_schema.replace_null(item, remaining_bytes)?;
+                        child_schema.fill(item, remaining_bytes)?;
                     }
                 }
             }
@@ -98,18 +100,20 @@ impl Structural {
     pub fn drop_nulls(&self, value: &mut Value) {
         match value {
             Value::Object(members) => members.retain(|key, value| {
-                let Some(below) = self.child(key) else {
+                let Some(child_schema) = self.child(key) else {
                     return true;
                 };
-                if value.is_null() && !below.nullable && below.default.is_none() {
+                if value.is_null() && !child_schema.nullable && child_schema.default.is_none() {
                     return false;
                 }
-                below.drop_nulls(value);
+                child_schema.drop_nulls(value);
                 true
             }),
             Value::Array(items) => {
-                if let Some(below) = &self.items {
-                    items.iter_mut().for_each(|item| below.drop_nulls(item));
+                if let Some(child_schema) = &self.items {
+                    items
+                        .iter_mut()
+                        .for_each(|item| child_schema.drop_nulls(item));
                 }
             }
             _ => {}

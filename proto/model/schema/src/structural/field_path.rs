@@ -10,8 +10,9 @@ use super::Structural;
 pub struct BadFieldPath(String);
 
 impl Structural {
-    /// Returns the schema at `path`, and its path for errors, given that this node is at `from`.
-    /// `brackets` allows the `['a.b']` notation.
+    /// Looks up `path` below this schema, which is itself at `from`. Returns the field's schema and
+    /// its full path, in the form that validation errors use. `brackets` allows the `['a.b']`
+    /// notation.
     pub fn field(
         &self,
         path: &str,

@@ -13,7 +13,7 @@ use caravel_cel::formats;
 use serde_json::{Map, Number, Value};
 
 use super::lists::OldItems;
-use super::scalars::{fits_int32, go, is_whole, length, plain_text, same};
+use super::scalars::{fits_int32, go_format, is_whole, length, plain_text, same};
 use super::{Additional, Limits, MAX_FAULTS, Structural, Type};
 
 /// The path of a value, as a chain of borrowed steps. It is formatted only for an error.
@@ -60,8 +60,9 @@ enum ViolationKind {
     Other(Value),
 }
 
-/// The result of validating one node. `match_count` scores the checks that passed, and selects the
-/// `anyOf` or `oneOf` alternative whose errors are reported.
+/// The result of validating one node. `match_count` is a score for how well the value matches, with
+/// the same increments as in go-openapi. If no alternative of an `anyOf` or `oneOf` is valid, the
+/// errors of the one with the highest score are reported.
 #[derive(Default)]
 struct Outcome {
     faults: Vec<Fault>,
@@ -94,7 +95,7 @@ impl Structural {
     /// Validates a value, and returns field errors below `path`. On an update, `old` is the value
     /// that it replaces.
     pub fn judge(&self, value: &Value, old: Option<&Value>, path: &Path) -> Vec<FieldError> {
-        let outcome = self.node(value, old, &Location::Root);
+        let outcome = self.ratchet(value, old, &Location::Root);
         outcome
             .faults
             .into_iter()
@@ -103,7 +104,7 @@ impl Structural {
     }
 
     /// Validates one node, and ignores its errors if the value is unchanged.
-    fn node(&self, value: &Value, old: Option<&Value>, at: &Location<'_>) -> Outcome {
+    fn ratchet(&self, value: &Value, old: Option<&Value>, at: &Location<'_>) -> Outcome {
         let outcome = self.validate_node(value, old, at);
         if !outcome.is_valid() && old == Some(value) {
             return Outcome::default();
@@ -115,7 +116,7 @@ impl Structural {
         let mut outcome = Outcome::default();
         if value.is_null() {
             if !self.types().is_empty() && !self.nullable {
-                outcome.add(of_type(at, &self.types(), "null"));
+                outcome.add(type_fault(at, &self.types(), "null"));
             }
             self.check_enum(value, at, &mut outcome);
             return outcome;
@@ -149,15 +150,15 @@ impl Structural {
                 }
             }
             Value::Number(number) => {
-                self.number(number, value, at, &mut outcome);
+                self.check_number(number, value, at, &mut outcome);
                 outcome.match_count += 2;
             }
             Value::Array(items) => {
-                self.items(items, old, at, &mut outcome);
+                self.check_items(items, old, at, &mut outcome);
                 outcome.match_count += 2;
             }
             Value::Object(members) => {
-                self.members(members, old, at, &mut outcome);
+                self.check_members(members, old, at, &mut outcome);
                 outcome.match_count += 1;
             }
             _ => {}
@@ -177,33 +178,33 @@ impl Structural {
     }
 
     fn check_type(&self, value: &Value, at: &Location<'_>) -> Option<Fault> {
-        let whole = |number: &Number| number.as_f64().is_some_and(is_whole);
-        let may = |wanted: Type| {
+        let is_integer = |number: &Number| number.as_f64().is_some_and(is_whole);
+        let allows = |wanted: Type| {
             self.kind == wanted
                 || (self.int_or_string && matches!(wanted, Type::Integer | Type::String))
         };
-        let (is, fits) = match value {
+        let (actual, fits) = match value {
             Value::Null => ("null", self.nullable),
-            Value::Bool(_) => ("boolean", may(Type::Boolean)),
-            Value::String(_) => ("string", may(Type::String)),
-            Value::Array(_) => ("array", may(Type::Array)),
-            Value::Object(_) => ("object", may(Type::Object)),
+            Value::Bool(_) => ("boolean", allows(Type::Boolean)),
+            Value::String(_) => ("string", allows(Type::String)),
+            Value::Array(_) => ("array", allows(Type::Array)),
+            Value::Object(_) => ("object", allows(Type::Object)),
             Value::Number(number) if number.is_i64() => {
-                ("integer", may(Type::Integer) || may(Type::Number))
+                ("integer", allows(Type::Integer) || allows(Type::Number))
             }
             Value::Number(number) => (
                 "number",
-                may(Type::Number) || (may(Type::Integer) && whole(number)),
+                allows(Type::Number) || (allows(Type::Integer) && is_integer(number)),
             ),
         };
-        let numeric = may(Type::Number) || may(Type::Integer);
+        let numeric = allows(Type::Number) || allows(Type::Integer);
         // As upstream does, accept any string or array if the schema has a known format and is not
         // numeric.
         let format = formats::is_known(self.format()) && !numeric;
-        if fits || (format && matches!(is, "string" | "array")) || self.types().is_empty() {
+        if fits || (format && matches!(actual, "string" | "array")) || self.types().is_empty() {
             None
         } else {
-            Some(of_type(at, &self.types(), is))
+            Some(type_fault(at, &self.types(), actual))
         }
     }
 
@@ -211,13 +212,17 @@ impl Structural {
         let Some(limits) = self
             .limits
             .as_ref()
-            .filter(|limits| !limits.one_of_these.is_empty())
+            .filter(|limits| !limits.enum_values.is_empty())
         else {
             return;
         };
-        if !limits.one_of_these.iter().any(|one| same(one, value)) {
-            let values = limits.one_of_these.iter().map(plain_text);
-            let shown = limits.one_of_these.iter().map(plain_text);
+        if !limits
+            .enum_values
+            .iter()
+            .any(|allowed| same(allowed, value))
+        {
+            let values = limits.enum_values.iter().map(plain_text);
+            let shown = limits.enum_values.iter().map(plain_text);
             let message = format!("should be one of [{}]", shown.collect::<Vec<_>>().join(" "));
             outcome.add(fault(
                 at,
@@ -227,7 +232,13 @@ impl Structural {
         }
     }
 
-    fn number(&self, number: &Number, value: &Value, at: &Location<'_>, outcome: &mut Outcome) {
+    fn check_number(
+        &self,
+        number: &Number,
+        value: &Value,
+        at: &Location<'_>,
+        outcome: &mut Outcome,
+    ) {
         let format = self.format();
         if self.kind == Type::Integer && format == "int32" && !fits_int32(number) {
             outcome.add(Fault {
@@ -242,19 +253,19 @@ impl Structural {
         let Some(limits) = self.limits.as_deref() else {
             return;
         };
-        let is = number.as_f64().unwrap_or_default();
+        let actual = number.as_f64().unwrap_or_default();
         let other = || ViolationKind::Other(value.clone());
         if let Some(factor) = limits.multiple_of {
             let multiple = if factor < 1.0 {
-                1.0 / factor * is
+                1.0 / factor * actual
             } else {
-                is / factor
+                actual / factor
             };
             if factor <= 0.0 {
                 let message = format!(
                     "factor MultipleOf declared for {} must be positive: {}",
                     at.name(),
-                    go(factor)
+                    go_format(factor)
                 );
                 outcome.add(Fault {
                     message,
@@ -262,7 +273,7 @@ impl Structural {
                     violation: ViolationKind::Other(factor.into()),
                 });
             } else if !is_whole(multiple) {
-                let message = format!("should be a multiple of {}", go(factor));
+                let message = format!("should be a multiple of {}", go_format(factor));
                 outcome.add(fault(at, message, other()));
             }
         }
@@ -278,38 +289,39 @@ impl Structural {
             if number.is_i64() {
                 format!("{bound:.0}")
             } else {
-                go(bound)
+                go_format(bound)
             }
         };
-        let too_little = |least: &f64| is < *least || (limits.exclusive_minimum && is == *least);
+        let too_little =
+            |least: &f64| actual < *least || (limits.exclusive_minimum && actual == *least);
         if let Some(least) = limits.minimum.map(bound).filter(too_little) {
-            let than = if limits.exclusive_minimum {
+            let relation = if limits.exclusive_minimum {
                 "greater than"
             } else {
                 "greater than or equal to"
             };
             outcome.add(fault(
                 at,
-                format!("should be {than} {}", shown(least)),
+                format!("should be {relation} {}", shown(least)),
                 other(),
             ));
         }
-        let too_much = |most: &f64| is > *most || (limits.exclusive_maximum && is == *most);
+        let too_much = |most: &f64| actual > *most || (limits.exclusive_maximum && actual == *most);
         if let Some(most) = limits.maximum.map(bound).filter(too_much) {
-            let than = if limits.exclusive_maximum {
+            let relation = if limits.exclusive_maximum {
                 "less than"
             } else {
                 "less than or equal to"
             };
             outcome.add(fault(
                 at,
-                format!("should be {than} {}", shown(most)),
+                format!("should be {relation} {}", shown(most)),
                 other(),
             ));
         }
     }
 
-    fn items(
+    fn check_items(
         &self,
         items: &[Value],
         old: Option<&Value>,
@@ -317,12 +329,12 @@ impl Structural {
         outcome: &mut Outcome,
     ) {
         if let Some(schema) = &self.items {
-            let before = OldItems::new(&self.list, old);
+            let old_items = OldItems::new(&self.list, old);
             for (index, item) in items.iter().enumerate() {
                 let at = Location::Item(at, index);
-                outcome.merge(schema.node(
+                outcome.merge(schema.ratchet(
                     item,
-                    before.index(item).and_then(|at| old?.get(at)),
+                    old_items.index(item).and_then(|at| old?.get(at)),
                     &at,
                 ));
             }
@@ -345,7 +357,7 @@ impl Structural {
         }
     }
 
-    fn members(
+    fn check_members(
         &self,
         members: &Map<String, Value>,
         old: Option<&Value>,
@@ -373,20 +385,20 @@ impl Structural {
             ));
         }
         let root = matches!(at, Location::Root);
-        let before = |key: &str| {
+        let old_member = |key: &str| {
             // The root's `apiVersion` and `kind` are never ratcheted.
-            let identity = root && matches!(key, "apiVersion" | "kind");
-            old.filter(|_| !identity)?.get(key)
+            let is_type_meta = root && matches!(key, "apiVersion" | "kind");
+            old.filter(|_| !is_type_meta)?.get(key)
         };
         for (key, value) in members {
             if let Some(property) = self.properties.get(key.as_str()) {
                 let at = Location::Property(at, key);
-                outcome.merge(property.node(value, before(key), &at));
+                outcome.merge(property.ratchet(value, old_member(key), &at));
                 continue;
             }
             match &self.additional {
                 Some(Additional::Of(values)) => {
-                    outcome.merge(values.node(value, before(key), &Location::Key(at, key)));
+                    outcome.merge(values.ratchet(value, old_member(key), &Location::Key(at, key)));
                 }
                 Some(Additional::Any(false)) => {
                     let message = format!("{}.{key} in body is a forbidden property", at.name());
@@ -417,7 +429,7 @@ impl Structural {
             return all;
         };
         let judge = |schema: &Structural| schema.validate_node(value, old, at);
-        let whole = |message: String| Fault {
+        let root_fault = |message: String| Fault {
             message,
             name: None,
             violation: ViolationKind::Other(Value::from("")),
@@ -426,7 +438,7 @@ impl Structural {
             let (valid, best) = best(limits.any_of.iter().map(judge), true);
             if valid == 0 {
                 let message = format!("{:?} must validate at least one schema (anyOf)", at.name());
-                all.add(whole(message));
+                all.add(root_fault(message));
             }
             all.merge(best);
         }
@@ -442,7 +454,7 @@ impl Structural {
                     "{:?} must validate one and only one schema (oneOf). {found}",
                     at.name()
                 );
-                all.add(whole(message));
+                all.add(root_fault(message));
             }
             if valid <= 1 {
                 all.merge(best);
@@ -461,12 +473,12 @@ impl Structural {
                     "{:?} must validate all the schemas (allOf){none}",
                     at.name()
                 );
-                all.add(whole(message));
+                all.add(root_fault(message));
             }
         }
         if limits.not.as_ref().is_some_and(|not| judge(not).is_valid()) {
             let message = format!("{:?} must not validate the schema (not)", at.name());
-            all.add(whole(message));
+            all.add(root_fault(message));
         }
         all.match_count += 1;
         all
@@ -475,9 +487,9 @@ impl Structural {
 
 /// Returns the number of valid alternatives, and the first valid result or else the closest invalid
 /// one.
-fn best(outcome: impl Iterator<Item = Outcome>, one_is_enough: bool) -> (usize, Outcome) {
+fn best(outcomes: impl Iterator<Item = Outcome>, one_is_enough: bool) -> (usize, Outcome) {
     let (mut valid, mut success, mut failure) = (0, None::<Outcome>, None::<Outcome>);
-    for outcome in outcome {
+    for outcome in outcomes {
         if outcome.is_valid() {
             valid += 1;
             success.get_or_insert(outcome);
@@ -523,11 +535,11 @@ fn fault(at: &Location<'_>, message: String, violation: ViolationKind) -> Fault 
     }
 }
 
-fn of_type(at: &Location<'_>, wanted: &str, is: &str) -> Fault {
+fn type_fault(at: &Location<'_>, wanted: &str, actual: &str) -> Fault {
     fault(
         at,
-        format!("must be of type {wanted}: {is:?}"),
-        ViolationKind::Type(is.into()),
+        format!("must be of type {wanted}: {actual:?}"),
+        ViolationKind::Type(actual.into()),
     )
 }
 

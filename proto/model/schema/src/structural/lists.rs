@@ -27,8 +27,8 @@ impl Structural {
                 for (key, value) in members {
                     if let Some(property) = self.properties.get(key.as_str()) {
                         property.find_duplicates(value, &path.child(key), errors);
-                    } else if let Some(below) = self.child(key) {
-                        below.find_duplicates(value, &path.key(key), errors);
+                    } else if let Some(child_schema) = self.child(key) {
+                        child_schema.find_duplicates(value, &path.key(key), errors);
                     }
                 }
             }
@@ -55,10 +55,10 @@ impl Structural {
                         }
                     }
                 }
-                if let Some(below) = &self.items {
+                if let Some(child_schema) = &self.items {
                     for (at, item) in items.iter().enumerate() {
                         if item.is_object() || item.is_array() {
-                            below.find_duplicates(item, &path.index(at), errors);
+                            child_schema.find_duplicates(item, &path.index(at), errors);
                         }
                     }
                 }

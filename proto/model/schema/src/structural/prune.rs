@@ -7,7 +7,8 @@ use serde_json::Value;
 use super::{Additional, META_FIELDS, Structural};
 
 /// The maximum number of pruned fields that are reported.
-const MAX_NAMED: usize = 100;
+const MAX_REPORTED: usize = 100;
+/// The fields of ObjectMeta, separated by spaces.
 const OBJECT_META: &str = "annotations creationTimestamp deletionGracePeriodSeconds deletionTimestamp finalizers generateName generation labels managedFields name namespace ownerReferences resourceVersion selfLink uid";
 
 impl Structural {
@@ -36,6 +37,8 @@ struct Pruning {
 }
 
 impl Pruning {
+    /// Prunes one value. `embedded` says that it is a Kubernetes object, whose `apiVersion`, `kind`
+    /// and `metadata` are kept even if the schema does not declare them.
     fn value(&mut self, value: &mut Value, schema: Option<&Structural>, embedded: bool) {
         if let Some(schema) = schema.filter(|schema| schema.preserve) {
             return self.preserving(value, schema, embedded);
@@ -54,20 +57,20 @@ impl Pruning {
                         )
                 });
                 if !known {
-                    self.name(key);
+                    self.report(key);
                     return false;
                 }
-                let below = schema.and_then(|schema| schema.child(key));
-                self.below(key, |pruning| {
-                    pruning.value(value, below, is_embedded(below))
+                let child = schema.and_then(|schema| schema.child(key));
+                self.in_member(key, |pruning| {
+                    pruning.value(value, child, is_embedded(child))
                 });
                 true
             }),
             Value::Array(items) => {
-                let below = schema.and_then(|schema| schema.items.as_deref());
+                let child = schema.and_then(|schema| schema.items.as_deref());
                 for (index, item) in items.iter_mut().enumerate() {
-                    self.item(index, |pruning| {
-                        pruning.value(item, below, is_embedded(below))
+                    self.in_item(index, |pruning| {
+                        pruning.value(item, child, is_embedded(child))
                     });
                 }
             }
@@ -85,18 +88,18 @@ impl Pruning {
                         self.metadata(key, value);
                         continue;
                     }
-                    if let Some(below) = schema.child(key) {
-                        self.below(key, |pruning| {
-                            pruning.value(value, Some(below), below.embedded)
+                    if let Some(child) = schema.child(key) {
+                        self.in_member(key, |pruning| {
+                            pruning.value(value, Some(child), child.embedded)
                         });
                     }
                 }
             }
             Value::Array(items) => {
-                if let Some(below) = schema.items.as_deref() {
+                if let Some(child) = schema.items.as_deref() {
                     for (index, item) in items.iter_mut().enumerate() {
-                        self.item(index, |pruning| {
-                            pruning.preserving(item, below, below.embedded)
+                        self.in_item(index, |pruning| {
+                            pruning.preserving(item, child, child.embedded)
                         });
                     }
                 }
@@ -112,14 +115,14 @@ impl Pruning {
             members.retain(|name, _| {
                 let known = OBJECT_META.split(' ').any(|known| known == name);
                 if !known {
-                    self.name(&format!("metadata.{name}"));
+                    self.report(&format!("metadata.{name}"));
                 }
                 known
             });
         }
     }
 
-    fn below(&mut self, key: &str, visit: impl FnOnce(&mut Self)) {
+    fn in_member(&mut self, key: &str, visit: impl FnOnce(&mut Self)) {
         let before = self.path.len();
         if before > 0 {
             self.path.push('.');
@@ -129,16 +132,16 @@ impl Pruning {
         self.path.truncate(before);
     }
 
-    fn item(&mut self, index: usize, visit: impl FnOnce(&mut Self)) {
+    fn in_item(&mut self, index: usize, visit: impl FnOnce(&mut Self)) {
         let before = self.path.len();
         self.path.push_str(&format!("[{index}]"));
         visit(self);
         self.path.truncate(before);
     }
 
-    fn name(&mut self, key: &str) {
-        if self.unknown.len() < MAX_NAMED {
-            self.below(key, |pruning| pruning.unknown.push(pruning.path.clone()));
+    fn report(&mut self, key: &str) {
+        if self.unknown.len() < MAX_REPORTED {
+            self.in_member(key, |pruning| pruning.unknown.push(pruning.path.clone()));
         }
     }
 }

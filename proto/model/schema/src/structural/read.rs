@@ -21,7 +21,7 @@ pub enum Unsupported {
 impl Structural {
     /// Converts a schema and its descendants.
     pub fn read(schema: &JSONSchemaProps) -> Result<Structural, Unsupported> {
-        refuse(schema)?;
+        reject_unsupported(schema)?;
         let properties = schema.properties.iter().flatten();
         let properties = properties
             .map(|(name, property)| Ok((name.as_str().into(), Structural::read(property)?)));
@@ -70,12 +70,12 @@ impl Structural {
                 .collect(),
             has_rules: false,
         };
-        let mut below = node
+        let mut children = node
             .properties
             .values()
             .chain(node.element())
             .chain(node.items.as_deref());
-        node.has_rules = !node.rules.is_empty() || below.any(|below| below.has_rules);
+        node.has_rules = !node.rules.is_empty() || children.any(|child| child.has_rules);
         Ok(node)
     }
 }
@@ -114,7 +114,7 @@ fn json(value: Option<&JSON>) -> Option<Value> {
         .filter(|value| !value.is_null())
 }
 
-fn refuse(schema: &JSONSchemaProps) -> Result<(), Unsupported> {
+fn reject_unsupported(schema: &JSONSchemaProps) -> Result<(), Unsupported> {
     let text = |text: &Option<String>| text.as_deref().is_some_and(|text| !text.is_empty());
     let parts = [
         (text(&schema.id), "id"),
@@ -144,12 +144,13 @@ fn refuse(schema: &JSONSchemaProps) -> Result<(), Unsupported> {
 }
 
 fn limits(schema: &JSONSchemaProps) -> Result<Option<Limits>, Unsupported> {
-    let several = |schemas: &Option<Vec<JSONSchemaProps>>| -> Result<Vec<Structural>, Unsupported> {
-        schemas.iter().flatten().map(Structural::read).collect()
-    };
-    let all_of = several(&schema.all_of)?;
-    let any_of = several(&schema.any_of)?;
-    let one_of = several(&schema.one_of)?;
+    let read_all =
+        |schemas: &Option<Vec<JSONSchemaProps>>| -> Result<Vec<Structural>, Unsupported> {
+            schemas.iter().flatten().map(Structural::read).collect()
+        };
+    let all_of = read_all(&schema.all_of)?;
+    let any_of = read_all(&schema.any_of)?;
+    let one_of = read_all(&schema.one_of)?;
     let not = schema.not.as_deref().map(Structural::read).transpose()?;
     let format = schema.format.clone().unwrap_or_default();
     let pattern = schema
@@ -165,14 +166,14 @@ fn limits(schema: &JSONSchemaProps) -> Result<Option<Limits>, Unsupported> {
         schema.min_properties,
     ];
     let bounds = [schema.maximum, schema.minimum, schema.multiple_of];
-    let none = format.is_empty()
+    let is_unconstrained = format.is_empty()
         && pattern.is_none()
         && sizes.iter().all(Option::is_none)
         && bounds.iter().all(Option::is_none)
         && schema.enum_.iter().flatten().next().is_none()
         && schema.required.iter().flatten().next().is_none()
         && (all_of.is_empty() && any_of.is_empty() && one_of.is_empty() && not.is_none());
-    if none {
+    if is_unconstrained {
         return Ok(None);
     }
     Ok(Some(Limits {
@@ -195,7 +196,7 @@ fn limits(schema: &JSONSchemaProps) -> Result<Option<Limits>, Unsupported> {
             .flatten()
             .map(|name| name.as_str().into())
             .collect(),
-        one_of_these: schema
+        enum_values: schema
             .enum_
             .iter()
             .flatten()

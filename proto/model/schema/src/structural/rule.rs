@@ -15,7 +15,7 @@ pub struct Rule {
 pub struct Parsed {
     pub rule: Result<Program, CompileError>,
     pub message: Option<Result<Program, CompileError>>,
-    /// Whether the rule reads `oldSelf`.
+    /// Whether this is a transition rule, which is one that reads `oldSelf`.
     pub transition: bool,
 }
 

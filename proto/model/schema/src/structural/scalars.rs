@@ -32,6 +32,7 @@ pub(super) fn fits_int32(number: &Number) -> bool {
 
 /// Whether a number is an integer that a float represents exactly, within upstream's tolerance.
 pub(super) fn is_whole(number: f64) -> bool {
+    // This is 2^53 - 1. Beyond it, a float cannot represent every integer.
     const LARGEST: f64 = 9_007_199_254_740_991.0;
     if !number.is_finite() || number.abs() > LARGEST {
         return false;
@@ -41,7 +42,7 @@ pub(super) fn is_whole(number: f64) -> bool {
 }
 
 /// Formats a number as Go does.
-pub(super) fn go(number: f64) -> String {
+pub(super) fn go_format(number: f64) -> String {
     let size = number.abs();
     if size != 0.0 && !(1e-4..1e6).contains(&size) {
         let text = format!("{number:e}");

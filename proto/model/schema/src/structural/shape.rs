@@ -23,7 +23,7 @@ impl Structural {
         match self.kind {
             Type::Array => {
                 let item = match &self.items {
-                    Some(items) => items.put(types),
+                    Some(items) => items.add_to(types),
                     None => types.untyped(false),
                 };
                 let kind = match &self.list {
@@ -47,7 +47,7 @@ impl Structural {
                 if let (Some(Additional::Of(values)), true) =
                     (&self.additional, self.properties.is_empty())
                 {
-                    let value = values.put(types);
+                    let value = values.add_to(types);
                     return Shape::Map {
                         value,
                         atomic: self.atomic,
@@ -65,7 +65,7 @@ impl Structural {
                     .iter()
                     .filter(|(name, _)| !(is_resource && META_FIELDS.contains(&&***name)))
                     .map(|(name, property)| {
-                        let ty = property.put(types);
+                        let ty = property.add_to(types);
                         Field::plain(name, self.requires(name), ty)
                     })
                     .collect();
@@ -86,7 +86,8 @@ impl Structural {
         }
     }
 
-    fn put(&self, types: &mut Builder) -> u32 {
+    /// Adds this schema's type to the tree, and returns its index there.
+    fn add_to(&self, types: &mut Builder) -> u32 {
         let shape = self.shape(types, false);
         types.push(shape)
     }
@@ -94,7 +95,7 @@ impl Structural {
     fn requires(&self, name: &str) -> bool {
         self.limits
             .as_ref()
-            .is_some_and(|limits| limits.required.iter().any(|one| **one == *name))
+            .is_some_and(|limits| limits.required.iter().any(|required| **required == *name))
     }
 
     fn default_of_key(&self, key: &str) -> Option<serde_json::Value> {

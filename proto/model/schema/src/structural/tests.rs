@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 use super::Structural;
 
 fn schema(properties: Value) -> Structural {
-    let whole = json!({"type": "object", "properties": {"spec": {"type": "object", "properties": properties}}});
-    let whole: JSONSchemaProps = serde_json::from_value(whole).unwrap();
-    Structural::read(&whole).unwrap()
+    let root = json!({"type": "object", "properties": {"spec": {"type": "object", "properties": properties}}});
+    let root: JSONSchemaProps = serde_json::from_value(root).unwrap();
+    Structural::read(&root).unwrap()
 }
 
 fn faults(schema: &Structural, spec: Value, old: Option<Value>) -> Vec<String> {
@@ -99,13 +99,13 @@ fn unchanged_invalid_values_are_ratcheted() {
 fn unknown_fields_are_pruned_and_defaults_applied() {
     let schema = schema(json!({
         "known": {"type": "integer", "default": 1},
-        "open": {"type": "object", "x-kubernetes-preserve-unknown-fields": true, "properties": {"shut": {"type": "object"}}},
+        "open": {"type": "object", "x-kubernetes-preserve-unknown-fields": true, "properties": {"closed": {"type": "object"}}},
         "map": {"type": "object", "additionalProperties": {"type": "object", "properties": {"d": {"type": "string", "default": "e"}}}},
         "embedded": {"type": "object", "x-kubernetes-embedded-resource": true, "properties": {"spec": {"type": "object"}}},
         "strict": {"type": "string"},
     }));
     let mut object = json!({"kind": "X", "metadata": {"name": "a"}, "spec": {
-        "foo": 1, "open": {"any": 1, "shut": {"b": 2}}, "map": {"m": {"c": 3}}, "strict": null,
+        "foo": 1, "open": {"any": 1, "closed": {"b": 2}}, "map": {"m": {"c": 3}}, "strict": null,
         "embedded": {"kind": "Y", "metadata": {"labels": {}}, "data": 1, "spec": {}},
     }});
     let unknown = schema.prune(&mut object);
@@ -115,14 +115,14 @@ fn unknown_fields_are_pruned_and_defaults_applied() {
             "spec.embedded.data",
             "spec.foo",
             "spec.map.m.c",
-            "spec.open.shut.b"
+            "spec.open.closed.b"
         ]
     );
     schema.drop_nulls(&mut object);
     schema.fill(&mut object, &mut 1000).unwrap();
     assert_eq!(
         object["spec"],
-        json!({"known": 1, "open": {"any": 1, "shut": {}}, "map": {"m": {"d": "e"}}, "embedded": {"kind": "Y", "metadata": {"labels": {}}, "spec": {}}})
+        json!({"known": 1, "open": {"any": 1, "closed": {}}, "map": {"m": {"d": "e"}}, "embedded": {"kind": "Y", "metadata": {"labels": {}}, "spec": {}}})
     );
 }
 

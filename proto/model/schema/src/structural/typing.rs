@@ -41,7 +41,7 @@ impl Structural {
         MAX_REQUEST / (self.min_bytes() + 1)
     }
 
-    /// The length of the shortest value in JSON.
+    /// The length in bytes of the shortest JSON value that this schema allows.
     fn min_bytes(&self) -> u64 {
         match (self.kind, self.format()) {
             (Type::Boolean, _) => 4,
@@ -59,6 +59,8 @@ impl Structural {
                 let sent = required
                     .into_iter()
                     .filter(|(_, property)| property.default.is_none());
+                // An object needs its braces, and each required field without a default needs two
+                // quotes, a colon and a comma.
                 2 + sent
                     .map(|(name, property)| name.len() as u64 + 4 + property.min_bytes())
                     .sum::<u64>()
@@ -67,8 +69,10 @@ impl Structural {
         }
     }
 
-    fn max_text(&self) -> u64 {
-        let listed = self.limits.iter().flat_map(|limits| &limits.one_of_these);
+    /// The most bytes that a string can have. `maxLength` counts characters, which take up to four
+    /// bytes each.
+    fn max_string_bytes(&self) -> u64 {
+        let listed = self.limits.iter().flat_map(|limits| &limits.enum_values);
         let longest = listed
             .filter_map(Value::as_str)
             .map(|text| text.len() as u64)
@@ -79,15 +83,17 @@ impl Structural {
             .unwrap_or(MAX_REQUEST - 2)
     }
 
-    /// Returns the type of `self` in this node's rules. `root` is true if the node is a whole
-    /// object.
+    /// Returns the type of `self` in this node's CEL rules, with the maximum sizes that cost
+    /// estimates need. `root` is true if the node is a whole object.
     pub fn cel_type(&self, root: bool) -> CelType {
+        // Without a declared limit, a list or map can have as many elements as fit into a request.
+        // `overhead` is the bytes of JSON that each needs besides its value.
         let size = |element: &Structural, overhead| {
             self.max_size()
                 .unwrap_or_else(|| (MAX_REQUEST - 2) / (element.min_bytes() + overhead))
         };
         match (self.kind, self.element()) {
-            _ if self.int_or_string => CelType::Simple("dyn", self.max_text()),
+            _ if self.int_or_string => CelType::Simple("dyn", self.max_string_bytes()),
             (Type::Boolean, _) => CelType::BOOL,
             (Type::Integer, _) => CelType::named("int"),
             (Type::Number, _) => CelType::named("double"),
@@ -95,7 +101,7 @@ impl Structural {
                 "byte" => CelType::Simple("bytes", self.max_size().unwrap_or(MAX_REQUEST - 2)),
                 "duration" => CelType::named("duration"),
                 "date" | "date-time" => CelType::named("timestamp"),
-                _ => CelType::Simple("string", self.max_text()),
+                _ => CelType::Simple("string", self.max_string_bytes()),
             },
             (Type::Array, Some(item)) => CelType::List(item.cel_type(false).into(), size(item, 1)),
             (Type::Object, Some(value)) => {
@@ -124,7 +130,7 @@ impl Structural {
 
     /// Converts a value for CEL. A value that does not match the schema keeps its JSON type.
     pub(super) fn cel_value(&self, value: &Value) -> CelValue {
-        let below = |schema: Option<&Structural>, value| match schema {
+        let convert = |schema: Option<&Structural>, value| match schema {
             Some(schema) => schema.cel_value(value),
             None => Structural::default().cel_value(value),
         };
@@ -152,7 +158,7 @@ impl Structural {
                     Arc::new(
                         items
                             .iter()
-                            .map(|item| below(self.element(), item))
+                            .map(|item| convert(self.element(), item))
                             .collect(),
                     ),
                     kind,
@@ -161,7 +167,7 @@ impl Structural {
             Value::Object(members) => {
                 let members = members
                     .iter()
-                    .map(|(key, value)| (key.as_str().into(), below(self.child(key), value)));
+                    .map(|(key, value)| (key.as_str().into(), convert(self.child(key), value)));
                 let members = Arc::new(members.collect());
                 if self.element().is_some() {
                     CelValue::Map(members)
@@ -192,7 +198,7 @@ impl Structural {
 /// The nanoseconds of a unit that the format `duration` allows, as in `3 days`.
 fn unit_nanoseconds(name: &str) -> Option<i64> {
     const SECOND: i64 = 1_000_000_000;
-    let starts = [
+    let prefixes = [
         ("n", 1),
         ("u", 1_000),
         ("µ", 1_000),
@@ -206,8 +212,8 @@ fn unit_nanoseconds(name: &str) -> Option<i64> {
         ("d", 86_400 * SECOND),
         ("w", 604_800 * SECOND),
     ];
-    starts
+    prefixes
         .into_iter()
-        .find(|(start, _)| name.trim().starts_with(start))
+        .find(|(prefix, _)| name.trim().starts_with(prefix))
         .map(|(_, nanos)| nanos)
 }

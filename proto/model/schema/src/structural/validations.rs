@@ -12,7 +12,8 @@ use serde_json::Value;
 use super::lists::OldItems;
 use super::{MAX_FAULTS, Rule, Structural};
 
-/// A longer result of `messageExpression` is not used.
+/// The longest result of a `messageExpression` that is used, and the longest string that an error
+/// quotes, in bytes.
 const MAX_MESSAGE: usize = 5 << 10;
 
 /// One value, as JSON and as CEL.
@@ -90,11 +91,13 @@ impl Validation<'_> {
             .into_iter()
             .flat_map(|members| members.keys())
         {
-            if let Some(below) = schema.child(key).filter(|below| below.has_rules)
+            if let Some(child_schema) = schema
+                .child(key)
+                .filter(|child_schema| child_schema.has_rules)
                 && let Some(new) = member(new, key)
             {
                 self.node(
-                    below,
+                    child_schema,
                     new,
                     old.and_then(|old| member(old, key)),
                     unchanged,
@@ -102,11 +105,15 @@ impl Validation<'_> {
                 )?;
             }
         }
-        if let Some(below) = schema.items.as_deref().filter(|below| below.has_rules) {
+        if let Some(child_schema) = schema
+            .items
+            .as_deref()
+            .filter(|child_schema| child_schema.has_rules)
+        {
             let before = OldItems::new(&schema.list, old.map(|old| old.0));
             for (at, new) in (0..).map_while(|at| item(new, at)).enumerate() {
                 let old = old.and_then(|old| item(old, before.index(new.0)?));
-                self.node(below, new, old, unchanged, &path.index(at))?;
+                self.node(child_schema, new, old, unchanged, &path.index(at))?;
             }
         }
         ControlFlow::Continue(())
@@ -225,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_see_typed_values_and_word_their_errors() {
+    fn rules_see_typed_values_and_errors_have_upstreams_messages() {
         for (rule, expected) in [
             (
                 json!({"rule": "self.a__dash__b / 2.0 == 0.5 && self.__in__ == b'a' && !has(self.nothing)"}),

@@ -1,17 +1,17 @@
 //! Accepts the deviations from RFC 6902 that Kubernetes' Go library accepts. Webhooks and scripts
 //! rely on them.
 //!
-//! A missing `value` is null, `replace` sets an absent member, an absent member tests as null, and
-//! negative indices count from the end.
+//! A missing `value` means null. `replace` can set an absent member. In a `test`, an absent member
+//! equals null. Negative list indices count from the end.
 
 use json_patch::jsonptr::PointerBuf;
 use json_patch::{AddOperation, PatchOperation};
 use serde_json::{Map, Value};
 
 pub(super) fn decode(patch: &[u8]) -> serde_json::Result<Vec<PatchOperation>> {
-    serde_json::from_slice(patch).or_else(|strict| {
+    serde_json::from_slice(patch).or_else(|strict_error| {
         let operations: Vec<Map<String, Value>> =
-            serde_json::from_slice(patch).map_err(|_| strict)?;
+            serde_json::from_slice(patch).map_err(|_| strict_error)?;
         let complete = |mut operation: Map<String, Value>| {
             operation.entry("value").or_insert(Value::Null);
             serde_json::from_value(operation.into())
@@ -63,13 +63,13 @@ fn count_from_start(document: &Value, path: &mut PointerBuf, inserts: bool) {
         let mut name = token.decoded().into_owned();
         at = match at {
             Some(Value::Array(items)) => {
-                let places = items.len() + usize::from(inserts && tokens.peek().is_none());
-                let back = name
+                let positions = items.len() + usize::from(inserts && tokens.peek().is_none());
+                let from_end = name
                     .strip_prefix('-')
                     .and_then(|digits| digits.parse().ok());
-                if let Some(index) = back
-                    .filter(|back| *back > 0)
-                    .and_then(|back| places.checked_sub(back))
+                if let Some(index) = from_end
+                    .filter(|from_end| *from_end > 0)
+                    .and_then(|from_end| positions.checked_sub(from_end))
                 {
                     name = index.to_string();
                 }
@@ -89,6 +89,8 @@ mod tests {
     #[test]
     fn what_upstream_accepts() {
         let original = json!({"l": [{"a": 1}, {"a": 2}], "-1": 0});
+        // The second column is a path and its expected value after the operation, or `None` if the
+        // operation must fail.
         #[rustfmt::skip] // a table
         let cases = [
             (json!({"op": "replace", "path": "/b", "value": 1}), Some(("/b", json!(1)))),
