@@ -1,17 +1,18 @@
-//! Limits the work of evaluating expressions.
+//! Limits the work of evaluating CEL expressions.
 //!
-//! Work is counted in *ticks*: ten make one unit of upstream's cost, and reading or writing a byte
-//! costs one. There is a limit for each expression (a *call*), and one for all expressions of an
-//! object. A time limit also catches work whose cost is underestimated.
+//! Work is counted in *ticks*. Ten ticks make one unit of Kubernetes' CEL cost, and reading or
+//! writing a byte costs one tick. There is a limit for each evaluation of an expression, which
+//! Kubernetes terms a *call*, and another for all expressions that run on one object. A time limit
+//! also catches work whose cost is underestimated.
 
 use std::time::{Duration, Instant};
 
 /// Ticks in one unit of cost.
-pub(crate) const UNIT: usize = 10;
+pub(crate) const COST_UNIT: usize = 10;
 /// Upstream's `PerCallLimit`.
-const PER_CALL: usize = 1_000_000 * UNIT;
+const PER_CALL: usize = 1_000_000 * COST_UNIT;
 /// Upstream's `RuntimeCELCostBudget`.
-const PER_OBJECT: usize = 10_000_000 * UNIT;
+const PER_OBJECT: usize = 10_000_000 * COST_UNIT;
 /// The time limit for all expressions of one object. A debug build is several times slower.
 const TIME_LIMIT: Duration = Duration::from_secs(if cfg!(debug_assertions) { 60 } else { 5 });
 /// Ticks between two readings of the clock.
@@ -22,7 +23,8 @@ const CLOCK_EVERY: usize = 100_000;
 pub enum Failure {
     #[error("{0}")]
     Error(String),
-    /// A policy's variable failed. The message names the innermost one.
+    /// Evaluating one of an admission policy's `variables` failed. If they refer to each other, the
+    /// message names the innermost one.
     #[error("{0}")]
     Variable(Box<str>),
     #[error("no such overload")]
@@ -52,19 +54,21 @@ impl Failure {
     }
 }
 
-/// What the expressions of one object have spent.
+/// The ticks that the expressions of one object have spent.
 #[derive(Debug, Default)]
 pub struct Budget {
+    /// The ticks of the current expression.
     call: usize,
     total: usize,
-    /// Set at the first reading of the clock, unless it is given.
+    /// The time limit. If the caller gave none, it is set when the clock is first read.
     deadline: Option<Instant>,
     /// The `total` at which the clock is read again.
     next_reading: usize,
-    /// Whether a tenant wrote the expressions, in which case compiling their literal regular
-    /// expressions is charged too.
+    /// Whether compiling literal regular expressions is charged too. That is the case in device
+    /// selectors, which ordinary users can write.
     pub(crate) charges_literals: bool,
-    /// The regular expressions used so far. Those that come from the object are not known when the rule is checked.
+    /// The regular expressions used so far, for limiting their total size. This must also be done
+    /// during evaluation, because an expression can take a pattern from the object.
     pub(crate) patterns: crate::pattern::Patterns,
 }
 
@@ -72,7 +76,7 @@ impl Budget {
     /// A budget of `cost` units, capped at the default.
     pub fn of(cost: usize) -> Budget {
         Budget {
-            total: PER_OBJECT.saturating_sub(cost * UNIT),
+            total: PER_OBJECT.saturating_sub(cost * COST_UNIT),
             ..Budget::default()
         }
     }
@@ -85,7 +89,8 @@ impl Budget {
         }
     }
 
-    /// Runs another expression in the middle of this one. Each has its own limit, and both count towards the total.
+    /// Runs `work`, which evaluates another expression in the middle of the current one. Each has
+    /// its own call limit, and both count towards the total.
     pub(crate) fn nested<T>(&mut self, work: impl FnOnce(&mut Budget) -> T) -> T {
         let outer = self.call;
         let result = work(self);
@@ -95,7 +100,7 @@ impl Budget {
 
     pub(crate) fn begin_call(&mut self) {
         self.call = 0;
-        self.total = self.total.saturating_add(UNIT);
+        self.total = self.total.saturating_add(COST_UNIT);
     }
 
     pub(crate) fn spend(&mut self, ticks: usize) -> Result<(), Failure> {

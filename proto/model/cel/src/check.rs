@@ -1,7 +1,11 @@
 //! Type-checks an expression, and estimates its cost for the largest values that its variables can
 //! have.
 //!
-//! The estimate follows upstream's and errs low, so that what Kubernetes accepts is accepted. The budget is what bounds the work.
+//! The estimate follows that of Kubernetes and errs low, so that every expression that Kubernetes
+//! accepts is accepted. The real work is limited by the budget during evaluation.
+//!
+//! Operators have the parser's names, such as `_+_`. A name that starts with a dot is a method,
+//! whose receiver is the first argument.
 
 use crate::budget::Budget;
 use crate::host::{AUTHORIZER, RESOURCE_CHECK};
@@ -44,7 +48,8 @@ impl<'a> Checker<'a> {
         Ok(checked.result)
     }
 
-    /// The common type of the elements of a list or map literal.
+    /// The common type of the elements of a list or map literal. An element's flag says that it is
+    /// optional, as in `[?x]`.
     fn common(
         &mut self,
         parts: impl Iterator<Item = (&'a Node, bool)>,
@@ -94,7 +99,9 @@ impl<'a> Checker<'a> {
         Ok(Checked { result, cost })
     }
 
-    /// The type `T`, and each `T.field`, can be constructed where the variable `T{}` is declared.
+    /// Checks an object literal, such as `Object{...}` or `Object.spec{...}` in a mutating
+    /// admission policy. The caller allows such literals by declaring a pseudo-variable named
+    /// `Object{}`.
     fn construct(
         &mut self,
         name: &str,
@@ -137,19 +144,21 @@ impl<'a> Checker<'a> {
             }
         };
         let outer = self.variables.len();
+        // With one loop variable, a map binds its key. Anything else binds its element, so the key
+        // is skipped.
         let skipped = usize::from(comprehension.names.len() == 1 && range.name() != "map");
         let bound = [key.clone(), range.element()].into_iter().skip(skipped);
         self.variables
             .extend(comprehension.names.iter().map(String::as_str).zip(bound));
-        let mut each = 2;
+        let mut iteration_cost = 2;
         let filter = comprehension
             .filter
             .as_ref()
-            .map(|filter| self.part(filter, &mut each))
+            .map(|filter| self.part(filter, &mut iteration_cost))
             .transpose()?;
-        let body = self.part(&comprehension.body, &mut each)?;
+        let body = self.part(&comprehension.body, &mut iteration_cost)?;
         self.variables.truncate(outer);
-        *cost = cost.saturating_add(each.saturating_mul(range.size().max(1)));
+        *cost = cost.saturating_add(iteration_cost.saturating_mul(range.size().max(1)));
         let (condition, result) = match comprehension.fold {
             Fold::All | Fold::Exists | Fold::ExistsOne => (Some(body), Type::BOOL),
             Fold::List => (filter, Type::List(body.into(), range.size())),
@@ -239,6 +248,8 @@ fn select(operand: &Type, field: &str, access: Access) -> Result<Type, String> {
     })
 }
 
+/// The result type of a call, or `None` if no overload matches. In a signature, `same` means the
+/// type of the first argument, `element` means its element type, and `?` makes either optional.
 fn result(name: &str, types: &[Type]) -> Option<Type> {
     match (name, types) {
         ("_==_" | "_!=_", [a, b]) => return a.join(b).map(|_| Type::BOOL),

@@ -1,18 +1,21 @@
-//! The selectors of DeviceClasses and ResourceClaims. Follows `k8s.io/dynamic-resource-allocation/cel`.
+//! Evaluates the CEL device selectors of DeviceClasses and ResourceClaims. Follows
+//! `k8s.io/dynamic-resource-allocation/cel`.
+//!
+//! Work is charged to a [`Budget`] in ticks, of which `COST_UNIT` make one unit of CEL cost.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, LazyLock};
 
 use parking_lot::Mutex;
 
-use crate::budget::{Budget, Failure, UNIT};
-use crate::value::{COMPARED, Key, Value};
+use crate::budget::{Budget, COST_UNIT, Failure};
+use crate::value::{COMPARED_BYTES_PER_TICK, Key, Value};
 use crate::{Patterns, Program, Type};
 
 /// How many compiled selectors are cached. The cache is cleared when it is full.
-const CACHED: usize = 256;
+const MAX_CACHED: usize = 256;
 /// The most attributes and capacities that a device can have.
-const ENTRIES: u64 = 32;
+const MAX_ENTRIES: u64 = 32;
 
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum SelectorError {
@@ -63,12 +66,14 @@ fn by_domain<'a>(driver: &str, entries: impl Iterator<Item = (&'a str, Value)>) 
     Value::Domains(Arc::new(domains.collect()))
 }
 
-/// Compiling the expression and its regular expressions is charged to `budget` too.
+/// Whether the selector `expression` matches the device. Compiling the expression and its regular
+/// expressions is charged to `budget` too.
 pub fn matches(
     expression: &str,
     device: &Device,
     budget: &mut Budget,
 ) -> Result<bool, SelectorError> {
+    // The message of `OutOfBudget` speaks of validation rules, so report it as the cost limit.
     let runtime = |failure| match failure {
         Failure::OutOfBudget => SelectorError::Runtime(Failure::CallLimit),
         other => SelectorError::Runtime(other),
@@ -94,14 +99,14 @@ type Compiled = Result<Arc<Program>, String>;
 fn cached(expression: &str, budget: &mut Budget) -> Result<Compiled, Failure> {
     static CACHE: LazyLock<Mutex<HashMap<String, Compiled>>> = LazyLock::new(Mutex::default);
     budget.begin_call();
-    budget.spend(expression.len() / COMPARED)?;
+    budget.spend(expression.len() / COMPARED_BYTES_PER_TICK)?;
     if let Some(known) = CACHE.lock().get(expression) {
         return Ok(known.clone());
     }
-    budget.spend((1000 + 10 * expression.len()) * UNIT)?;
+    budget.spend((1000 + 10 * expression.len()) * COST_UNIT)?;
     let compiled = compile(expression);
     let mut cache = CACHE.lock();
-    if cache.len() >= CACHED {
+    if cache.len() >= MAX_CACHED {
         cache.clear();
     }
     cache.insert(expression.to_owned(), compiled.clone());
@@ -109,7 +114,7 @@ fn cached(expression: &str, budget: &mut Budget) -> Result<Compiled, Failure> {
 }
 
 fn compile(expression: &str) -> Compiled {
-    let map = |values: Type| Type::Map("string", values.into(), ENTRIES);
+    let map = |values: Type| Type::Map("string", values.into(), MAX_ENTRIES);
     let fields = [
         ("driver", Type::Simple("string", 63)),
         ("allowMultipleAllocations", Type::BOOL),

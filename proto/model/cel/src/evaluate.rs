@@ -1,8 +1,13 @@
 //! Evaluates an expression tree, and charges the budget for each node before evaluating it.
+//!
+//! Operators have the parser's names, such as `_+_`. A name that starts with a dot is a method,
+//! whose receiver is the first argument. The [`Host`] is the API server, which supplies the
+//! variables of an admission policy. `Value::Domains` is a device's attributes or capacities by
+//! domain, in which a missing domain is an empty map.
 
 use std::collections::BTreeMap;
 
-use crate::budget::{Budget, Failure, UNIT};
+use crate::budget::{Budget, COST_UNIT, Failure};
 use crate::host::{AUTHORIZER, Host};
 use crate::library;
 use crate::parse::named_type;
@@ -35,12 +40,12 @@ impl<'a> Evaluator<'a> {
     fn node(&mut self, node: &'a Node) -> Evaluated {
         self.budget.spend(match node {
             Node::Literal(_) => 1,
-            Node::Variable(name) | Node::Select(_, name, _) => UNIT.max(name.len() / 4),
-            Node::List(items) => 10 * UNIT + items.len() * 4,
-            Node::Map(entries) => (30 + entries.len()) * UNIT,
-            Node::Struct(_, fields) => (40 + fields.len()) * UNIT,
-            Node::Call(..) => UNIT / 2,
-            Node::Loop(_) => UNIT,
+            Node::Variable(name) | Node::Select(_, name, _) => COST_UNIT.max(name.len() / 4),
+            Node::List(items) => 10 * COST_UNIT + items.len() * 4,
+            Node::Map(entries) => (30 + entries.len()) * COST_UNIT,
+            Node::Struct(_, fields) => (40 + fields.len()) * COST_UNIT,
+            Node::Call(..) => COST_UNIT / 2,
+            Node::Loop(_) => COST_UNIT,
         })?;
         match node {
             Node::Literal(value) => Ok(value.clone()),
@@ -52,7 +57,7 @@ impl<'a> Evaluator<'a> {
                     .or_else(|| named_type(name))
                     .ok_or_else(|| Failure::of(format!("no such attribute: {name}"))),
             },
-            Node::Select(operand, field, access) => match self.composer(operand) {
+            Node::Select(operand, field, access) => match self.host_of_variables(operand) {
                 Some(host) => {
                     let value = self.budget.nested(|budget| host.composed(field, budget))?;
                     Ok(match access {
@@ -93,10 +98,10 @@ impl<'a> Evaluator<'a> {
 
     /// Returns the host if `operand` is a policy's `variables`, and no loop variable shadows that
     /// name.
-    fn composer(&self, operand: &Node) -> Option<&'a dyn Host> {
-        let named = matches!(operand, Node::Variable(name) if name == "variables");
+    fn host_of_variables(&self, operand: &Node) -> Option<&'a dyn Host> {
+        let is_variables = matches!(operand, Node::Variable(name) if name == "variables");
         self.host
-            .filter(|_| named && self.variables.iter().all(|(name, _)| *name != "variables"))
+            .filter(|_| is_variables && self.variables.iter().all(|(name, _)| *name != "variables"))
     }
 
     /// Evaluates an element of a literal. An `optional` one is unwrapped, and may be absent.
@@ -110,7 +115,7 @@ impl<'a> Evaluator<'a> {
 
     fn call(&mut self, name: &str, arguments: &'a [Node]) -> Evaluated {
         match (name, arguments) {
-            ("_&&_" | "_||_", _) => decide(
+            ("_&&_" | "_||_", _) => short_circuit(
                 name == "_||_",
                 arguments.iter().map(|argument| self.node(argument)),
             ),
@@ -155,7 +160,7 @@ impl<'a> Evaluator<'a> {
         comprehension: &'a Loop,
         bound: &[Value],
     ) -> Result<Option<Value>, Failure> {
-        self.budget.spend(2 * UNIT)?;
+        self.budget.spend(2 * COST_UNIT)?;
         let outer = self.variables.len();
         self.variables.extend(
             comprehension
@@ -187,9 +192,11 @@ impl<'a> Evaluator<'a> {
                 map.iter()
                     .map(|(key, value)| [Value::of_key(key), value.clone()]),
             ),
-            (Value::Optional(inner), true) => {
-                Box::new(inner.iter().map(|held| [Value::Null, (**held).clone()]))
-            }
+            (Value::Optional(inner), true) => Box::new(
+                inner
+                    .iter()
+                    .map(|inner_value| [Value::Null, (**inner_value).clone()]),
+            ),
             _ => return Err(Failure::Overload),
         };
         // A single variable is a map's key, but a list's item.
@@ -205,7 +212,7 @@ impl<'a> Evaluator<'a> {
             .by_ref()
             .map(|iteration| iteration.map(|(value, _)| value));
         match comprehension.fold {
-            Fold::All | Fold::Exists => decide(comprehension.fold == Fold::Exists, values),
+            Fold::All | Fold::Exists => short_circuit(comprehension.fold == Fold::Exists, values),
             Fold::ExistsOne => {
                 let count: Result<usize, _> =
                     values.map(|value| value?.truth().map(usize::from)).sum();
@@ -218,7 +225,7 @@ impl<'a> Evaluator<'a> {
             Fold::MapEntries => merge_maps(values.collect::<Result<_, _>>()?, self.budget),
             Fold::Map => {
                 let iterations: Vec<_> = iterations.collect::<Result<_, _>>()?;
-                self.budget.spend(30 * UNIT)?;
+                self.budget.spend(30 * COST_UNIT)?;
                 let entries = iterations
                     .into_iter()
                     .map(|(value, key)| Ok((key.key(self.budget)?, value)));
@@ -238,7 +245,7 @@ fn merge_maps(maps: Vec<Value>, budget: &mut Budget) -> Evaluated {
             return Err(Failure::Overload);
         };
         for (key, value) in entries.iter() {
-            budget.spend(UNIT + Value::of_key(key).byte_length())?;
+            budget.spend(COST_UNIT + Value::of_key(key).byte_length())?;
             if all.insert(key.clone(), value.clone()).is_some() {
                 return Err(Failure::of(format!(
                     "insert failed: key {key} already exists"
@@ -251,7 +258,7 @@ fn merge_maps(maps: Vec<Value>, budget: &mut Budget) -> Evaluated {
 
 /// Evaluates `||` (`decisive` is true) or `&&` (false). An operand equal to `decisive` overrides
 /// the non-fatal errors of the others.
-fn decide(decisive: bool, operands: impl Iterator<Item = Evaluated>) -> Evaluated {
+fn short_circuit(decisive: bool, operands: impl Iterator<Item = Evaluated>) -> Evaluated {
     let mut result = Ok(Value::Bool(!decisive));
     for operand in operands {
         match operand.and_then(Value::truth) {

@@ -1,5 +1,5 @@
-//! Validates the string formats of OpenAPI schemas that upstream checks; others are ignored.
-//! Schemas and CEL rules share this.
+//! Validates the string formats of OpenAPI schemas that Kubernetes checks, and ignores all others.
+//! Both CRD validation and the CEL library `format` use this.
 //!
 //! Follows `k8s.io/kube-openapi/pkg/validation/strfmt` and `apiextensions-apiserver/pkg/apiserver/validation/formats.go`.
 
@@ -67,14 +67,15 @@ pub fn is_known(format: &str) -> bool {
 
 /// Whether `text` is valid in `format`. An unknown format accepts anything.
 pub fn holds(format: &str, text: &str) -> bool {
-    let like = |regex: &Option<Regex>| regex.as_ref().is_some_and(|regex| regex.is_match(text));
+    let matches_regex =
+        |regex: &Option<Regex>| regex.as_ref().is_some_and(|regex| regex.is_match(text));
     match format.replace('-', "").as_str() {
         "bsonobjectid" => text.len() == 24 && text.bytes().all(|byte| byte.is_ascii_hexdigit()),
         "uri" => is_uri(text),
         "email" => is_email(text),
         "hostname" => {
             let label = |label: &str| label.len() <= 63;
-            text.len() <= 255 && like(&HOSTNAME) && text.split('.').all(label)
+            text.len() <= 255 && matches_regex(&HOSTNAME) && text.split('.').all(label)
         }
         "ipv4" => text.parse::<Ipv4Addr>().is_ok(),
         "ipv6" => text.parse::<Ipv6Addr>().is_ok(),
@@ -87,10 +88,10 @@ pub fn holds(format: &str, text: &str) -> bool {
             length.parse::<u8>().is_ok_and(|length| length <= most)
         }),
         "mac" => is_mac(text),
-        "uuid" => like(&UUID),
-        "uuid3" => like(&UUID3),
-        "uuid4" => like(&UUID4),
-        "uuid5" => like(&UUID5),
+        "uuid" => matches_regex(&UUID),
+        "uuid3" => matches_regex(&UUID3),
+        "uuid4" => matches_regex(&UUID4),
+        "uuid5" => matches_regex(&UUID5),
         "isbn" => is_isbn10(text) || is_isbn13(text),
         "isbn10" => is_isbn10(text),
         "isbn13" => is_isbn13(text),
@@ -101,17 +102,17 @@ pub fn holds(format: &str, text: &str) -> bool {
                 .is_some_and(|regex| regex.is_match(&digits))
                 && luhn(&digits)
         }
-        "ssn" => like(&SSN),
-        "hexcolor" => like(&HEX_COLOR),
-        "rgbcolor" => like(&RGB_COLOR),
+        "ssn" => matches_regex(&SSN),
+        "hexcolor" => matches_regex(&HEX_COLOR),
+        "rgbcolor" => matches_regex(&RGB_COLOR),
         "byte" => base64::engine::general_purpose::STANDARD
             .decode(text)
             .is_ok(),
         "date" => text.len() == 10 && text.parse::<jiff::civil::Date>().is_ok(),
-        "duration" => text == "0" || like(&DURATION) || like(&WORDED_DURATION),
+        "duration" => text == "0" || matches_regex(&DURATION) || matches_regex(&WORDED_DURATION),
         "datetime" => is_date_time(text),
-        "k8sshortname" => text.len() <= 63 && like(&SHORT_NAME),
-        "k8slongname" => text.len() <= 253 && like(&LONG_NAME),
+        "k8sshortname" => text.len() <= 63 && matches_regex(&SHORT_NAME),
+        "k8slongname" => text.len() <= 253 && matches_regex(&LONG_NAME),
         _ => true,
     }
 }
@@ -126,7 +127,7 @@ fn is_uri(text: &str) -> bool {
             scheme.starts_with(|first: char| first.is_ascii_alphabetic())
                 && scheme
                     .chars()
-                    .all(|one| one.is_ascii_alphanumeric() || "+-.".contains(one))
+                    .all(|character| character.is_ascii_alphanumeric() || "+-.".contains(character))
         })
     };
     plain && (text.starts_with('/') || scheme())
@@ -162,20 +163,20 @@ fn is_mac(text: &str) -> bool {
 
 fn isbn_digits(text: &str) -> String {
     text.chars()
-        .filter(|one| !matches!(one, ' ' | '-'))
+        .filter(|character| !matches!(character, ' ' | '-'))
         .collect()
 }
 
 fn is_isbn10(text: &str) -> bool {
     let digits = isbn_digits(text);
-    let value = |(at, one): (usize, char)| match one {
+    let value = |(at, character): (usize, char)| match character {
         'X' | 'x' if at == 9 => Some(10),
-        one => one.to_digit(10),
+        character => character.to_digit(10),
     };
     let sum = digits
         .chars()
         .enumerate()
-        .map(|place| Some((10u32.checked_sub(u32::try_from(place.0).ok()?)?) * value(place)?))
+        .map(|indexed| Some((10u32.checked_sub(u32::try_from(indexed.0).ok()?)?) * value(indexed)?))
         .sum::<Option<u32>>();
     digits.len() == 10 && sum.is_some_and(|sum| sum % 11 == 0)
 }
@@ -186,7 +187,7 @@ fn is_isbn13(text: &str) -> bool {
     let sum = digits
         .chars()
         .enumerate()
-        .map(|(at, one)| Some(weight(at) * one.to_digit(10)?))
+        .map(|(at, character)| Some(weight(at) * character.to_digit(10)?))
         .sum::<Option<u32>>();
     digits.len() == 13 && sum.is_some_and(|sum| sum % 10 == 0)
 }
@@ -195,7 +196,7 @@ fn luhn(digits: &str) -> bool {
     let sum: u32 = digits
         .chars()
         .rev()
-        .filter_map(|one| one.to_digit(10))
+        .filter_map(|character| character.to_digit(10))
         .enumerate()
         .map(|(at, digit)| match (at % 2, digit * 2) {
             (0, _) => digit,

@@ -1,8 +1,9 @@
-//! What admission expressions need from the API server: variables that are computed on first use, and the `authorizer` library.
+//! The [`Host`] trait, through which the API server gives admission expressions their variables and
+//! an authorizer. Also implements CEL's `authorizer` library.
 
 use std::sync::Arc;
 
-use crate::budget::{Budget, Failure, UNIT};
+use crate::budget::{Budget, COST_UNIT, Failure};
 use crate::value::{AccessCheck, Authorization, Evaluated, Value};
 
 /// The type of the variable `authorizer`.
@@ -12,13 +13,15 @@ const PATH_CHECK: &str = "kubernetes.authorization.PathCheck";
 const GROUP_CHECK: &str = "kubernetes.authorization.GroupCheck";
 const DECISION: &str = "kubernetes.authorization.Decision";
 
-/// Two checks fit into one expression's cost limit.
-const CHECK_COST: usize = 350_000 * UNIT;
+/// The cost of one authorization check. It lets an expression make at most two checks within its
+/// cost limit.
+const CHECK_COST: usize = 350_000 * COST_UNIT;
 
 pub trait Host {
     /// A top-level variable such as `object`.
     fn variable(&self, name: &str) -> Option<Value>;
-    /// `variables.NAME`. Its cost is charged to `budget`.
+    /// The value of `variables.NAME` in an admission policy. It is computed on first use, and its
+    /// cost is charged to `budget`.
     fn composed(&self, name: &str, budget: &mut Budget) -> Result<Value, Failure>;
     /// Whether `verb` is allowed, and the authorizer's reason.
     fn authorize(&self, check: &AccessCheck, verb: &str) -> (bool, String);
@@ -43,6 +46,8 @@ impl Authorization {
         }))
     }
 
+    /// Calls a method of the `authorizer` library. `name` starts with a dot. Most methods return a
+    /// copy of the check with one more attribute set.
     pub(crate) fn call(
         &self,
         name: &str,
@@ -51,7 +56,8 @@ impl Authorization {
         budget: &mut Budget,
     ) -> Evaluated {
         let texts = arguments.iter().map(|argument| match argument {
-            // Every later call copies it, so its length is limited.
+            // Each later method call copies the whole check at a fixed cost, so the length of an
+            // argument is limited.
             Value::Text(text) if text.len() > 4096 => {
                 Err(Failure::of("argument is longer than 4096 bytes"))
             }
@@ -59,9 +65,11 @@ impl Authorization {
             _ => Err(Failure::Overload),
         });
         let texts: Vec<&str> = texts.collect::<Result<_, _>>()?;
-        budget.spend(10 * UNIT)?;
+        budget.spend(10 * COST_UNIT)?;
         let mut next = self.clone();
         let check = &mut next.check;
+        // The `authorizer` variable holds the request's attributes for `requestResource`. A new
+        // check starts without them.
         if self.type_name == AUTHORIZER && name != ".serviceAccount" {
             *check = AccessCheck {
                 service_account: check.service_account.take(),

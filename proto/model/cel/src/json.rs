@@ -6,10 +6,10 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value as Json;
 
-use crate::budget::{Budget, Failure, UNIT};
+use crate::budget::{Budget, COST_UNIT, Failure};
 use crate::value::{Key, Value};
 
-/// The nesting that a JSON decoder accepts.
+/// The deepest nesting of a result. It is just below the 128 levels that the JSON decoder accepts.
 const MAX_DEPTH: usize = 120;
 
 impl Value {
@@ -32,14 +32,15 @@ impl Value {
         }
     }
 
-    /// Converts to JSON. CEL values can share their parts but JSON cannot, so the result's size is
-    /// charged to the last expression.
+    /// Converts to JSON. A CEL value can refer to one large part many times, and the JSON needs a
+    /// copy for each. The size of the result is therefore charged to `budget`, as part of the
+    /// expression that was evaluated last.
     pub fn to_json(&self, budget: &mut Budget) -> Result<Json, Failure> {
         self.json_at(0, budget)
     }
 
     fn json_at(&self, depth: usize, budget: &mut Budget) -> Result<Json, Failure> {
-        budget.spend(4 * UNIT + self.byte_length())?;
+        budget.spend(4 * COST_UNIT + self.byte_length())?;
         if depth > MAX_DEPTH {
             return Err(Failure::of("the result is nested too deeply"));
         }
@@ -60,7 +61,7 @@ impl Value {
                     let Key::String(key) = key else {
                         return Err(Failure::of(format!("map key {key} is not a string")));
                     };
-                    budget.spend(20 * UNIT + key.len())?;
+                    budget.spend(20 * COST_UNIT + key.len())?;
                     Ok((key.to_string(), value.json_at(depth + 1, budget)?))
                 });
                 Json::Object(members.collect::<Result<_, _>>()?)

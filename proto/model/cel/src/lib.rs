@@ -1,7 +1,8 @@
 //! Kubernetes' dialect of CEL: parsing, type checking, and evaluation within a cost budget.
 //!
-//! The `cel` crate parses, and supplies arithmetic, conversions and the functions on strings and times. It has no type checker and
-//! its evaluator cannot be metered or stopped, so the tree is walked here.
+//! The `cel` crate parses, and supplies arithmetic, conversions and the functions on strings and
+//! times. It has no type checker, and its evaluator cannot be metered or stopped, so this crate
+//! checks and evaluates the syntax tree itself.
 
 mod budget;
 mod check;
@@ -44,12 +45,13 @@ impl Program {
         with_stack(|| parse::parse(source).map(Program)).map_err(CompileError)
     }
 
-    /// Whether it reads a variable.
+    /// Whether the expression reads this variable.
     pub fn uses(&self, variable: &str) -> bool {
         self.0.uses(variable)
     }
 
-    /// Its type and estimated cost. Its literal regular expressions are added to `patterns`.
+    /// Returns the expression's type and estimated cost. Its literal regular expressions are added
+    /// to `patterns`.
     pub fn check(
         &self,
         variables: &[(&str, Type)],
@@ -67,14 +69,16 @@ impl Program {
         with_stack(|| evaluate::evaluate(&self.0, variables, None, budget))
     }
 
-    /// Evaluates with variables from `host`, which may call this again for a composed variable.
+    /// Evaluates an admission expression with the variables of `host`. The host may call this
+    /// recursively, to compute one of a policy's `variables`.
     pub fn evaluate_in(&self, host: &dyn Host, budget: &mut Budget) -> Result<Value, Failure> {
         budget.begin_call();
         with_stack(|| evaluate::evaluate(&self.0, &[], Some(host), budget))
     }
 }
 
-/// Runs with at least 32 MiB of stack; only pages that are touched take memory. Calls inside `work` share that stack.
+/// Runs `work` with at least 32 MiB of stack. Only the pages that are touched take memory. Nested
+/// calls of this function reuse that stack.
 pub fn with_stack<T>(work: impl FnOnce() -> T) -> T {
     stacker::maybe_grow(32 << 20, 64 << 20, work)
 }

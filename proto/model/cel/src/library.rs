@@ -1,8 +1,12 @@
-//! Operators and functions on evaluated arguments. Each charges the budget before it does its work
-//! or allocates its result.
+//! CEL's operators and functions, applied to evaluated arguments. Each charges the budget before it
+//! does its work or allocates its result. The budget counts *ticks*, each a tenth of a unit of CEL
+//! cost.
+//!
+//! Operators have the parser's names, such as `_+_`. A name that starts with a dot is a method,
+//! whose receiver is the first argument.
 
 use crate::budget::{Budget, Failure};
-use crate::value::{COMPARED, Evaluated, Value};
+use crate::value::{COMPARED_BYTES_PER_TICK, Evaluated, Value};
 
 mod formats;
 mod lists;
@@ -49,7 +53,7 @@ pub(crate) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Eval
         }
         ("_[_]" | "_[?_]", [container, key]) => index(container, key, name == "_[?_]", budget)?,
         ("size" | ".size", [operand]) => {
-            budget.spend(operand.byte_length() / COMPARED)?;
+            budget.spend(operand.byte_length() / COMPARED_BYTES_PER_TICK)?;
             Int(match operand {
                 Text(text) => text.chars().count(),
                 Bytes(bytes) => bytes.len(),
@@ -73,8 +77,8 @@ pub(crate) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Eval
         ("optional.ofNonZeroValue", [operand]) => {
             Value::optional((!is_zero(operand)).then(|| operand.clone()))
         }
-        (".hasValue", [Optional(held)]) => Bool(held.is_some()),
-        (".value", [Optional(held)]) => held
+        (".hasValue", [Optional(inner)]) => Bool(inner.is_some()),
+        (".value", [Optional(inner)]) => inner
             .as_deref()
             .cloned()
             .ok_or_else(|| Failure::of("optional.none() dereference"))?,
@@ -92,6 +96,8 @@ pub(crate) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Eval
 
 fn index(container: &Value, key: &Value, optional: bool, budget: &mut Budget) -> Evaluated {
     let empty;
+    // `Domains` are a device's attributes or capacities by domain. A missing domain is an empty
+    // map, so that lookup never fails.
     let (found, missing) = match (container, key) {
         (Value::Domains(map), _) => {
             empty = Value::Map(Default::default());

@@ -1,4 +1,5 @@
-//! Parses source text into a syntax tree of bounded depth.
+//! Parses CEL source text with the `cel` crate, and lowers the result to our own syntax tree of
+//! bounded depth.
 
 mod lenient;
 
@@ -22,7 +23,7 @@ pub(crate) fn parse(source: &str) -> Result<Node, String> {
     }
     let parsed = std::panic::catch_unwind(|| {
         let source = &lenient::standard(source);
-        measure(source)?;
+        check_depth(source)?;
         let parser = PrattParser::new().enable_optional_syntax(true);
         parser.parse(source).map_err(|all| {
             let first = all.errors.first();
@@ -38,14 +39,18 @@ fn too_deep() -> String {
     format!("expression nests or chains more than {MAX_DEPTH} levels")
 }
 
-/// Bounds the depth from the tokens alone: the parser limits brackets, but not chains such as `a + b + ...`.
-fn measure(source: &str) -> Result<(), String> {
+/// Limits the depth of the syntax tree before parsing, from the tokens alone. The parser limits
+/// nested brackets, but not a chain such as `a + b + ...`, in which each operator adds a level.
+fn check_depth(source: &str) -> Result<(), String> {
     use TokenKind::*;
     /// The state of the scan within one pair of brackets.
     #[derive(Default)]
     struct Group {
+        /// The levels that the current chain of operators, selections and calls adds.
         chain: usize,
+        /// The number of `?:` operators since the last comma, which nest in each other.
         conditionals: usize,
+        /// The greatest depth so far.
         depth: usize,
     }
     let (mut lexer, mut tokens) = (Lexer::new(source), 0);
@@ -100,7 +105,7 @@ fn lower(expression: &IdedExpr, depth: usize) -> Result<Node, String> {
     if depth > MAX_DEPTH {
         return Err(too_deep());
     }
-    let below = |expression| lower(expression, depth + 1);
+    let lower_child = |expression| lower(expression, depth + 1);
     let unsupported = || "unsupported expression".to_owned();
     Ok(match &expression.expr {
         Expr::Literal(literal) => {
@@ -116,20 +121,26 @@ fn lower(expression: &IdedExpr, depth: usize) -> Result<Node, String> {
                 } else {
                     Access::Plain
                 };
-                Node::Select(below(&select.operand)?.into(), select.field.clone(), access)
+                Node::Select(
+                    lower_child(&select.operand)?.into(),
+                    select.field.clone(),
+                    access,
+                )
             }
         },
         Expr::List(list) => {
             let items = list.elements.iter().enumerate();
-            let items =
-                items.map(|(at, item)| Ok((below(item)?, list.optional_indices.contains(&at))));
+            let items = items
+                .map(|(at, item)| Ok((lower_child(item)?, list.optional_indices.contains(&at))));
             Node::List(items.collect::<Result<_, String>>()?)
         }
         Expr::Map(map) => {
             let entries = map.entries.iter().map(|entry| match &entry.expr {
-                EntryExpr::MapEntry(pair) => {
-                    Ok((below(&pair.key)?, below(&pair.value)?, pair.optional))
-                }
+                EntryExpr::MapEntry(pair) => Ok((
+                    lower_child(&pair.key)?,
+                    lower_child(&pair.value)?,
+                    pair.optional,
+                )),
                 EntryExpr::StructField(_) => Err(unsupported()),
             });
             Node::Map(entries.collect::<Result<_, _>>()?)
@@ -138,18 +149,20 @@ fn lower(expression: &IdedExpr, depth: usize) -> Result<Node, String> {
             let (fold, filter, body) = standard_macro(comprehension).ok_or("unsupported macro")?;
             Node::Loop(Box::new(Loop {
                 fold,
-                range: below(&comprehension.iter_range)?,
+                range: lower_child(&comprehension.iter_range)?,
                 names: vec![comprehension.iter_var.clone()],
-                filter: filter.map(below).transpose()?,
-                body: below(body)?,
+                filter: filter.map(lower_child).transpose()?,
+                body: lower_child(body)?,
             }))
         }
         Expr::Call(call_expr) => call(call_expr, depth)?,
         Expr::Struct(literal) => {
             let fields = literal.entries.iter().map(|entry| match &entry.expr {
-                EntryExpr::StructField(member) => {
-                    Ok((member.field.clone(), below(&member.value)?, member.optional))
-                }
+                EntryExpr::StructField(member) => Ok((
+                    member.field.clone(),
+                    lower_child(&member.value)?,
+                    member.optional,
+                )),
                 EntryExpr::MapEntry(_) => Err(unsupported()),
             });
             Node::Struct(literal.type_name.clone(), fields.collect::<Result<_, _>>()?)
@@ -158,8 +171,8 @@ fn lower(expression: &IdedExpr, depth: usize) -> Result<Node, String> {
     })
 }
 
-/// Recognizes the macro that the parser expanded by its loop step, and returns its fold, filter and
-/// body.
+/// The parser expands macros such as `all` and `map` into a generic loop. This recognizes the macro
+/// by the loop's step, and returns how its results are combined, its filter and its body.
 fn standard_macro(
     comprehension: &ComprehensionExpr,
 ) -> Option<(Fold, Option<&IdedExpr>, &IdedExpr)> {
@@ -182,10 +195,10 @@ fn standard_macro(
 }
 
 fn call(call: &CallExpr, depth: usize) -> Result<Node, String> {
-    let below = |expression| lower(expression, depth + 1);
+    let lower_child = |expression| lower(expression, depth + 1);
     let (name, arguments) = (call.func_name.as_str(), call.args.as_slice());
     let plain = |name: String, receiver: Option<_>| {
-        let all = receiver.into_iter().chain(arguments).map(below);
+        let all = receiver.into_iter().chain(arguments).map(lower_child);
         Ok(Node::Call(name, all.collect::<Result<_, String>>()?))
     };
     let Some(target) = call.target.as_deref() else {
@@ -193,7 +206,7 @@ fn call(call: &CallExpr, depth: usize) -> Result<Node, String> {
             && let Expr::Literal(LiteralValue::String(field)) = &field.expr
         {
             return Ok(Node::Select(
-                below(operand)?.into(),
+                lower_child(operand)?.into(),
                 field.inner().to_owned(),
                 Access::Optional,
             ));
@@ -209,10 +222,10 @@ fn call(call: &CallExpr, depth: usize) -> Result<Node, String> {
         // Lower `cel.bind` to `optional.of(value).optMap(variable, body).value()`.
         let bound = Node::Loop(Box::new(Loop {
             fold: Fold::OptMap,
-            range: Node::Call("optional.of".to_owned(), vec![below(value)?]),
+            range: Node::Call("optional.of".to_owned(), vec![lower_child(value)?]),
             names: vec![variable.clone()],
             filter: None,
-            body: below(body)?,
+            body: lower_child(body)?,
         }));
         return Ok(Node::Call(".value".to_owned(), vec![bound]));
     }
@@ -228,8 +241,9 @@ fn call(call: &CallExpr, depth: usize) -> Result<Node, String> {
         ("optFlatMap", 2) => (Fold::OptFlatMap, 1),
         _ => {
             let qualified = dotted(target).map(|library| format!("{library}.{name}"));
-            // A variable may be named `ip`, so `ip.f()` is a library call only if such a signature
-            // exists.
+            // `ip.f()` can call the library function `ip.f`, or the method `f` of a variable named
+            // `ip`. It is the library function only if that has a signature with this many
+            // arguments.
             return match qualified.filter(|name| {
                 signatures::of(name)
                     .iter()
@@ -248,9 +262,9 @@ fn call(call: &CallExpr, depth: usize) -> Result<Node, String> {
     let (body, filter) = rest.split_last().ok_or("unsupported macro")?;
     Ok(Node::Loop(Box::new(Loop {
         fold,
-        range: below(target)?,
+        range: lower_child(target)?,
         names: names.collect::<Result<_, _>>()?,
-        filter: filter.first().map(below).transpose()?,
-        body: below(body)?,
+        filter: filter.first().map(lower_child).transpose()?,
+        body: lower_child(body)?,
     })))
 }

@@ -1,4 +1,8 @@
 //! Regular expressions in CRDs and policies: Go's syntax, matched in linear time.
+//!
+//! Compiled expressions are cached. The cache distinguishes *administrators*, who write CRDs and
+//! admission policies, from *tenants*, who are ordinary users and supply patterns in their objects.
+//! Tenants' patterns are evicted first.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
@@ -9,13 +13,14 @@ use parking_lot::Mutex;
 use regex::{Regex, RegexBuilder};
 
 const MAX_TEXT: usize = 32 << 10;
-/// The size limit of a compiled expression. A CRD with a larger one is rejected. Each repetition of
-/// a class such as `\p{L}` takes some 50 KB, and `{1,256}` of it is common.
+/// The size limit of a compiled expression. A CRD with a larger one is rejected. The limit is high
+/// because a class such as `\p{L}` takes about 50 KB for each repetition, and `\p{L}{1,256}` is
+/// common.
 const MAX_COMPILED: usize = 16 << 20;
 /// The size limit of all distinct expressions of one CRD.
 const MAX_TOTAL: usize = 64 << 20;
-/// Above this cache size, tenants' expressions are evicted. Administrators' are evicted too if they
-/// fill most of it.
+/// The cache size above which all tenants' expressions are evicted. If administrators' expressions
+/// still fill three quarters of it, they are evicted too.
 const MAX_CACHED: usize = 128 << 20;
 /// The memory allowed for each expression's lazy DFA.
 const SEARCH_MEMORY: usize = 64 << 10;
@@ -29,7 +34,7 @@ struct Cache {
     by_text: BTreeMap<Box<str>, (Arc<Compiled>, Author)>,
     size: usize,
     /// The part of `size` that tenants added.
-    of_tenants: usize,
+    tenant_size: usize,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -42,8 +47,8 @@ enum Author {
 impl Cache {
     fn insert(&mut self, text: &str, compiled: Arc<Compiled>, author: Author) {
         let size = |text: &str, compiled: &Compiled| text.len() + compiled.size + SEARCH_MEMORY;
-        if self.size > MAX_CACHED || self.of_tenants > memory::REGULAR_EXPRESSIONS.bytes() {
-            self.of_tenants = 0;
+        if self.size > MAX_CACHED || self.tenant_size > memory::REGULAR_EXPRESSIONS.bytes() {
+            self.tenant_size = 0;
             self.by_text
                 .retain(|_, (_, author)| *author == Author::Administrator);
             self.size = self
@@ -57,7 +62,7 @@ impl Cache {
         }
         self.size += size(text, &compiled);
         if author == Author::Tenant {
-            self.of_tenants += size(text, &compiled);
+            self.tenant_size += size(text, &compiled);
         }
         self.by_text.insert(text.into(), (compiled, author));
     }
@@ -139,6 +144,7 @@ impl Patterns {
         self.seen.contains(text)
     }
 
+    /// Fails if the expressions so far exceed the limit for their total size.
     pub fn fit(&self) -> Result<(), PatternsTooLarge> {
         if self.size > MAX_TOTAL {
             return Err(PatternsTooLarge);
@@ -208,21 +214,22 @@ fn translated(text: &str) -> Cow<'_, str> {
     let mut out = String::with_capacity(text.len() + 8);
     let (mut rest, mut class) = (text, None::<usize>);
     while let Some(character) = rest.chars().next() {
-        let mut taken = character.len_utf8();
+        let mut consumed = character.len_utf8();
         match (character, class) {
             ('\\', None) if rest.starts_with(r"\Q") => {
                 let quoted = rest[2..].split(r"\E").next().unwrap_or_default();
                 out.push_str(&regex::escape(quoted));
-                taken = rest.len().min(quoted.len() + 4);
+                consumed = rest.len().min(quoted.len() + 4);
             }
             ('\\', _) => {
-                taken += rest[1..].chars().next().map_or(0, char::len_utf8);
+                consumed += rest[1..].chars().next().map_or(0, char::len_utf8);
                 // `\p{Greek}` and `\x{10FFFF}` have braces of their own.
-                if matches!(&rest[..taken], "\\p" | "\\P" | "\\x") && rest[taken..].starts_with('{')
+                if matches!(&rest[..consumed], "\\p" | "\\P" | "\\x")
+                    && rest[consumed..].starts_with('{')
                 {
-                    taken = rest.find('}').map_or(taken, |end| end + 1);
+                    consumed = rest.find('}').map_or(consumed, |end| end + 1);
                 }
-                out.push_str(match &rest[..taken] {
+                out.push_str(match &rest[..consumed] {
                     r"\d" => "[0-9]",
                     r"\D" => "[^0-9]",
                     r"\w" => "[0-9A-Za-z_]",
@@ -239,18 +246,18 @@ fn translated(text: &str) -> Cow<'_, str> {
                 let negated = rest[1..].starts_with('^');
                 if negated {
                     out.push('^');
-                    taken += 1;
+                    consumed += 1;
                 }
                 // A `]` at the start of a class is a literal.
-                if rest[taken..].starts_with(']') {
+                if rest[consumed..].starts_with(']') {
                     out.push_str("\\]");
-                    taken += 1;
+                    consumed += 1;
                 }
                 class = Some(out.len());
             }
             ('[', Some(_)) if rest.starts_with("[:") && rest.contains(":]") => {
-                taken = rest.find(":]").map_or(1, |end| end + 2);
-                out.push_str(&rest[..taken]);
+                consumed = rest.find(":]").map_or(1, |end| end + 2);
+                out.push_str(&rest[..consumed]);
             }
             ('[' | '&' | '~', Some(_)) => {
                 out.push('\\');
@@ -264,7 +271,7 @@ fn translated(text: &str) -> Cow<'_, str> {
             ('{', None) if !is_repetition(&rest[1..]) => out.push_str("\\{"),
             _ => out.push(character),
         }
-        rest = &rest[taken..];
+        rest = &rest[consumed..];
     }
     Cow::Owned(out)
 }
@@ -308,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tenants_patterns_do_not_evict_those_of_definitions() {
+    fn a_tenants_patterns_do_not_evict_those_of_crds() {
         let mut cache = Cache::default();
         cache.insert("definition", Arc::new(compile("a")), Author::Administrator);
         let large = Arc::new(Compiled {

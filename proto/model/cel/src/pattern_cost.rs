@@ -1,22 +1,28 @@
-//! The cost of compiling a tenant's regular expression. Parsing is charged in advance from the
-//! text, and the automaton afterwards by its size.
+//! Charges the CEL budget for compiling a regular expression that an ordinary user (a *tenant*)
+//! supplies. Parsing is charged in advance from the text, and the automaton afterwards by its size.
+//!
+//! Costs are in *ticks*, of which [`COST_UNIT`] make one unit of CEL cost.
 
 use std::convert::Infallible;
 
 use regex_syntax::ast::{self, ClassSetBinaryOp, ClassSetItem, Visitor};
 
-use crate::budget::{Budget, Failure, UNIT};
+use crate::budget::{Budget, COST_UNIT, Failure};
 use crate::pattern;
 
-const PER_BYTE: usize = 50 * UNIT;
-/// Looking up and merging a Unicode class.
-const PER_CLASS: usize = 1_000 * UNIT;
-/// Case folding visits each character of a class, a million for a wide one, and leaves no trace in the automaton's size.
-const PER_FOLDED_CLASS: usize = 400_000 * UNIT;
+const PER_BYTE: usize = 50 * COST_UNIT;
+/// The cost of looking up and merging a Unicode class.
+const PER_CLASS: usize = 1_000 * COST_UNIT;
+/// The cost of case-folding a *wide* class, such as `\S` or a large range. Folding visits each of
+/// up to a million characters, and that work does not show in the automaton's size.
+const PER_FOLDED_CLASS: usize = 400_000 * COST_UNIT;
 const COMPILED_BYTES_PER_TICK: usize = 2;
 
-/// Charges a pattern at its first use under `budget`, cached or not, so that the result does not depend on the cache.
-/// The literals of CRDs and policies are limited when those are written instead.
+/// Charges for a pattern at its first use under `budget`. It is charged even if it is cached, so
+/// that an expression's result does not depend on the cache.
+///
+/// Literal patterns in CRDs and admission policies are free here, because their size is limited
+/// when the CRD or policy is stored.
 pub(crate) fn charge(text: &str, is_literal: bool, budget: &mut Budget) -> Result<(), Failure> {
     if (is_literal && !budget.charges_literals) || budget.patterns.contains(text) {
         return Ok(());
@@ -52,9 +58,9 @@ pub fn folded_classes(text: &str, also_wide: &[&str]) -> usize {
     if !ignores_case {
         return 0;
     }
-    let ends = text.split('-').skip(1);
+    let range_ends = text.split('-').skip(1);
     let literal_ranges =
-        ends.filter(|end| !end.trim_start().bytes().take(2).all(|byte| byte.is_ascii()));
+        range_ends.filter(|end| !end.trim_start().bytes().take(2).all(|byte| byte.is_ascii()));
     let escapes = [
         r"\p", r"\P", r"\D", r"\S", r"\W", r"\x", r"\u", r"\U", "[:^",
     ];
@@ -69,7 +75,7 @@ pub fn folded_classes(text: &str, also_wide: &[&str]) -> usize {
     })
 }
 
-/// A class is folded again in each class around it, and in each set operation.
+/// Counts nested classes and set operations. Each of them folds the case of its contents again.
 struct Refolds(usize);
 
 impl Visitor for Refolds {

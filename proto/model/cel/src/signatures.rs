@@ -3,8 +3,11 @@
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-/// A line is `names : parameters : result`, and a parameter lists its alternatives with `|`. Results that depend on the first
-/// argument are `same`, `element`, `?same` and `?element` (optional); `strings` is a list of strings.
+/// Each line is `names : parameters : result`. A name that starts with a dot is a method, whose
+/// receiver is the first parameter. `|` separates the types that a parameter accepts.
+///
+/// The result `same` is the type of the first argument, and `element` is its element type. `?same`
+/// and `?element` are optionals of those, and `strings` is a list of strings.
 const TABLE: &str = "\
 !_ : bool : bool
 _&&_ _||_ : bool bool : bool

@@ -7,8 +7,9 @@ use std::rc::Rc;
 pub enum Type {
     /// A scalar or opaque type: its name in `signatures`, and its maximum size.
     Simple(&'static str, u64),
+    /// The type of the items, and their maximum number.
     List(Rc<Type>, u64),
-    /// The name of the keys' type, the values' type, and the size.
+    /// The name of the keys' type, the values' type, and the maximum number of entries.
     Map(&'static str, Rc<Type>, u64),
     Object(Rc<BTreeMap<String, Type>>),
     Optional(Rc<Type>),
@@ -57,9 +58,9 @@ impl Type {
     /// The common supertype, or `None` if the types conflict.
     pub(crate) fn join(&self, other: &Type) -> Option<Type> {
         let size = self.size().max(other.size());
-        let open = |candidate: &Type| matches!(candidate.name(), "dyn" | "null_type");
+        let accepts_any = |candidate: &Type| matches!(candidate.name(), "dyn" | "null_type");
         Some(match (self, other) {
-            _ if open(self) || open(other) => Type::DYN,
+            _ if accepts_any(self) || accepts_any(other) => Type::DYN,
             (Type::Simple(a, _), Type::Simple(b, _)) if a == b => Type::Simple(a, size),
             (Type::List(a, _), Type::List(b, _)) => Type::List(a.join(b)?.into(), size),
             (Type::Map(key, a, _), Type::Map(_, b, _)) => Type::Map(key, a.join(b)?.into(), size),

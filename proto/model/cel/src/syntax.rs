@@ -20,7 +20,7 @@ pub(crate) enum Node {
     Loop(Box<Loop>),
 }
 
-/// `a.b`, `a.?b` or `has(a.b)`.
+/// How a field is selected: plainly (`a.b`), as an optional (`a.?b`), or in a test (`has(a.b)`).
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Access {
     Plain,
@@ -68,9 +68,9 @@ impl Node {
                 .any(|(key, value, _)| uses(key) || uses(value)),
             Node::Struct(_, fields) => fields.iter().any(|(_, value, _)| uses(value)),
             Node::Loop(comprehension) => {
-                let hidden = comprehension.names.iter().any(|name| name == variable);
+                let is_shadowed = comprehension.names.iter().any(|name| name == variable);
                 uses(&comprehension.range)
-                    || (!hidden
+                    || (!is_shadowed
                         && comprehension
                             .filter
                             .iter()
@@ -106,9 +106,9 @@ pub(crate) fn unescape(field: &str) -> Cow<'_, str> {
         let escape = ESCAPES
             .into_iter()
             .find(|(escape, _)| rest.starts_with(escape));
-        let (written, meant) = escape.unwrap_or((first, first));
-        name.push_str(meant);
-        rest = &rest[written.len()..];
+        let (escaped, unescaped) = escape.unwrap_or((first, first));
+        name.push_str(unescaped);
+        rest = &rest[escaped.len()..];
     }
     name.into()
 }

@@ -1,4 +1,4 @@
-//! Expressions that hold, that are refused, and that are stopped.
+//! Tests of CEL expressions that evaluate to true, that fail, and that exceed a limit.
 
 use crate::{Budget, Patterns, Program};
 
@@ -114,7 +114,10 @@ fn depth_is_bounded() {
             ))
         };
         for times in [30, 60, 90, 120] {
-            assert!(nested(times).is_err(), "none of them is a bool");
+            assert!(
+                nested(times).is_err(),
+                "must fail cleanly, because no result is a bool"
+            );
         }
         assert!(
             nested(1000).unwrap_err().contains("128 levels"),

@@ -1,4 +1,5 @@
-//! Runtime values. Clones share their contents, so the budget is charged when contents are visited.
+//! The runtime values of CEL. Cloning one is cheap, because clones share their contents. The budget
+//! is therefore charged when contents are visited, and not when they are cloned.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -10,7 +11,7 @@ pub(crate) use cel::objects::Key;
 use chrono::{DateTime, FixedOffset, TimeDelta};
 use ipnet::IpNet;
 
-use crate::budget::{Budget, Failure, UNIT};
+use crate::budget::{Budget, COST_UNIT, Failure};
 
 mod authorization;
 
@@ -18,8 +19,9 @@ pub use authorization::{AccessCheck, Authorization};
 
 pub(crate) type Evaluated = Result<Value, Failure>;
 
-/// How many bytes can be compared for one tick.
-pub(crate) const COMPARED: usize = 16;
+/// How many bytes can be compared for one tick of the budget, which is a tenth of a unit of CEL
+/// cost.
+pub(crate) const COMPARED_BYTES_PER_TICK: usize = 16;
 
 #[derive(Clone, Debug)]
 pub enum Value {
@@ -36,7 +38,8 @@ pub enum Value {
     Map(Arc<BTreeMap<Key, Value>>),
     /// An object with a schema. Expressions refer to its fields by their escaped names.
     Object(Arc<BTreeMap<Key, Value>>),
-    /// A device's attributes or capacities: a map in which a missing key holds an empty map.
+    /// A device's attributes or capacities, by domain. Looking up a missing domain gives an empty
+    /// map.
     Domains(Arc<BTreeMap<Key, Value>>),
     Optional(Option<Arc<Value>>),
     Type(&'static str),
@@ -178,13 +181,13 @@ impl Value {
     }
 
     pub(crate) fn compare(&self, other: &Value, budget: &mut Budget) -> Result<Ordering, Failure> {
-        budget.spend(2 + self.byte_length().min(other.byte_length()) / COMPARED)?;
+        budget.spend(2 + self.byte_length().min(other.byte_length()) / COMPARED_BYTES_PER_TICK)?;
         self.order(other).ok_or(Failure::Overload)
     }
 
     pub(crate) fn equals(&self, other: &Value, budget: &mut Budget) -> Result<bool, Failure> {
         use Value::*;
-        budget.spend(2 + self.byte_length().min(other.byte_length()) / COMPARED)?;
+        budget.spend(2 + self.byte_length().min(other.byte_length()) / COMPARED_BYTES_PER_TICK)?;
         Ok(match (self, other) {
             (List(a, ListKind::Atomic), List(b, _)) if a.len() == b.len() => {
                 for (a, b) in a.iter().zip(b.iter()) {
@@ -196,10 +199,10 @@ impl Value {
             }
             (List(a, _), List(b, _)) if a.len() == b.len() => {
                 budget.spend(b.len())?;
-                let mut left: VecDeque<_> = b.iter().collect();
+                let mut unmatched: VecDeque<_> = b.iter().collect();
                 for item in a.iter() {
-                    match item.position(left.iter().copied(), budget)? {
-                        Some(at) => left.remove(at),
+                    match item.position(unmatched.iter().copied(), budget)? {
+                        Some(at) => unmatched.remove(at),
                         None => return Ok(false),
                     };
                 }
@@ -266,7 +269,7 @@ impl Value {
 
     /// Converts an argument for a function of the `cel` crate, which needs a deep copy.
     pub(crate) fn export(&self, budget: &mut Budget) -> Result<cel::Value, Failure> {
-        budget.spend(UNIT + self.byte_length())?;
+        budget.spend(COST_UNIT + self.byte_length())?;
         Ok(match self {
             Value::Null => cel::Value::Null,
             Value::Bool(inner) => cel::Value::Bool(*inner),
@@ -279,7 +282,7 @@ impl Value {
             Value::Timestamp(inner) => cel::Value::Timestamp(*inner),
             Value::Type(name) => (*name).into(),
             Value::List(items, _) => {
-                budget.spend(items.len() * 4 * UNIT)?;
+                budget.spend(items.len() * 4 * COST_UNIT)?;
                 items
                     .iter()
                     .map(|item| item.export(budget))
@@ -287,7 +290,7 @@ impl Value {
                     .into()
             }
             Value::Map(members) | Value::Object(members) | Value::Domains(members) => {
-                budget.spend(members.len() * 10 * UNIT)?;
+                budget.spend(members.len() * 10 * COST_UNIT)?;
                 let members = members.iter().map(|(key, value)| {
                     Ok((Value::of_key(key).key(budget)?, value.export(budget)?))
                 });

@@ -2,10 +2,12 @@
 
 use caravel_api::names;
 
-use crate::budget::{Budget, Failure, UNIT};
+use crate::budget::{Budget, COST_UNIT, Failure};
 use crate::formats::holds;
 use crate::value::Value;
 
+/// Calls the CEL function `name`, or returns `None` if this library has no matching overload. A
+/// name that starts with a dot is a method, whose receiver is the first argument.
 pub(super) fn call(
     name: &str,
     arguments: &[Value],
@@ -20,7 +22,7 @@ pub(super) fn call(
             .strip_prefix("format.")
             .map(|format| Format(format.into())),
         (".validate", [Format(format), Text(text)]) => {
-            budget.spend(30 * UNIT)?;
+            budget.spend(30 * COST_UNIT)?;
             problems(format, text).map(|found| {
                 let found = Some(found).filter(|found| !found.is_empty());
                 Value::optional(found.map(|found| Value::list(found.into_iter().map(Value::text))))
@@ -34,7 +36,7 @@ pub(super) fn call(
 fn problems(format: &str, text: &str) -> Option<Vec<String>> {
     let unless = |holds: bool, problem: &str| Vec::from_iter((!holds).then(|| problem.to_owned()));
     // A prefix may end in a dash, since a suffix is appended to it.
-    let continued = || match text.strip_suffix('-') {
+    let with_suffix = || match text.strip_suffix('-') {
         Some(start) if !start.is_empty() => format!("{start}a"),
         _ => text.to_owned(),
     };
@@ -42,9 +44,9 @@ fn problems(format: &str, text: &str) -> Option<Vec<String>> {
         "dns1123Label" => names::dns_label(text),
         "dns1123Subdomain" => names::dns_subdomain(text),
         "dns1035Label" => names::dns_1035_label(text),
-        "dns1123LabelPrefix" => names::dns_label(&continued()),
-        "dns1123SubdomainPrefix" => names::dns_subdomain(&continued()),
-        "dns1035LabelPrefix" => names::dns_1035_label(&continued()),
+        "dns1123LabelPrefix" => names::dns_label(&with_suffix()),
+        "dns1123SubdomainPrefix" => names::dns_subdomain(&with_suffix()),
+        "dns1035LabelPrefix" => names::dns_1035_label(&with_suffix()),
         "qualifiedName" => names::qualified_name(text),
         "labelValue" => names::label_value(text),
         "uri" => unless(holds(format, text), "invalid URI for request"),

@@ -3,9 +3,11 @@
 use std::cmp::Ordering;
 
 use super::standard;
-use crate::budget::{Budget, Failure, UNIT};
+use crate::budget::{Budget, COST_UNIT, Failure};
 use crate::value::{Evaluated, ListKind, Value};
 
+/// Calls the CEL function `name`, or returns `None` if this library has no matching overload. A
+/// name that starts with a dot is a method, whose receiver is the first argument.
 pub(super) fn call(
     name: &str,
     arguments: &[Value],
@@ -14,7 +16,7 @@ pub(super) fn call(
     use Value::*;
     let (items, kind, rest) = match (name, arguments) {
         ("lists.range", [Int(end)]) => {
-            budget.spend(usize::try_from(*end).unwrap_or(0).saturating_mul(UNIT))?;
+            budget.spend(usize::try_from(*end).unwrap_or(0).saturating_mul(COST_UNIT))?;
             return Ok(Some(Value::list((0..*end).map(Int))));
         }
         (".first", [List(items, _)]) => return Ok(Some(Value::optional(items.first().cloned()))),
@@ -22,16 +24,16 @@ pub(super) fn call(
         (_, [List(items, kind), rest @ ..]) => (items.as_slice(), kind, rest),
         _ => return Ok(None),
     };
-    budget.spend(items.len() * UNIT)?;
+    budget.spend(items.len() * COST_UNIT)?;
     Ok(Some(match (name, rest) {
         ("_+_", [List(more, _)]) => List(merge(items, more, kind, budget)?.into(), kind.clone()),
         (".distinct", []) => Value::list(merge(&[], items, &ListKind::Set, budget)?),
         ("optional.unwrap" | ".unwrapOpt", []) => {
-            let held = items.iter().filter_map(|item| match item {
+            let present = items.iter().filter_map(|item| match item {
                 Optional(inner) => inner.as_deref().cloned().map(Ok),
                 _ => Some(Err(Failure::Overload)),
             });
-            Value::list(held.collect::<Result<Vec<_>, _>>()?)
+            Value::list(present.collect::<Result<Vec<_>, _>>()?)
         }
         (".reverse", []) => Value::list(items.iter().rev().cloned()),
         (".sort", []) => sort(
@@ -79,28 +81,34 @@ pub(super) fn call(
         (".slice", [Int(start), Int(end)]) => {
             let range = usize::try_from(*start).ok().zip(usize::try_from(*end).ok());
             let part = range.and_then(|(start, end)| items.get(start..end));
-            let wrong = || {
+            let out_of_range = || {
                 Failure::of(format!(
                     "cannot slice({start}, {end}), list is length {}",
                     items.len()
                 ))
             };
-            Value::list(part.ok_or_else(wrong)?.to_vec())
+            Value::list(part.ok_or_else(out_of_range)?.to_vec())
         }
         (".flatten", []) => Value::list(flatten(items, 1, budget)?),
         (".flatten", [Int(depth @ 0..)]) => Value::list(flatten(items, *depth, budget)?),
-        ("sets.contains", [List(other, _)]) => Bool(shared(other, items, budget)? == other.len()),
-        ("sets.intersects", [List(other, _)]) => Bool(shared(other, items, budget)? > 0),
+        ("sets.contains", [List(other, _)]) => {
+            Bool(count_contained(other, items, budget)? == other.len())
+        }
+        ("sets.intersects", [List(other, _)]) => Bool(count_contained(other, items, budget)? > 0),
         ("sets.equivalent", [List(other, _)]) => Bool(
-            shared(other, items, budget)? == other.len()
-                && shared(items, other, budget)? == items.len(),
+            count_contained(other, items, budget)? == other.len()
+                && count_contained(items, other, budget)? == items.len(),
         ),
         _ => return Ok(None),
     }))
 }
 
 /// How many of `items` are among `others`.
-fn shared(items: &[Value], others: &[Value], budget: &mut Budget) -> Result<usize, Failure> {
+fn count_contained(
+    items: &[Value],
+    others: &[Value],
+    budget: &mut Budget,
+) -> Result<usize, Failure> {
     budget.spend(items.len())?;
     items
         .iter()
@@ -116,14 +124,14 @@ fn merge(
     kind: &ListKind,
     budget: &mut Budget,
 ) -> Result<Vec<Value>, Failure> {
-    budget.spend(more.len() * UNIT)?;
+    budget.spend(more.len() * COST_UNIT)?;
     let (mut merged, mut identities) = (Vec::new(), Vec::new());
     for item in items.iter().chain(more) {
         let identity = match kind {
             ListKind::Atomic => return Ok([items, more].concat()),
             ListKind::Set => item.clone(),
             ListKind::Map(keys) => {
-                budget.spend(keys.iter().map(|key| UNIT + key.len()).sum())?;
+                budget.spend(keys.iter().map(|key| COST_UNIT + key.len()).sum())?;
                 Value::list(
                     keys.iter()
                         .map(|key| item.member(key).cloned().unwrap_or(Value::Null)),
@@ -143,7 +151,7 @@ fn merge(
 }
 
 fn flatten(items: &[Value], depth: i64, budget: &mut Budget) -> Result<Vec<Value>, Failure> {
-    budget.spend(items.len() * UNIT)?;
+    budget.spend(items.len() * COST_UNIT)?;
     let mut flat = Vec::new();
     for item in items {
         match item {

@@ -7,6 +7,8 @@ use ipnet::IpNet;
 use crate::budget::{Budget, Failure};
 use crate::value::Value;
 
+/// Calls the CEL function `name`, or returns `None` if this library has no matching overload. A
+/// name that starts with a dot is a method, whose receiver is the first argument.
 pub(super) fn call(
     name: &str,
     arguments: &[Value],

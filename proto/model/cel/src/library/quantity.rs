@@ -7,13 +7,15 @@ use crate::value::Value;
 
 const NANOS: i128 = 1_000_000_000;
 
+/// Calls the CEL function `name`, or returns `None` if this library has no matching overload. A
+/// name that starts with a dot is a method, whose receiver is the first argument.
 pub(super) fn call(
     name: &str,
     arguments: &[Value],
     _: &mut Budget,
 ) -> Result<Option<Value>, Failure> {
     use Value::*;
-    let whole = |amount: &Amount| {
+    let as_integer = |amount: &Amount| {
         i64::try_from(amount.nanos() / NANOS)
             .ok()
             .filter(|_| amount.nanos() % NANOS == 0)
@@ -21,9 +23,9 @@ pub(super) fn call(
     Ok(Some(match (name, arguments) {
         ("quantity", [Text(text)]) => Quantity(Amount::parse(text).map_err(Failure::of)?.into()),
         ("isQuantity", [Text(text)]) => Bool(Amount::parse(text).is_ok()),
-        (".isInteger", [Quantity(amount)]) => Bool(whole(amount).is_some()),
+        (".isInteger", [Quantity(amount)]) => Bool(as_integer(amount).is_some()),
         (".asInteger", [Quantity(amount)]) => {
-            Int(whole(amount).ok_or_else(|| Failure::of("cannot convert value to integer"))?)
+            Int(as_integer(amount).ok_or_else(|| Failure::of("cannot convert value to integer"))?)
         }
         (".asApproximateFloat", [Quantity(amount)]) => Double(amount.nanos() as f64 / NANOS as f64),
         (".sign" | "sign", [Quantity(amount)]) => Int(amount.nanos().signum() as i64),

@@ -1,4 +1,7 @@
 //! Delegates to the `cel` crate for arithmetic, conversions, times and its strings extension.
+//!
+//! A name that starts with a dot is a method, whose receiver is the first argument. The budget is
+//! charged in *ticks*, of which [`COST_UNIT`] make one unit of CEL cost.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, LazyLock};
@@ -6,8 +9,8 @@ use std::sync::{Arc, LazyLock};
 use cel::common::ast::{CallExpr, Expr};
 use cel::{Context, Env, ExecutionError, IdedExpr};
 
-use crate::budget::{Budget, Failure, UNIT};
-use crate::value::{COMPARED, Evaluated, Value};
+use crate::budget::{Budget, COST_UNIT, Failure};
+use crate::value::{COMPARED_BYTES_PER_TICK, Evaluated, Value};
 
 static ENV: LazyLock<Arc<Env>> = LazyLock::new(|| {
     let mut env = Env::stdlib();
@@ -17,16 +20,17 @@ static ENV: LazyLock<Arc<Env>> = LazyLock::new(|| {
 });
 
 pub(super) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Evaluated {
-    // Stored rules may add a map to a list, which appends its keys. The crate refuses that.
+    // Earlier releases let a rule add a map to a list, which appends the map's keys. Stored rules
+    // may rely on that, but the `cel` crate rejects it.
     if let ("_+_", [list @ Value::List(..), other]) = (name, arguments)
         && let Value::Map(members) | Value::Object(members) | Value::Domains(members) = other
     {
-        budget.spend(members.len() * UNIT)?;
+        budget.spend(members.len() * COST_UNIT)?;
         let keys = Value::list(members.keys().map(Value::of_key));
         return call(name, &[list.clone(), keys], budget);
     }
-    // Setting up the call takes as long as several nodes do.
-    budget.spend(8 * UNIT)?;
+    // Setting up a call into the crate takes as long as evaluating several syntax nodes.
+    budget.spend(8 * COST_UNIT)?;
     budget.spend(surcharge(name, arguments))?;
     let node = |expr| IdedExpr { id: 0, expr };
     let mut context = Context::with_env(ENV.clone());
@@ -55,7 +59,8 @@ pub(super) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Eval
         Ok(Err(other)) => return Err(Failure::of(other)),
         Err(_) => return Err(Failure::of(format!("invalid argument of {name}"))),
     };
-    // Formatting can make a number far longer than what it cost as an argument.
+    // `format` can turn a number, which cost almost nothing as an argument, into a very long
+    // string.
     if name == ".format" {
         budget.spend(value.byte_length())?;
     }
@@ -70,11 +75,11 @@ fn surcharge(name: &str, arguments: &[Value]) -> usize {
             text.matches(&**old).count().saturating_mul(new.len())
         }
         (".split", [Text(text), Text(separator), ..]) => {
-            text.matches(&**separator).count() * 4 * UNIT
+            text.matches(&**separator).count() * 4 * COST_UNIT
         }
         (".join", [List(items, _), Text(separator)]) => items.len().saturating_mul(separator.len()),
         (".indexOf" | ".lastIndexOf", [Text(text), Text(part), ..]) => {
-            text.len().saturating_mul(part.len()) / COMPARED
+            text.len().saturating_mul(part.len()) / COMPARED_BYTES_PER_TICK
         }
         _ => 0,
     }

@@ -1,10 +1,14 @@
 //! String functions: regular expressions, `contains`, Go durations and JSON patch keys.
+//!
+//! The budget is charged in *ticks*, of which [`COST_UNIT`] make one unit of CEL cost.
 
-use crate::budget::{Budget, Failure, UNIT};
+use crate::budget::{Budget, COST_UNIT, Failure};
 use crate::pattern;
 use crate::signatures::takes_pattern;
-use crate::value::{COMPARED, Evaluated, Value};
+use crate::value::{COMPARED_BYTES_PER_TICK, Evaluated, Value};
 
+/// Calls the CEL function `name`, or returns `None` if this library has no matching overload. A
+/// name that starts with a dot is a method, whose receiver is the first argument.
 pub(super) fn call(
     name: &str,
     arguments: &[Value],
@@ -13,11 +17,11 @@ pub(super) fn call(
     use Value::*;
     Ok(Some(match (name, arguments) {
         (".contains", [Text(text), Text(part)]) => Bool(text.contains(&**part)),
-        (".findAll", [Text(text), Text(pattern), Int(most)]) => search(
+        (".findAll", [Text(text), Text(pattern), Int(limit)]) => search(
             name,
             text,
             pattern,
-            usize::try_from(*most).unwrap_or(usize::MAX),
+            usize::try_from(*limit).unwrap_or(usize::MAX),
             budget,
         )?,
         (_, [Text(text), Text(pattern)]) if takes_pattern(name) => {
@@ -34,19 +38,23 @@ pub(super) fn call(
     }))
 }
 
-fn search(name: &str, text: &str, pattern: &str, most: usize, budget: &mut Budget) -> Evaluated {
+fn search(name: &str, text: &str, pattern: &str, limit: usize, budget: &mut Budget) -> Evaluated {
     budget.patterns.add(pattern).map_err(Failure::of)?;
     let compiled = pattern::compiled(pattern);
     let regex = compiled.regex.as_ref().map_err(Failure::of)?;
+    // The cost per byte of text grows with the pattern's length, or with its compiled size in units
+    // of 4 KiB if that is larger.
     let per_byte = pattern.len().max(compiled.size >> 12).div_ceil(4);
     budget.spend((text.len() + 1).saturating_mul(per_byte))?;
     Ok(match name {
         ".find" => Value::text(regex.find(text).map_or("", |found| found.as_str())),
         ".findAll" => {
             let mut all = Vec::new();
-            for found in regex.find_iter(text).take(most) {
+            for found in regex.find_iter(text).take(limit) {
                 // Each search may read on to the end of the text.
-                budget.spend(2 * UNIT + (text.len() - found.end()) * per_byte / COMPARED)?;
+                budget.spend(
+                    2 * COST_UNIT + (text.len() - found.end()) * per_byte / COMPARED_BYTES_PER_TICK,
+                )?;
                 all.push(Value::text(found.as_str()));
             }
             Value::list(all)

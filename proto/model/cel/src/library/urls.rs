@@ -1,25 +1,28 @@
-//! The library for URLs. As in Go, parts are returned as written: no default port is dropped and no path is normalized.
+//! The CEL library for URLs. As in Go, parts are returned as written: no default port is dropped
+//! and no path is normalized.
 
 use std::collections::BTreeMap;
 
-use crate::budget::{Budget, Failure, UNIT};
+use crate::budget::{Budget, COST_UNIT, Failure};
 use crate::value::{Key, Value};
 
+/// Calls the CEL function `name`, or returns `None` if this library has no matching overload. A
+/// name that starts with a dot is a method, whose receiver is the first argument.
 pub(super) fn call(
     name: &str,
     arguments: &[Value],
     budget: &mut Budget,
 ) -> Result<Option<Value>, Failure> {
-    let wrong =
+    let invalid =
         || Failure::of("URL parse error during conversion from string: invalid URI for request");
     let parts = match (name, arguments) {
         ("isURL", [Value::Text(text)]) => return Ok(Some(Value::Bool(split(text).is_some()))),
         ("url", [Value::Text(text)]) => {
             return split(text)
                 .map(|_| Some(Value::Url(text.clone())))
-                .ok_or_else(wrong);
+                .ok_or_else(invalid);
         }
-        (_, [Value::Url(text)]) => split(text).ok_or_else(wrong)?,
+        (_, [Value::Url(text)]) => split(text).ok_or_else(invalid)?,
         _ => return Ok(None),
     };
     Ok(Some(match name {
@@ -39,7 +42,7 @@ pub(super) fn call(
         ".getQuery" => {
             let mut query: BTreeMap<Key, Vec<Value>> = BTreeMap::new();
             for (key, value) in url::form_urlencoded::parse(parts.query.as_bytes()) {
-                budget.spend(30 * UNIT)?;
+                budget.spend(30 * COST_UNIT)?;
                 query
                     .entry(Key::from(&*key))
                     .or_default()
@@ -64,7 +67,7 @@ struct Parts<'a> {
     query: &'a str,
 }
 
-/// An absolute URL or an absolute path.
+/// Splits an absolute URL or an absolute path. Returns `None` for anything else.
 fn split(text: &str) -> Option<Parts<'_>> {
     let mut parts = Parts::default();
     let mut rest = text.split('#').next()?;
@@ -76,7 +79,7 @@ fn split(text: &str) -> Option<Parts<'_>> {
         (parts.scheme, rest) = rest.split_once(':')?;
         valid &= parts
             .scheme
-            .starts_with(|one: char| one.is_ascii_alphabetic())
+            .starts_with(|first: char| first.is_ascii_alphabetic())
             && parts
                 .scheme
                 .bytes()

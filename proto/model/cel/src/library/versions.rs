@@ -5,6 +5,8 @@ use semver::Version;
 use crate::budget::{Budget, Failure};
 use crate::value::Value;
 
+/// Calls the CEL function `name`, or returns `None` if this library has no matching overload. A
+/// name that starts with a dot is a method, whose receiver is the first argument.
 pub(super) fn call(
     name: &str,
     arguments: &[Value],
@@ -34,7 +36,7 @@ pub(super) fn call(
     }))
 }
 
-/// Without a `v` and leading zeros, and with three numbers: `v01.2` is `1.2.0`.
+/// Removes a `v` prefix and leading zeros, and pads to three numbers: `v01.2` becomes `1.2.0`.
 fn normalized(text: &str) -> String {
     let parts = text.strip_prefix('v').unwrap_or(text).splitn(3, '.');
     let mut parts: Vec<&str> = parts.map(without_zeros).collect();

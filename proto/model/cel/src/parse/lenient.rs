@@ -1,5 +1,6 @@
-//! Rewrites syntax that Caravel 0.5 and earlier accepted and that the parser refuses, since stored
-//! rules may have it: line breaks in quotes, vertical tabs, `(Name){}` and `!-x`.
+//! Rewrites CEL syntax that Caravel 0.5 and earlier accepted and that today's parser rejects,
+//! because stored rules may still use it: line breaks in quotes, vertical tabs, `(Name){}` and
+//! `!-x`.
 
 use cel::parser::pratt_parser::Lexer;
 use cel::parser::pratt_parser::TokenKind::{self, *};
@@ -22,7 +23,8 @@ pub(super) fn standard(source: &str) -> String {
     parts.map(String::as_str).collect()
 }
 
-/// The first token is empty, and the last is the end with any text that is not a token.
+/// Splits the source into tokens. An empty dummy token comes first, to hold leading whitespace. The
+/// last is `TokEnd`, which holds any remaining text that the lexer rejected.
 fn tokens(source: &str) -> Vec<Token> {
     let token = |kind, text| Token {
         kind,
@@ -33,7 +35,8 @@ fn tokens(source: &str) -> Vec<Token> {
     let mut tokens = vec![token(TokComma, String::new())];
     let mut rest = source;
     loop {
-        // Only a comment needs its line break in order to end.
+        // Scan a copy without line breaks, so that the lexer accepts them in quotes. A comment is
+        // scanned in the original, because it ends at a line break.
         let scanned = if rest.starts_with("//") {
             rest
         } else {

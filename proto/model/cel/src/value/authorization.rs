@@ -19,5 +19,6 @@ pub struct AccessCheck {
 pub struct Authorization {
     pub(crate) type_name: &'static str,
     pub(crate) check: AccessCheck,
+    /// Whether the check was allowed, and the authorizer's reason.
     pub(crate) decision: (bool, String),
 }
