@@ -2,7 +2,8 @@
 
 use k8s_openapi::api::core::v1::{AppArmorProfile, Container, Pod};
 
-/// Followed by a container's name, the older way to choose a profile.
+/// The prefix of the annotation that selects a profile, which predates the `appArmorProfile` field.
+/// The container's name follows it.
 pub const ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,10 +22,10 @@ pub fn of_container<'a>(pod: &'a Pod, container: &'a Container) -> Option<Profil
         )),
         _ => None,
     };
-    if let Some(own) =
+    if let Some(container_profile) =
         (container.security_context.as_ref()).and_then(|context| context.app_armor_profile.as_ref())
     {
-        return read(own);
+        return read(container_profile);
     }
     let key = format!("{ANNOTATION}{}", container.name);
     match (pod.metadata.annotations.as_ref()).and_then(|annotations| annotations.get(&key)) {
@@ -49,7 +50,7 @@ mod tests {
     #[test]
     fn the_most_specific_profile_wins() {
         let context = |kind: Option<&str>| json!({"appArmorProfile": kind.map(|name| json!({"type": name, "localhostProfile": "field"}))});
-        for (own, annotation, of_pod, expected) in [
+        for (container_profile, annotation, pod_profile, expected) in [
             (None, None, None, None),
             (
                 None,
@@ -74,7 +75,7 @@ mod tests {
         ] {
             let pod: Pod = serde_json::from_value(json!({
                 "metadata": {"annotations": annotation.map(|profile| json!({format!("{ANNOTATION}c"): profile}))},
-                "spec": {"securityContext": context(of_pod), "containers": [{"name": "c", "securityContext": context(own)}]},
+                "spec": {"securityContext": context(pod_profile), "containers": [{"name": "c", "securityContext": context(container_profile)}]},
             }))
             .unwrap();
             let container = &pod.spec.as_ref().unwrap().containers[0];

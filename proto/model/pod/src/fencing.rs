@@ -1,8 +1,9 @@
 //! Fencing: a node stops a pod that opted in when it cannot renew its Lease, so that the pod can
 //! safely run elsewhere (ADR 90).
 //!
-//! The node and the leader agree through two annotations of the Lease: the node writes a
-//! [`Coverage`] with each renewal, and the leader writes a [`Revocation`] when that expires.
+//! The node and the Raft leader agree through two annotations of the node's Lease. With each
+//! renewal, the node writes a [`Coverage`]: its promise to stop these pods unless it renews again
+//! in time. When that time has passed, the leader writes a [`Revocation`].
 
 use std::collections::BTreeSet;
 
@@ -14,32 +15,37 @@ use serde::{Deserialize, Serialize};
 /// A pod opts in by setting this annotation to [`LEASE`].
 pub const ANNOTATION: &str = "caravel.io/fencing";
 pub const LEASE: &str = "lease";
-/// `NoSchedule`, on a Node from the revocation of its Lease until its next renewal.
+/// The key of a `NoSchedule` taint that a Node has from a [`Revocation`] until it next renews its
+/// Lease.
 pub const TAINT: &str = "caravel.io/fenced";
-/// The longest time without a renewal that the leader can measure.
+/// The largest [`Coverage::seconds`] that the leader can honour. It cannot measure a longer time
+/// without a renewal.
 pub const MAX_SECONDS: u32 = 1800;
 
-/// Static pods cannot opt in: no other node would run them.
+/// Whether the pod has opted in to fencing. Static pods cannot, because no other node would run
+/// them.
 pub fn is_requested(pod: &Pod) -> bool {
     annotation(&pod.metadata, ANNOTATION) == Some(LEASE)
         && annotation(&pod.metadata, "kubernetes.io/config.mirror").is_none()
 }
 
-/// A node's promise that `pods` have stopped at most `seconds` after this renewal, unless another one follows.
+/// A node's promise that `pods` will have stopped at most `seconds` after this renewal, unless it
+/// renews again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Coverage {
     /// The pods' UIDs.
     pub pods: BTreeSet<String>,
     pub seconds: u32,
-    /// The Lease's `renewTime` in microseconds. It ties the promise to one renewal, because a
-    /// release without fencing renews but leaves the annotation behind.
+    /// The Lease's `renewTime` in microseconds, which ties the promise to one renewal. A node that
+    /// was downgraded to a release without fencing keeps renewing and leaves this annotation
+    /// unchanged, and that must not count as a promise.
     pub renewal: i64,
 }
 
 impl Coverage {
     pub const KEY: &str = "caravel.io/fencing-coverage";
 
-    /// `None` unless the latest renewal made the promise.
+    /// The Lease's coverage, or `None` if it was not written with the latest renewal.
     pub fn of(lease: &Lease) -> Option<Self> {
         let coverage: Self = serde_json::from_str(annotation(&lease.metadata, Self::KEY)?).ok()?;
         let renewed = lease.spec.as_ref()?.renew_time.as_ref()?;
@@ -53,7 +59,7 @@ impl Coverage {
 pub struct Revocation {
     /// The pods' UIDs.
     pub pods: BTreeSet<String>,
-    /// The PersistentVolumes that no other pod of the node used.
+    /// The PersistentVolumes of these pods, except those that other pods on the node also used.
     pub volumes: BTreeSet<String>,
     /// How long the node had been silent.
     pub seconds: u32,
@@ -66,7 +72,8 @@ impl Revocation {
         serde_json::from_str(annotation(&lease.metadata, Self::KEY)?).ok()
     }
 
-    /// `None` once the node has renewed again. A revocation clears the holder, and every renewal sets it.
+    /// The revocation, or `None` if the node has renewed its Lease since. A revocation clears the
+    /// Lease's `holderIdentity`, and every renewal sets it.
     pub fn of_silent_node(lease: &Lease) -> Option<Self> {
         let holder = lease.spec.as_ref()?.holder_identity.as_ref();
         Self::of(lease).filter(|_| holder.is_none())

@@ -1,7 +1,5 @@
-//! A pod's resource requests and state, as the API server, scheduler, controllers and nodes must
-//! all compute them.
-//!
-//! Pure functions of a Pod or its spec.
+//! Computations on pods that the API server, the scheduler, controllers and nodes must all do in
+//! the same way, such as resource requests and QoS classes. This crate does no I/O.
 
 pub mod apparmor;
 pub mod fencing;

@@ -99,8 +99,8 @@ impl NodeRules {
         unmet
     }
 
-    /// The only candidate nodes, if every required term lists nodes by name (upstream's
-    /// `PreFilterResult`).
+    /// The names of the only nodes that can match, if every required term lists nodes by name
+    /// (upstream's `PreFilterResult`). `None` means that any node may match.
     pub fn only(&self) -> Option<BTreeSet<&str>> {
         let terms = self.required.as_ref().filter(|terms| !terms.is_empty())?;
         let mut all = BTreeSet::new();
@@ -111,9 +111,10 @@ impl NodeRules {
                 .iter()
                 .filter(|requirement| requirement.operator == Operator::In)
             {
-                let these: BTreeSet<&str> = requirement.values.iter().map(String::as_str).collect();
-                names = Some(names.map_or(these.clone(), |names| {
-                    names.intersection(&these).copied().collect()
+                let listed: BTreeSet<&str> =
+                    requirement.values.iter().map(String::as_str).collect();
+                names = Some(names.map_or(listed.clone(), |names| {
+                    names.intersection(&listed).copied().collect()
                 }));
             }
             all.extend(names?);
@@ -146,7 +147,7 @@ impl NodeTerm {
     }
 
     pub fn matches(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
-        let named = |requirement: &Requirement| match requirement.operator {
+        let name_matches = |requirement: &Requirement| match requirement.operator {
             Operator::In => requirement.values.contains(name),
             Operator::NotIn => !requirement.values.contains(name),
             _ => false,
@@ -156,7 +157,7 @@ impl NodeTerm {
                 .labels
                 .iter()
                 .all(|requirement| requirement.matches(labels))
-            && self.name.iter().all(named)
+            && self.name.iter().all(name_matches)
     }
 }
 

@@ -1,6 +1,8 @@
-//! The stream from which a node learns what it needs to enforce NetworkPolicies: one JSON [`Update`] per line.
+//! The format of the stream from which a node learns what it needs to enforce NetworkPolicies: one
+//! JSON [`Update`] per line.
 //!
-//! It carries a pod's labels, IP and named ports, and never the rest of its spec. Format: `docs/adr/021-*`.
+//! For a pod, it carries only the labels, IPs and named ports, and never the rest of the spec. See
+//! `docs/adr/021-*`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -24,6 +26,7 @@ pub const HEARTBEAT: Duration = Duration::from_secs(5);
 #[serde(rename_all = "camelCase")]
 pub enum Update {
     Policy(String, Option<Box<RawValue>>),
+    /// A namespace's labels.
     Namespace(String, Option<BTreeMap<String, String>>),
     Pod(String, Option<Peer>),
     /// Every change of a policy or a namespace up to this revision has been sent.
@@ -65,6 +68,7 @@ impl Peer {
         std::iter::once(self.ip).chain(self.second_ip)
     }
 
+    /// The peer for `pod` with these addresses, whatever its status says.
     pub fn at(pod: &Pod, ip: IpAddr, second_ip: Option<IpAddr>) -> Self {
         let containers = pod.spec.iter().flat_map(long_running);
         let ports = containers.flat_map(|container| container.ports.iter().flatten());

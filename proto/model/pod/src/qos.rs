@@ -5,19 +5,20 @@ use k8s_openapi::api::core::v1::PodSpec;
 use crate::resources::{limited, requested};
 use crate::spec::containers;
 
-/// `Guaranteed`, `Burstable` or `BestEffort`. A limit stands in for an absent request, as defaulting has it.
+/// `Guaranteed`, `Burstable` or `BestEffort`. An absent request counts as equal to its limit, as it
+/// would be after defaulting.
 pub fn class(spec: &PodSpec) -> &'static str {
-    let of_pod = spec
+    let pod_level = spec
         .resources
         .as_ref()
         .filter(|pod| pod.requests.is_some() || pod.limits.is_some());
-    let lists = match of_pod {
-        Some(_) => vec![of_pod],
+    let lists = match pod_level {
+        Some(_) => vec![pod_level],
         None => containers(spec)
             .map(|container| container.resources.as_ref())
             .collect(),
     };
-    let (mut any, mut guaranteed) = (false, true);
+    let (mut any_set, mut guaranteed) = (false, true);
     for resources in lists {
         let (requests, limits) = (requested(resources), limited(resources));
         for name in ["cpu", "memory"] {
@@ -26,11 +27,11 @@ pub fn class(spec: &PodSpec) -> &'static str {
                 .get(name)
                 .or(limit)
                 .filter(|request| !request.is_zero());
-            any |= request.or(limit).is_some();
+            any_set |= request.or(limit).is_some();
             guaranteed &= limit.is_some() && request == limit;
         }
     }
-    match (any, guaranteed) {
+    match (any_set, guaranteed) {
         (false, _) => "BestEffort",
         (true, true) => "Guaranteed",
         (true, false) => "Burstable",

@@ -1,5 +1,6 @@
-//! A pod's resources during an in-place resize. The spec holds what is desired, `allocatedResources` of the status what the
-//! node has admitted, and `resources` of the status what the cgroups enforce.
+//! A pod's resources during an in-place resize. They exist in three versions: *desired* in the
+//! spec, *allocated* (admitted by the node) in the status's `allocatedResources`, and *actual*
+//! (enforced by the cgroups) in the status's `resources`.
 //!
 //! Upstream: `UseStatusResources` of `k8s.io/component-helpers/resource`.
 
@@ -7,7 +8,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodSpec, ResourceRequirements};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Written;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
 use crate::resources::{ResourceList, limited, limits, read, requested, written};
 use crate::spec::{containers, containers_mut};
@@ -24,7 +25,7 @@ pub const NODE_FEATURES: [&str; 2] = [
 ];
 pub const RESIZABLE: [&str; 2] = ["cpu", "memory"];
 
-type List = Option<BTreeMap<String, Written>>;
+type List = Option<BTreeMap<String, ApiQuantity>>;
 
 /// The resizable resources whose request or limit differs.
 pub fn changed(
@@ -61,14 +62,17 @@ pub fn container_status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerSta
         .find(|container| container.name == name)
 }
 
-/// Only a resize changes the resources of a spec, and it raises the generation.
+/// Whether the pod can ever have been resized. A resize raises `metadata.generation`, so a pod in
+/// its first generation never was.
 pub fn may_be_resized(pod: &Pod) -> bool {
     pod.metadata
         .generation
         .is_some_and(|generation| generation > 1)
 }
 
-/// The spec that schedulers and quotas count: until a resize is complete, the larger of the old and the new resources.
+/// The spec that the scheduler and quotas count. Until a resize is complete, it has the largest of
+/// the desired, allocated and actual resources. If the resize is infeasible, the desired ones are
+/// ignored.
 pub fn reserved(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
     let spec = pod.spec.as_ref()?;
     let Some(status) = pod.status.as_ref().filter(|_| may_be_resized(pod)) else {
@@ -103,7 +107,8 @@ pub fn reserved(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
             );
         }
     }
-    // The pod's allocation includes its overhead, which is added to the spec's requests again.
+    // The pod's allocation includes its overhead. Subtract it, because it is added again when the
+    // spec's requests are totalled.
     let mut allocated = read(status.allocated_resources.as_ref());
     for (name, overhead) in read(spec.overhead.as_ref()) {
         allocated
@@ -115,23 +120,32 @@ pub fn reserved(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
         &Some(written(&allocated)),
         &status.resources,
     );
-    // A pod-level limit replaces the containers' in the total, which it may do only once it is in force.
-    if let Some(mut own) = spec.resources.take() {
-        let (desired, actual) = (limited(Some(&own)), limited(status.resources.as_ref()));
-        let mut until_then = limits(&spec);
-        until_then.retain(|name, _| desired.contains_key(name) && !actual.contains_key(name));
+    // In the pod's total, a pod-level limit replaces the sum of the containers' limits. A new
+    // pod-level limit that is not yet enforced must not lower that total, so raise it to the
+    // containers' sum until then.
+    if let Some(mut pod_level) = spec.resources.take() {
+        let (desired, actual) = (
+            limited(Some(&pod_level)),
+            limited(status.resources.as_ref()),
+        );
+        let mut container_limits = limits(&spec);
+        container_limits.retain(|name, _| desired.contains_key(name) && !actual.contains_key(name));
         if status.container_statuses.is_some() {
-            raise(&mut own.limits, &until_then);
+            raise(&mut pod_level.limits, &container_limits);
         }
-        spec.resources = Some(own);
+        spec.resources = Some(pod_level);
     }
     Some(Cow::Owned(spec))
 }
 
+/// Raises the CPU and memory in `list` to at least the amounts in `to`.
 fn raise(list: &mut List, to: &ResourceList) {
-    let own = read(list.as_ref());
+    let current = read(list.as_ref());
     for name in RESIZABLE {
-        if let Some(amount) = to.get(name).filter(|wanted| own.get(name) < Some(*wanted)) {
+        if let Some(amount) = to
+            .get(name)
+            .filter(|wanted| current.get(name) < Some(*wanted))
+        {
             (list.get_or_insert_default()).insert(name.to_owned(), (*amount).into());
         }
     }

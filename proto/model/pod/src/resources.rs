@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use caravel_api::Quantity;
 use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequirements};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Written;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
 use crate::spec::{containers, is_sidecar};
 
@@ -16,12 +16,14 @@ use crate::spec::{containers, is_sidecar};
 pub type ResourceList = BTreeMap<String, Quantity>;
 
 /// Parses an API resource list. Invalid quantities, which validation rejects, are skipped.
-pub fn read(list: Option<&BTreeMap<String, Written>>) -> ResourceList {
-    let parsed = |(name, text): (&String, &Written)| Some((name.clone(), text.try_into().ok()?));
+pub fn read(list: Option<&BTreeMap<String, ApiQuantity>>) -> ResourceList {
+    let parsed =
+        |(name, text): (&String, &ApiQuantity)| Some((name.clone(), text.try_into().ok()?));
     list.into_iter().flatten().filter_map(parsed).collect()
 }
 
-pub fn written(list: &ResourceList) -> BTreeMap<String, Written> {
+/// Converts parsed amounts back to an API resource list.
+pub fn written(list: &ResourceList) -> BTreeMap<String, ApiQuantity> {
     list.iter()
         .map(|(name, amount)| (name.clone(), (*amount).into()))
         .collect()
@@ -31,11 +33,15 @@ pub fn add(total: &mut ResourceList, more: &ResourceList) {
     merge(total, more, |a, b| a.add(&b));
 }
 
-fn merge(total: &mut ResourceList, more: &ResourceList, with: fn(Quantity, Quantity) -> Quantity) {
+fn merge(
+    total: &mut ResourceList,
+    more: &ResourceList,
+    combine: fn(Quantity, Quantity) -> Quantity,
+) {
     for (name, amount) in more {
         total
             .entry(name.clone())
-            .and_modify(|known| *known = with(*known, *amount))
+            .and_modify(|known| *known = combine(*known, *amount))
             .or_insert(*amount);
     }
 }
@@ -58,21 +64,22 @@ pub fn of_containers(spec: &PodSpec) -> ResourceList {
     peak(spec, |container| requested(container.resources.as_ref()))
 }
 
-/// As [`requests`], with `assumed` for each container that does not name a resource.
+/// Like [`requests`], but a container without a request for a resource counts with the amount in
+/// `assumed`.
 pub fn requests_assuming(spec: &PodSpec, assumed: &ResourceList) -> ResourceList {
     let mut total = peak(spec, |container| {
         let mut list = assumed.clone();
         list.extend(requested(container.resources.as_ref()));
         list
     });
-    let mut of_pod = requested(spec.resources.as_ref());
-    if !of_pod.is_empty() {
+    let mut pod_level = requested(spec.resources.as_ref());
+    if !pod_level.is_empty() {
         // Use at least the containers' total, or a small pod-level request would hide them from
         // quotas.
-        let mut least = of_containers(spec);
-        least.retain(|name, _| of_pod.contains_key(name));
-        merge(&mut of_pod, &least, Quantity::max);
-        total.extend(of_pod);
+        let mut container_total = of_containers(spec);
+        container_total.retain(|name, _| pod_level.contains_key(name));
+        merge(&mut pod_level, &container_total, Quantity::max);
+        total.extend(pod_level);
     }
     add(&mut total, &read(spec.overhead.as_ref()));
     total
@@ -94,28 +101,30 @@ pub fn limits(spec: &PodSpec) -> ResourceList {
 
 /// The most that the pod can use of a resource, or `None` if it is unlimited.
 pub fn ceiling(spec: &PodSpec, name: &str) -> Option<Quantity> {
-    let limits_it = |resources: &Option<ResourceRequirements>| {
+    let has_limit = |resources: &Option<ResourceRequirements>| {
         limited(resources.as_ref())
             .get(name)
             .is_some_and(|limit| !limit.is_zero())
     };
-    let bounded = limits_it(&spec.resources)
-        || containers(spec).all(|container| limits_it(&container.resources));
+    let bounded = has_limit(&spec.resources)
+        || containers(spec).all(|container| has_limit(&container.resources));
     limits(spec).remove(name).filter(|_| bounded)
 }
 
-fn peak(spec: &PodSpec, of: impl Fn(&Container) -> ResourceList) -> ResourceList {
+/// The most that the containers need at any one time, from the first init container until all
+/// regular containers and sidecars run.
+fn peak(spec: &PodSpec, resources_of: impl Fn(&Container) -> ResourceList) -> ResourceList {
     let (mut running, mut peak) = (ResourceList::new(), ResourceList::new());
     for init in spec.init_containers.iter().flatten() {
-        let mut moment = of(init);
-        add(&mut moment, &running);
-        merge(&mut peak, &moment, Quantity::max);
+        let mut during_init = resources_of(init);
+        add(&mut during_init, &running);
+        merge(&mut peak, &during_init, Quantity::max);
         if is_sidecar(init) {
-            running = moment;
+            running = during_init;
         }
     }
     for container in &spec.containers {
-        add(&mut running, &of(container));
+        add(&mut running, &resources_of(container));
     }
     merge(&mut peak, &running, Quantity::max);
     peak
@@ -129,38 +138,42 @@ mod tests {
 
     #[test]
     fn requests_and_ceilings() {
-        let with = |cpu: &str| json!({"name": "c", "resources": {"requests": {"cpu": cpu}, "limits": {"cpu": cpu}}});
-        let mut sidecar = with("1");
+        let container = |cpu: &str| json!({"name": "c", "resources": {"requests": {"cpu": cpu}, "limits": {"cpu": cpu}}});
+        let mut sidecar = container("1");
         sidecar["restartPolicy"] = "Always".into();
-        for (spec, request, most) in [
+        for (spec, request, expected_ceiling) in [
             (
-                json!({"containers": [with("8")], "resources": with("0")["resources"]}),
+                json!({"containers": [container("8")], "resources": container("0")["resources"]}),
                 8,
                 Some(8),
             ),
-            (json!({"containers": [with("1"), with("2")]}), 3, Some(3)),
             (
-                json!({"containers": [with("1"), {"name": "free"}]}),
+                json!({"containers": [container("1"), container("2")]}),
+                3,
+                Some(3),
+            ),
+            (
+                json!({"containers": [container("1"), {"name": "free"}]}),
                 1,
                 None,
             ),
             (
-                json!({"containers": [with("1")], "initContainers": [with("5"), sidecar]}),
+                json!({"containers": [container("1")], "initContainers": [container("5"), sidecar]}),
                 5,
                 Some(5),
             ),
             (
-                json!({"containers": [with("1")], "initContainers": [sidecar, with("5")]}),
+                json!({"containers": [container("1")], "initContainers": [sidecar, container("5")]}),
                 6,
                 Some(6),
             ),
             (
-                json!({"containers": [with("1")], "overhead": {"cpu": "1"}}),
+                json!({"containers": [container("1")], "overhead": {"cpu": "1"}}),
                 2,
                 Some(2),
             ),
             (
-                json!({"containers": [{"name": "free"}], "resources": with("4")["resources"]}),
+                json!({"containers": [{"name": "free"}], "resources": container("4")["resources"]}),
                 4,
                 Some(4),
             ),
@@ -169,7 +182,7 @@ mod tests {
             assert_eq!(requests(&typed)["cpu"].value(), request, "{spec}");
             assert_eq!(
                 ceiling(&typed, "cpu").map(|cpu| cpu.value()),
-                most,
+                expected_ceiling,
                 "{spec}"
             );
         }

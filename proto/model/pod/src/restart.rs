@@ -7,8 +7,8 @@ pub fn should_restart(spec: &PodSpec, container: &Container, exit_code: i32) -> 
     if has_rule(container, exit_code) {
         return true;
     }
-    let own = container.restart_policy.as_deref();
-    match own.or(spec.restart_policy.as_deref()) {
+    let container_policy = container.restart_policy.as_deref();
+    match container_policy.or(spec.restart_policy.as_deref()) {
         Some("Never") => false,
         Some("OnFailure") => exit_code != 0,
         _ => true,
@@ -22,7 +22,8 @@ pub fn has_rule(container: &Container, exit_code: i32) -> bool {
 
 /// The action that restarts the whole pod in place.
 const RESTART_ALL: &str = "RestartAllContainers";
-/// In `status.declaredFeatures` of a node that has that action.
+/// The entry in `status.declaredFeatures` of a node that supports the action
+/// `RestartAllContainers`.
 pub const NODE_FEATURE: &str = "RestartAllContainersOnContainerExits";
 
 /// Whether this exit restarts every container of the pod.

@@ -1,4 +1,5 @@
-//! Volumes of the built-in provisioner on a shared file system: their parameters, as controllers and nodes read them (ADR 91).
+//! The parameters of volumes on a shared file system (NFS, CephFS or GlusterFS), as controllers and
+//! nodes read them. A built-in provisioner creates a directory there for each volume (ADR 91).
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -8,7 +9,8 @@ use k8s_openapi::api::core::v1::PersistentVolumeSpec;
 use serde::{Deserialize, Serialize};
 
 pub const PROVISIONER: &str = "caravel.io/shared-fs";
-/// The volumes' `spec.csi.driver`. No driver of this name registers: the node mounts them itself.
+/// The `spec.csi.driver` of these volumes. There is no CSI driver of this name, because the node
+/// mounts them itself.
 pub const DRIVER: &str = "shared-fs.caravel.io";
 const MAX_SERVERS: usize = 16;
 
@@ -28,7 +30,7 @@ pub struct Share {
     pub servers: Vec<String>,
     /// The NFS export, the directory of CephFS, or the name of the Gluster volume.
     pub path: String,
-    /// One path component.
+    /// The name of the volume's directory below `path`. It is a single path component.
     pub directory: String,
     pub options: Vec<String>,
 }
@@ -86,7 +88,8 @@ impl Share {
             "volumeMode",
             "Filesystem",
         )?;
-        // A pod does not say which access mode it uses, so nothing would keep out a second writer.
+        // `ReadWriteOnce` with `ReadOnlyMany` cannot be enforced. A pod does not say which mode it
+        // uses, so a second node would have to be admitted, and nothing would stop it from writing.
         require(
             !(is_read_only(volume) && has_mode(volume, "ReadWriteOnce")),
             "accessModes",
@@ -174,6 +177,7 @@ mod tests {
 
     #[test]
     fn parameters_are_validated() {
+        // `invalid` is the parameter that the error must name, or empty if the volume is valid.
         for (engine, servers, path, directory, has_secret, invalid) in [
             ("nfs", "fd00::1", "/srv/a b/", "pvc-1", false, ""),
             ("glusterfs", "a, 10.0.0.2", "data", "pvc-1", false, ""),
@@ -203,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn the_released_volume_is_read() {
+    fn a_volume_stored_by_an_earlier_release_is_read() {
         let stored = include_str!("../../../../tests/upgrade/shared-fs/volume.json");
         let share = Share::of_volume(&serde_json::from_str(stored).unwrap()).unwrap();
         assert_eq!((share.engine, share.servers.len()), (Engine::CephFs, 2));

@@ -16,7 +16,7 @@ pub fn is_terminal(pod: &Pod) -> bool {
     is_terminal_phase(phase(pod))
 }
 
-/// For a pod that is not decoded whole.
+/// Like [`is_terminal`], for callers that have only the phase.
 pub fn is_terminal_phase(phase: &str) -> bool {
     matches!(phase, "Succeeded" | "Failed")
 }
@@ -58,7 +58,8 @@ pub fn disrupted(pod: &Pod, reason: &str, message: &str, now: Timestamp) -> Pod 
     with_disruption(pod, reason, message, pod.metadata.generation, now)
 }
 
-/// A copy of the pod with the Eviction API's `DisruptionTarget` condition, which has no generation.
+/// A copy of the pod with the `DisruptionTarget` condition that the Eviction API sets. That
+/// condition has no `observedGeneration`.
 pub fn evicted(pod: &Pod, now: Timestamp) -> Pod {
     with_disruption(
         pod,

@@ -1,5 +1,5 @@
-//! Pod features that Caravel lacks and cannot safely ignore, so that such a pod is not started. The
-//! `blocks` rows of `control/registry/src/support.tsv` list the same fields.
+//! Finds pod features that Caravel lacks and cannot safely ignore. A pod that uses one is not
+//! started. The same fields are marked `blocks` in `control/registry/src/support.tsv`.
 
 use k8s_openapi::api::core::v1::Pod;
 

@@ -17,19 +17,22 @@ pub fn used_with<'a>(
     includes: &dyn Fn(&str) -> bool,
 ) -> impl Iterator<Item = &'a Volume> + use<'a> {
     let mut used = BTreeSet::new();
-    for own in pod.spec.iter().flat_map(containers) {
-        used.extend(names(
-            own.volume_mounts.as_deref(),
-            own.volume_devices.as_deref(),
-            own.env.as_deref(),
+    for container in pod.spec.iter().flat_map(containers) {
+        used.extend(volume_names(
+            container.volume_mounts.as_deref(),
+            container.volume_devices.as_deref(),
+            container.env.as_deref(),
         ));
     }
     let ephemeral = pod.spec.iter().flat_map(|spec| &spec.ephemeral_containers);
-    for added in ephemeral.flatten().filter(|added| includes(&added.name)) {
-        used.extend(names(
-            added.volume_mounts.as_deref(),
-            added.volume_devices.as_deref(),
-            added.env.as_deref(),
+    for container in ephemeral
+        .flatten()
+        .filter(|container| includes(&container.name))
+    {
+        used.extend(volume_names(
+            container.volume_mounts.as_deref(),
+            container.volume_devices.as_deref(),
+            container.env.as_deref(),
         ));
     }
     let declared = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
@@ -43,7 +46,7 @@ pub fn restrict<'a>(pod: &Pod, volumes: impl Iterator<Item = &'a Volume>) -> Pod
     copy
 }
 
-fn names<'a>(
+fn volume_names<'a>(
     mounts: Option<&'a [VolumeMount]>,
     devices: Option<&'a [VolumeDevice]>,
     env: Option<&'a [EnvVar]>,
@@ -79,8 +82,8 @@ mod tests {
         .unwrap();
         for (ephemeral, expected) in [("", "init device file"), ("e", "init device file debug")] {
             let used = used_with(&pod, &|name| name == ephemeral);
-            let names = Vec::from_iter(used.map(|volume| volume.name.as_str()));
-            assert_eq!(names.join(" "), expected);
+            let volume_names = Vec::from_iter(used.map(|volume| volume.name.as_str()));
+            assert_eq!(volume_names.join(" "), expected);
         }
     }
 }
