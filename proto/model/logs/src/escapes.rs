@@ -5,7 +5,8 @@ use std::sync::LazyLock;
 
 use regex::{Regex, bytes};
 
-/// The line without CSI and OSC sequences, as `printable` in `ui/src/format.ts` shows it.
+/// The line without the terminal's CSI and OSC escape sequences. This is the text that the web UI
+/// shows (`printable` in `ui/src/format.ts`).
 pub(crate) fn visible(line: &[u8]) -> Cow<'_, [u8]> {
     static SEQUENCE: LazyLock<bytes::Regex> = LazyLock::new(|| {
         bytes::Regex::new(r"(?-u)\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\))")
@@ -18,7 +19,8 @@ pub(crate) fn visible(line: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// The text without colours and styles, and without the "erase in line" that grep and GCC put after each.
+/// The text without escape sequences for colours and styles. It also removes "erase in line", which
+/// grep and GCC write after each of them.
 #[must_use]
 pub fn without_colours(text: &str) -> Cow<'_, str> {
     static COLOUR: LazyLock<Regex> =

@@ -1,5 +1,5 @@
-//! The types of log search that clients, servers and nodes share: the query, its limits and the
-//! results (ADR 68). No I/O.
+//! The types of pod log search that clients, servers and nodes share: the query, its limits and the
+//! results (ADR 68). This crate does no I/O.
 
 mod escapes;
 mod newest;

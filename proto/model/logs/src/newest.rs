@@ -1,4 +1,4 @@
-//! Keeps the newest lines of any number of logs, within a count and [`MAX_BYTES`].
+//! Collects the newest lines from any number of logs, up to a number of lines and [`MAX_BYTES`].
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -29,7 +29,8 @@ impl Newest {
         }
     }
 
-    /// False once a line of this time or a later one was dropped.
+    /// Whether a line with this time would be accepted. Once a line has been dropped, only newer
+    /// ones are, so that the result has no gaps.
     #[must_use]
     pub fn wants(&self, time: Timestamp) -> bool {
         self.truncated.is_none_or(|dropped| time > dropped.until)
@@ -60,7 +61,7 @@ impl Newest {
         }
     }
 
-    /// Oldest first.
+    /// Returns the lines, oldest first, and where they were truncated.
     #[must_use]
     pub fn finish(self) -> (Vec<Line>, Option<Truncated>) {
         let lines = self.lines.into_values().map(|(line, _)| line);
@@ -87,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_stay_in_the_order_of_their_log() {
+    fn the_newest_lines_are_kept_in_log_order() {
         let mut newest = Newest::new(3);
         for (second, text) in [(5, "d"), (5, "c"), (1, "old"), (3, "b"), (2, "a")] {
             newest.push(line(second, text));

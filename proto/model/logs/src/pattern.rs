@@ -1,4 +1,5 @@
-//! The text or regular expression of a search. Matching never backtracks, and the size of the compiled form bounds its cost per byte.
+//! The text or regular expression of a log search. Matching never backtracks, and the size limit of
+//! the compiled expression bounds its cost per byte.
 
 use regex::bytes::{Regex, RegexBuilder};
 use serde::{Deserialize, Serialize};
@@ -18,10 +19,11 @@ pub struct Pattern {
     pub ignore_case: bool,
 }
 
-/// Matches the visible text of a line.
+/// Matches the visible text of a line, which is the line without terminal escape sequences.
 pub struct Matcher {
     regex: Regex,
-    /// The pattern may name an escape sequence, such as `[31m`, so the line as written is tried too.
+    /// Whether the pattern may be looking for an escape sequence, such as `[31m`. If so, the raw
+    /// line is tried too.
     tries_raw: bool,
 }
 
@@ -68,12 +70,13 @@ impl Pattern {
                 .size_limit(MAX_COMPILED)
                 .build()
         };
-        let marks = ["\x1b", r"\x", r"\u", r"\["];
-        let tries_raw = marks.iter().any(|mark| source.contains(mark));
+        let escape_hints = ["\x1b", r"\x", r"\u", r"\["];
+        let tries_raw = escape_hints.iter().any(|hint| source.contains(hint));
         let matcher = |regex| Matcher { regex, tries_raw };
         match build(true) {
             Ok(regex) => Ok(matcher(regex)),
-            // One Unicode `\w` takes a fifth of the limit, so `\w{32}` gets the ASCII classes that it has in Go.
+            // One Unicode `\w` takes a fifth of the size limit, so even `\w{32}` is too big. Try
+            // again with ASCII classes, which is what `\w` means in Go.
             Err(regex::Error::CompiledTooBig(_)) => {
                 build(false).map(matcher).map_err(PatternError::TooLarge)
             }

@@ -1,4 +1,4 @@
-//! What to search for, from the parameters of `pods/log?report=search`.
+//! The query of a log search, parsed from the parameters of `pods/log?report=search`.
 
 use caravel_api::Selector;
 use jiff::{SignedDuration, Timestamp};
@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::pattern::Pattern;
 use crate::workload::Workload;
 
-/// The pod name in the path that searches all pods. No pod can have it.
+/// The pod name in a request's path that means all pods of the namespace. It is not a valid name
+/// for a real pod.
 pub const ALL_PODS: &str = "-";
 pub const DEFAULT_LINES: usize = 1000;
 pub const MAX_LINES: usize = 10_000;
@@ -36,7 +37,8 @@ pub struct Query {
 }
 
 impl Query {
-    /// `get` returns a parameter unless it is empty. Compiles the pattern, so it is not for an async worker.
+    /// Parses a request. `get` looks up a query parameter, and returns `None` for an empty one.
+    /// This compiles the pattern, which can be slow, so do not call it on an async worker.
     pub fn parse<'a>(
         pod: &str,
         get: &dyn Fn(&str) -> Option<&'a str>,
@@ -141,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_reaches_the_node_unchanged() {
+    fn a_query_survives_the_json_round_trip_to_a_node() {
         let query = parse("sinceSeconds=60&regex=a+&workload=cj/x&labelSelector=a!=b").unwrap();
         assert_eq!(query.since.to_string(), "2026-01-01T00:00:00Z");
         assert_eq!((&query.pod, query.lines), (&None, DEFAULT_LINES));

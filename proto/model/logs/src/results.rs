@@ -1,4 +1,4 @@
-//! The response to a search, as clients get it.
+//! The response to a search of pod logs, as clients receive it.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -25,7 +25,7 @@ pub struct Results {
 #[serde(rename_all = "camelCase")]
 pub struct Line {
     pub time: Timestamp,
-    /// Set by the server, whatever a node sends.
+    /// The node's name. The server sets it, and ignores any name that the node sends.
     pub node: String,
     pub pod: String,
     pub pod_deleted: bool,
@@ -33,7 +33,8 @@ pub struct Line {
     /// The container's restart count when it wrote the line.
     pub restart: u32,
     pub stream: Stream,
-    /// As written, with U+FFFD for what is not UTF-8. It can hold escape codes.
+    /// The line as the container wrote it, with U+FFFD for invalid UTF-8. It can contain terminal
+    /// escape sequences.
     pub text: String,
 }
 
@@ -57,7 +58,7 @@ pub struct Truncated {
 pub enum Limit {
     /// More lines match than were asked for.
     Lines,
-    /// [`MAX_BYTES`].
+    /// The lines would exceed [`MAX_BYTES`].
     ResponseSize,
     /// A node ran out of time.
     Time,
@@ -72,7 +73,7 @@ pub struct FailedNode {
 }
 
 impl Line {
-    /// What the line counts towards [`MAX_BYTES`].
+    /// The bytes that the line counts towards [`MAX_BYTES`].
     #[must_use]
     pub fn size(&self) -> usize {
         let escaped = |byte: u8| match byte {

@@ -1,5 +1,5 @@
-//! The protocol between a server and a node: `POST /searchLogs/NAMESPACE` with a [`Request`]. The
-//! response has one [`Record`] per line.
+//! The protocol with which a server searches a node's pod logs: `POST /searchLogs/NAMESPACE` with a
+//! [`Request`]. The response has one [`Record`] per line.
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -17,12 +17,14 @@ pub struct Request {
     pub query: Query,
 }
 
-/// Identifies the current namespace of this name, as opposed to a deleted one that had it before.
+/// Identifies the namespace to search. A node may still have logs from a deleted namespace of the
+/// same name, and must not return those.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Namespace {
     pub name: String,
     pub uid: String,
-    /// Its `resourceVersion`. A pod that existed at this revision or later is of this namespace.
+    /// The namespace's `resourceVersion`. A pod that existed at this revision or later belongs to
+    /// this namespace, and not to a deleted one.
     pub revision: u64,
     pub created: Timestamp,
 }
@@ -30,7 +32,7 @@ pub struct Namespace {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Record {
-    /// Newest first.
+    /// A matching line. Lines are sent newest first.
     Line(Line),
     /// The last record. A response without it is incomplete.
     End(Summary),

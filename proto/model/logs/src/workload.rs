@@ -1,4 +1,5 @@
-//! Which pods belong to a workload. Decided by names, since the pod, its controller and the workload may all be deleted.
+//! Decides which pods belong to a workload in a log search. It uses names instead of following
+//! owner references, because the pod, its controller and the workload may all have been deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -18,7 +19,8 @@ const KINDS: &[(&str, &str)] = &[
         "replicationcontroller replicationcontrollers rc",
     ),
 ];
-/// A scheduled Job's name ends with the minutes since 1970.
+/// The minimum length of the number that ends the name of a CronJob's Job. It is the scheduled time
+/// in minutes since 1970.
 const SCHEDULE_DIGITS: usize = 8;
 
 /// The controller in a pod's `ownerReferences`.
@@ -32,7 +34,8 @@ pub struct Owner {
 pub struct Workload {
     pub kind: String,
     pub name: String,
-    /// The Jobs that a CronJob owns now. Those that were created by hand have any name.
+    /// For a CronJob, the names of the Jobs that it owns now. They are needed because a Job that
+    /// was created by hand can have any name.
     pub jobs: BTreeSet<String>,
 }
 
@@ -91,6 +94,7 @@ impl Workload {
     }
 }
 
+/// Whether a Job named `<CronJob>-<suffix>` was created on schedule, or by hand in the web UI.
 fn is_job_of_cron_job(suffix: &str) -> bool {
     let is_number = suffix.bytes().all(|byte| byte.is_ascii_digit());
     (is_number && suffix.len() >= SCHEDULE_DIGITS) || suffix.starts_with("manual-")
