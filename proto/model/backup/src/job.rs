@@ -1,8 +1,11 @@
-//! The jobs that the leader sends to a node to work on a volume. Each can be repeated, and is
-//! cancelled when its connection closes.
+//! The jobs that the Raft leader sends to a node to back up, restore or move a local volume.
+//! Each can be repeated, and is cancelled when its connection closes.
 //!
-//! A request's body is one [`Job`] on a line, followed by the archive for an import. The response is a [`Report`] on each line, or the
-//! archive for an export.
+//! Nodes make backups with restic, which stores data in *pack* files in a repository. A move
+//! exports the volume from one node as a tar archive, and imports it on another.
+//!
+//! A request's body is one [`Job`] on a line, followed by the archive for an import. The response
+//! is a [`Report`] on each line, or the archive for an export.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,9 +18,9 @@ use crate::retention::Retention;
 pub const PATH: &str = "/volumeJobs";
 /// The limit for a line, in bytes.
 pub const MAX_LINE: usize = 1 << 20;
-/// A listing has the newest backups, up to this number.
+/// The most backups that [`Work::List`] returns. It returns the newest.
 pub const MAX_LISTED: usize = 800;
-/// The keys of the Secret that restic gets as environment variables.
+/// The keys of the StorageClass's backup Secret that are passed to restic as environment variables.
 pub const S3_VARIABLES: [&str; 4] = [
     "AWS_ACCESS_KEY_ID",
     "AWS_SECRET_ACCESS_KEY",
@@ -52,11 +55,14 @@ pub enum Work {
     Backup {
         repository: Repository,
         retention: Retention,
+        /// The longest time for which the volume's pods may be frozen to get a consistent backup.
         max_pause: Duration,
-        /// The volume records a backup in this repository, so an empty repository is reported.
+        /// Whether the PersistentVolume records an earlier backup in this repository. If so, an
+        /// empty repository means that backups were lost, which is reported.
         #[serde(default)]
         has_backups: bool,
-        /// The backup also reads this part of the repository's data, and repairs what a new backup can repair.
+        /// A part of the repository's packs to read and verify. Damage that a new backup can repair
+        /// is repaired.
         #[serde(default)]
         read_data: Option<Subset>,
         /// Forces a new backup that reads every file, because the last one cannot be trusted.
@@ -70,7 +76,8 @@ pub enum Work {
         repository: Repository,
         backup: String,
     },
-    /// Restores a backup to a scratch directory, compares it with the volume if that is unchanged since, and deletes it.
+    /// Restores a backup to a scratch directory, and deletes that directory again. If the volume
+    /// has not changed since the backup, the two are compared.
     Verify {
         repository: Repository,
         /// The default is the volume's newest backup.
@@ -97,7 +104,9 @@ pub enum Work {
 }
 
 impl Work {
-    /// Whether the leader that sent this can parse [`Report::Damaged`] and [`Outcome::Current`].
+    /// Whether the leader that sent this job can parse [`Report::Damaged`] and
+    /// [`Outcome::Current`]. A leader of release 0.5.0 cannot, and it never sets these fields or
+    /// sends `Verify`.
     pub fn expects_checks(&self) -> bool {
         match self {
             Self::Backup {
@@ -110,16 +119,18 @@ impl Work {
     }
 }
 
-/// One of `of` equal parts of a repository's packs. `index` starts at 1.
+/// Part number `index`, counted from 1, when a repository's packs are split into `of` equal parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subset {
     pub index: u32,
     pub of: u32,
 }
 
-/// One claim's repository. It has no `Debug`, so that it is never logged.
+/// The restic repository of one PersistentVolumeClaim. It does not implement `Debug`, so that its
+/// password is never logged.
 #[derive(Serialize, Deserialize)]
 pub struct Repository {
+    /// The directory or S3 URL below which each claim has its repository.
     pub base: String,
     /// `NAMESPACE/CLAIM`
     pub claim: String,
@@ -133,9 +144,8 @@ pub struct Repository {
 pub enum Report {
     Progress(String),
     Done(Outcome),
-    /// Says that the failure that follows means that existing backups cannot be restored. A leader
-    /// of 0.5.0 cannot parse this report, so it is only sent for a job with `has_backups`,
-    /// `read_data` or [`Work::Verify`].
+    /// Precedes a `Failed` whose cause is that existing backups cannot be restored. It is only sent
+    /// if [`Work::expects_checks`].
     Damaged,
     Failed(String),
 }
@@ -144,17 +154,19 @@ pub enum Report {
 pub enum Outcome {
     Saved {
         backup: Backup,
-        /// A node of 0.5.0 says only why old backups were not removed. Later ones send whole sentences, also about the pause and
-        /// about damage to the repository.
+        /// Whole sentences about problems that did not fail the backup, such as a long pause or a
+        /// damaged repository. A node of release 0.5.0 sends only the reason why old backups were
+        /// not removed.
         warning: Option<String>,
-        /// The packs that the backup needs exist. A node of 0.5.0 does not check that.
+        /// Whether the node has checked that all packs of the backup exist. A node of release 0.5.0
+        /// does not check that.
         #[serde(default)]
         checked: bool,
     },
-    /// This earlier backup has the volume's present content.
+    /// No backup was made, because this earlier one has the volume's present content.
     Unchanged(Backup),
-    /// As `Unchanged`, and the packs that the backup needs exist. It is only sent for a job with
-    /// `has_backups` or `read_data`.
+    /// Like `Unchanged`, but the node has also checked that all packs of the backup exist. It is
+    /// only sent if [`Work::expects_checks`].
     Current {
         backup: Backup,
         warning: Option<String>,
@@ -180,12 +192,13 @@ pub enum Outcome {
 pub struct Backup {
     /// restic's short ID of the snapshot.
     pub id: String,
-    /// The PersistentVolume's name, which differs once the claim was created again.
+    /// The name of the PersistentVolume that was backed up. A claim that was recreated has another
+    /// volume now.
     pub volume: String,
     pub time: Timestamp,
     pub bytes: u64,
     pub pause_ms: u64,
-    /// The volume's size in bytes. Backups of 0.5.0 record neither it, nor the class, nor the access modes.
+    /// The volume's capacity in bytes. Backups from release 0.5.0 lack this field and the next two.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub capacity: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -194,10 +207,11 @@ pub struct Backup {
     pub access_modes: Vec<String>,
 }
 
-/// A complete directory that is flushed to its disk.
+/// The directory that a restore or an import has filled, verified and flushed to disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct VerifiedCopy {
     pub path: String,
+    /// Whether a project quota limits the directory's size.
     pub has_quota: bool,
 }

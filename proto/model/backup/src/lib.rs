@@ -1,5 +1,5 @@
-//! The types for backups, restores and moves of local volumes that the CLI, the leader and the
-//! nodes share (ADR 92). No I/O.
+//! The types for backups, restores and moves of local volumes that the CLI, the Raft leader and
+//! the nodes share (ADR 92). This crate does no I/O.
 
 pub mod job;
 pub mod operation;

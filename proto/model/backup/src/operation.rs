@@ -1,4 +1,9 @@
-//! The record of an operation, in an annotation of its PersistentVolume. Tenants and nodes cannot write there.
+//! The record of an *operation* on a local volume: a backup, a listing of backups, a verification,
+//! a restore or a move. The Raft leader carries it out.
+//!
+//! The record is JSON in an annotation of the PersistentVolume, which ordinary users and nodes
+//! cannot write. A restore or a move fills a new directory, called the *copy*, and then switches
+//! the volume to it.
 
 use caravel_api::storage::annotation;
 use jiff::Timestamp;
@@ -7,15 +12,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::job::{Backup, VerifiedCopy};
 
-/// The running or last backup, verification, restore or move.
+/// The annotation for the running or last operation, except a listing.
 pub const OPERATION: &str = "caravel.io/volume-operation";
-/// A listing of backups, which may run beside another operation.
+/// The annotation for a listing of backups, which may run at the same time as another operation.
 pub const LISTING: &str = "caravel.io/backup-listing";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Operation {
-    /// Random. It is part of the name of the copy's directory.
+    /// A random ID, which is also part of the name of the copy's directory.
     pub id: u32,
     pub request: Request,
     /// The node that reads the repository or receives the copy.
@@ -31,6 +36,7 @@ pub struct Operation {
     /// The volume's node and path before it switched to the copy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<(String, String)>,
+    /// The result of a listing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub backups: Vec<Backup>,
 }
@@ -39,7 +45,8 @@ pub struct Operation {
 pub enum Request {
     Backup,
     List,
-    /// Restores a backup to a scratch directory on the operation's node. The default is the volume's newest.
+    /// Restores a backup to a scratch directory on the operation's node. The default is the
+    /// volume's newest backup.
     Verify {
         backup: Option<String>,
     },
@@ -75,9 +82,13 @@ impl Request {
 pub enum Phase {
     /// The work that is possible while the pods run.
     Running,
+    /// The pods that use the volume are being stopped.
     Stopping,
+    /// The data is being copied to the new node.
     Copying,
+    /// The PersistentVolume is being changed to point at the copy.
     Switching,
+    /// The volume uses the copy, and its old directory is being cleaned up.
     Cleaning,
     Succeeded,
     Failed,
@@ -129,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stored_record_is_read_and_written_unchanged() {
+    fn a_stored_record_survives_a_round_trip() {
         let text = include_str!("../../../../tests/upgrade/volume-backups/operation.json").trim();
         let mut volume = PersistentVolume::default();
         serde_json::from_str::<Operation>(text)

@@ -1,4 +1,5 @@
-//! The backup settings of a StorageClass. They are annotations, because parameters are immutable.
+//! The backup settings of a StorageClass. They are annotations, because a class's `parameters` are
+//! immutable.
 
 use caravel_api::duration::parse_setting;
 use std::time::Duration;
@@ -30,13 +31,15 @@ pub const SETTINGS: [&str; 7] = [
 pub struct Policy {
     /// A directory or `s3:URL`, without a trailing slash. Each claim has its own repository below it.
     pub repository: String,
-    /// The name of a Secret in `kube-system`.
+    /// The name of the Secret in `kube-system` with the repository's password and credentials.
     pub secret: String,
-    /// Zero if backups are made only on request.
+    /// The time between backups. Zero if backups are made only on request.
     pub interval: Duration,
     pub retention: Retention,
+    /// The longest time for which a volume's pods may be frozen to get a consistent backup.
     pub max_pause: Duration,
-    /// The time in which backups read all of a repository's data once. Zero if they read none.
+    /// Backups also read and verify a part of the repository's data, so that all of it is read once
+    /// in this period. Zero turns that off.
     pub read_period: Duration,
 }
 

@@ -1,5 +1,5 @@
-//! Decides which backups of a volume are kept. It goes by count rather than age, so none expires
-//! while new ones fail.
+//! Decides which backups of a volume are kept. It counts backups instead of limiting their age, so
+//! that the old ones do not expire while new backups keep failing.
 
 use std::collections::BTreeSet;
 
@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retention {
+    /// The number of newest backups that are kept.
     pub last: usize,
     /// The number of days, in UTC, whose newest backup is kept too.
     pub daily: usize,
@@ -33,6 +34,7 @@ mod tests {
     fn the_last_and_the_daily_backups_are_kept() {
         let times =
             [99, 98, 97, 30, 25, 1].map(|hour| Timestamp::from_second(hour * 3600).unwrap());
+        // `expected` has a letter for each backup, newest first: `k` if it is kept, and `.` if not.
         for (last, daily, expected) in [
             (1, 0, "k....."),
             (2, 2, "kk.k.."),

@@ -1,4 +1,8 @@
-//! What the leader has learnt about a volume's backups, in an annotation of its PersistentVolume. It outlives the operations.
+//! The status of a volume's backups, which the Raft leader keeps in an annotation of the
+//! PersistentVolume. Unlike the record of a single backup or restore, it is not replaced by the
+//! next one.
+//!
+//! Backups are made with restic, which stores data in *pack* files in a repository.
 
 use caravel_api::ObjectMetaExt as _;
 use caravel_api::storage::annotation;
@@ -15,16 +19,19 @@ pub const STATUS: &str = "caravel.io/backup-status";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Status {
-    /// `None` if the volume has no backup, or if a leader of 0.5.0 made the last one.
+    /// The last backup. `None` if there is none, or if it was made under release 0.5.0, which did
+    /// not write this status.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last: Option<LastBackup>,
-    /// The latest step of the rotating read of the repository's data.
+    /// The part of the repository's data that was last read and verified. Backups read one part
+    /// after another, so that all data is verified over time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read: Option<Read>,
     /// Set while backups are failing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<Failure>,
-    /// A backup or a verification has failed since the last backup was checked.
+    /// Whether a backup or a verification has failed since the last backup was checked, so that the
+    /// last backup may be unusable.
     pub is_in_doubt: bool,
     /// Why existing backups cannot be restored.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -38,13 +45,14 @@ pub struct Status {
 #[serde(rename_all = "camelCase")]
 pub struct LastBackup {
     pub id: String,
-    /// The value of [`crate::LAST_BACKUP`] that this record describes.
+    /// The value of the annotation [`crate::LAST_BACKUP`] when this record was written.
     pub time: Timestamp,
-    /// The class's repository at that time.
+    /// The StorageClass's repository at the time of the backup.
     pub repository: String,
     /// See [`password_digest`].
     pub password_digest: String,
-    /// When a node last found all packs that the backup needs. A node of 0.5.0 does not check that.
+    /// When a node last found all packs that the backup needs. Nodes of release 0.5.0 do not check
+    /// that.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checked: Option<Timestamp>,
 }
@@ -59,13 +67,16 @@ pub struct Read {
 pub struct Failure {
     /// The time of the first of the consecutive failures.
     pub since: Timestamp,
-    /// The reason for the latest one.
+    /// The reason for the latest failure.
     pub message: String,
 }
 
 impl Status {
-    /// Reads the status. A leader of 0.5.0 updates [`crate::LAST_BACKUP`] without it, so the parts
-    /// that such a backup has outdated are dropped.
+    /// Reads the status.
+    ///
+    /// A leader of release 0.5.0 updates [`crate::LAST_BACKUP`] but not this status. If the two
+    /// disagree, such a leader has made a newer backup. The record of the last backup, its warning
+    /// and any earlier failure are then outdated, and are dropped.
     pub fn of(volume: &PersistentVolume) -> Self {
         let text = annotation(&volume.metadata, STATUS).unwrap_or_default();
         let mut status: Self = serde_json::from_str(text).unwrap_or_default();
@@ -91,14 +102,15 @@ impl Status {
     }
 }
 
-/// A value of a class's Secret, without the newline that a file ends with. An empty value counts as absent.
+/// A value of a StorageClass's backup Secret. Trailing newlines are removed, because values often
+/// come from files. An empty value counts as absent.
 pub fn secret_value<'a>(secret: &'a Secret, key: &str) -> Option<&'a str> {
     let text = str::from_utf8(&secret.data.as_ref()?.get(key)?.0).ok()?;
     Some(text.trim_end_matches('\n')).filter(|text| !text.is_empty())
 }
 
-/// A digest that changes with the password. It includes the Secret's UID, so that a reader of
-/// PersistentVolumes cannot test guesses.
+/// A digest that changes with the repository's password. It also depends on the Secret's UID, so
+/// that someone who can only read PersistentVolumes cannot use it to test password guesses.
 pub fn password_digest(secret: &Secret) -> Option<String> {
     let password = secret_value(secret, "password")?;
     let key = hmac::Key::new(hmac::HMAC_SHA256, password.as_bytes());
