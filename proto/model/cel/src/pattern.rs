@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tenants_patterns_do_not_evict_those_of_crds() {
+    fn a_tenants_patterns_do_not_evict_those_of_definitions() {
         let mut cache = Cache::default();
         cache.insert("definition", Arc::new(compile("a")), Author::Administrator);
         let large = Arc::new(Compiled {
