@@ -1,5 +1,9 @@
 //! `custom.metrics.k8s.io`: metrics of pods, Services, namespaces and other objects.
 //! Upstream: sigs.k8s.io/custom-metrics-apiserver, and prometheus-adapter's pkg/custom-provider.
+//!
+//! The *adapter* does the work of prometheus-adapter. Its *catalogue* lists the available metrics,
+//! each with a rule that builds a PromQL query. The adapter evaluates that query over the series
+//! that the nodes scrape, or sends it to a Prometheus.
 
 use crate::values::{catalogue, failed, no_number, not_found, quantity, selector, timestamp};
 use async_trait::async_trait;
@@ -16,18 +20,19 @@ use std::sync::Arc;
 
 const KIND: &str = "MetricValueList";
 
-/// The group, answered from what its adapter knows.
+/// Serves the API group by querying the adapter.
 pub struct CustomMetrics {
-    /// `custom.metrics.k8s.io`, or the name that it had before.
+    /// The name under which the group is served: [`Self::GROUP`] or [`Self::OLDER`].
     pub group: &'static str,
     pub store: Store,
     pub adapter: Arc<Adapter>,
+    /// Tells whether the nodes have been scraped since this server became the leader.
     pub progress: Arc<Progress>,
 }
 
 impl CustomMetrics {
     pub const GROUP: &'static str = "custom.metrics.k8s.io";
-    /// Its name in Kubernetes 1.6, which is still in use in instructions.
+    /// The group's name in Kubernetes 1.6, which some tutorials still use.
     pub const OLDER: &'static str = "custom-metrics.metrics.k8s.io";
 }
 
@@ -43,7 +48,7 @@ struct Reference<'a> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct First<'a> {
+struct MetricValueV1Beta1<'a> {
     described_object: Reference<'a>,
     metric_name: &'a str,
     timestamp: String,
@@ -53,7 +58,7 @@ struct First<'a> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Second<'a> {
+struct MetricValueV1Beta2<'a> {
     described_object: Reference<'a>,
     metric: Identifier<'a>,
     timestamp: String,
@@ -69,15 +74,16 @@ struct Identifier<'a> {
 /// The parsed path of a custom metrics request.
 struct MetricPath<'a> {
     resource_type: &'a ResourceType,
-    /// Empty where the objects have none.
+    /// The objects' namespace, which is empty if they are cluster-scoped.
     namespace: &'a str,
-    /// `*` for all that a selector chooses.
+    /// The object's name, or `*` for all objects that the label selector matches.
     name: &'a str,
     metric: &'a str,
 }
 
 impl<'a> MetricPath<'a> {
-    /// The namespace whose metrics these are; empty for nodes and the like.
+    /// Returns the namespace that the metric belongs to. For a Namespace object, that is its name.
+    /// It is empty for other cluster-scoped objects, such as nodes.
     fn tenant(&self) -> &'a str {
         match (
             self.resource_type.kind == "Namespace" && self.resource_type.group.is_empty(),
@@ -88,25 +94,25 @@ impl<'a> MetricPath<'a> {
         }
     }
 
-    fn of(asked: &ComputedRequest<'a>, kinds: &'a Catalog) -> Option<Self> {
-        let (resource_name, namespace) = (asked.resource, asked.namespace);
+    fn parse(request: &ComputedRequest<'a>, kinds: &'a Catalog) -> Option<Self> {
+        let (resource_name, namespace) = (request.resource, request.namespace);
         // Namespaces are described by `namespaces/<name>/metrics/<metric>`.
-        if resource_name == "metrics" && !namespace.is_empty() && asked.subresource.is_empty() {
+        if resource_name == "metrics" && !namespace.is_empty() && request.subresource.is_empty() {
             return Some(Self {
                 resource_type: resource(kinds, "namespaces")?,
                 namespace: "",
                 name: namespace,
-                metric: asked.name,
+                metric: request.name,
             })
             .filter(|wanted| !wanted.metric.is_empty());
         }
         let resource_type = resource(kinds, resource_name)?;
-        let complete = !asked.name.is_empty() && !asked.subresource.is_empty();
+        let complete = !request.name.is_empty() && !request.subresource.is_empty();
         (complete && resource_type.is_namespaced() != namespace.is_empty()).then_some(Self {
             resource_type,
             namespace,
-            name: asked.name,
-            metric: asked.subresource,
+            name: request.name,
+            metric: request.subresource,
         })
     }
 }
@@ -125,7 +131,7 @@ impl ComputedApi for CustomMetrics {
         let Ok(catalogue) = self.adapter.catalogue() else {
             return Vec::new();
         };
-        let offered = |(name, namespaced): (&String, &bool)| ApiResource {
+        let api_resource = |(name, namespaced): (&String, &bool)| ApiResource {
             name: name.clone().into(),
             singular_name: "",
             namespaced: *namespaced,
@@ -133,62 +139,73 @@ impl ComputedApi for CustomMetrics {
             verbs: &["get"],
         };
         let kinds = self.store.snapshot().catalog();
-        catalogue.all_custom(&kinds).iter().map(offered).collect()
+        catalogue
+            .all_custom(&kinds)
+            .iter()
+            .map(api_resource)
+            .collect()
     }
 
     fn resources_are_fixed(&self) -> bool {
         false
     }
 
-    async fn answer(&self, asked: &ComputedRequest<'_>) -> Result<ComputedResponse, ApiError> {
+    async fn answer(&self, request: &ComputedRequest<'_>) -> Result<ComputedResponse, ApiError> {
         let kinds = self.store.snapshot().catalog();
-        let wanted = MetricPath::of(asked, &kinds).ok_or_else(ApiError::no_such_resource)?;
-        let (of_metric, of_objects) = (
-            asked.labels("metricLabelSelector")?,
-            asked.labels("labelSelector")?,
+        let wanted = MetricPath::parse(request, &kinds).ok_or_else(ApiError::no_such_resource)?;
+        let (metric_selector, object_selector) = (
+            request.labels("metricLabelSelector")?,
+            request.labels("labelSelector")?,
         );
         let catalogue = catalogue(&self.adapter, &self.progress)?;
         let objects = wanted.resource_type.group_resource();
-        let unscraped = || self.unscraped(&wanted, &of_objects);
-        let missing = || unscraped().unwrap_or_else(|| not_found(wanted.metric, &objects));
+        let stock_kubelet_error = || self.stock_kubelet_error(&wanted, &object_selector);
+        let missing =
+            || stock_kubelet_error().unwrap_or_else(|| not_found(wanted.metric, &objects));
         let (entry, label) = catalogue
             .custom(&kinds, wanted.resource_type, wanted.tenant(), wanted.metric)
             .ok_or_else(missing)?;
         let names = match wanted.name {
-            "*" => self.names(&wanted, &of_objects),
+            "*" => self.names(&wanted, &object_selector),
             name => vec![name.to_owned()],
         };
         if names.is_empty() {
             return Err(missing());
         }
         let samples = self
-            .samples(&entry, &label, &wanted, &names, &of_metric)
+            .samples(&entry, &label, &wanted, &names, &metric_selector)
             .await?;
         let mut items = Vec::new();
         for name in &names {
-            let of = format!("{objects} {name}");
+            let object = format!("{objects} {name}");
             match samples
                 .get(name)
                 .map(|sample| (sample, quantity(sample.value)))
             {
                 Some((sample, Some(value))) => {
                     items.push(item(
-                        asked.version,
+                        request.version,
                         &wanted,
                         name,
                         sample,
                         value,
-                        &of_metric,
+                        &metric_selector,
                     )?);
                 }
-                // Others of many have theirs.
+                // A request for `*` skips the objects that have no value.
                 _ if wanted.name == "*" => {}
-                Some((sample, None)) => return Err(no_number(wanted.metric, &of, sample.value)),
-                None => return Err(unscraped().unwrap_or_else(|| not_found(wanted.metric, &of))),
+                Some((sample, None)) => {
+                    return Err(no_number(wanted.metric, &object, sample.value));
+                }
+                None => {
+                    return Err(
+                        stock_kubelet_error().unwrap_or_else(|| not_found(wanted.metric, &object))
+                    );
+                }
             }
         }
         if items.is_empty()
-            && let Some(error) = unscraped()
+            && let Some(error) = stock_kubelet_error()
         {
             return Err(error);
         }
@@ -197,8 +214,13 @@ impl ComputedApi for CustomMetrics {
 }
 
 impl CustomMetrics {
-    /// Explains a metric that is missing although one of the pods may export it: only Caravel nodes scrape their pods.
-    fn unscraped(&self, wanted: &MetricPath<'_>, selector: &Selector) -> Option<ApiError> {
+    /// Returns an error that explains a missing metric if one of the pods runs on a stock kubelet.
+    /// The pod may well export the metric, but only Caravel nodes scrape their pods.
+    fn stock_kubelet_error(
+        &self,
+        wanted: &MetricPath<'_>,
+        selector: &Selector,
+    ) -> Option<ApiError> {
         if self.adapter.nodes().is_none() || wanted.resource_type.plural != "pods" {
             return None;
         }
@@ -225,24 +247,31 @@ impl CustomMetrics {
         let range = wanted.resource_type.storage_type().prefix(namespace);
         let snapshot = self.store.snapshot();
         caravel_host::blocking(|| {
-            let chosen = snapshot.select(&range, selector);
-            chosen.map(|entry| entry.meta.name.clone()).collect()
+            let selected = snapshot.select(&range, selector);
+            selected.map(|entry| entry.meta.name.clone()).collect()
         })
     }
 
-    /// By the names of objects.
+    /// Queries the metric, and returns its samples by object name. `label` is the label of the
+    /// series that holds that name.
     async fn samples(
         &self,
         entry: &Entry,
         label: &str,
         wanted: &MetricPath<'_>,
         names: &[String],
-        of_metric: &Selector,
+        metric_selector: &Selector,
     ) -> Result<HashMap<String, Sample>, ApiError> {
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let query = entry
             .rule
-            .of_objects(&entry.series, label, wanted.namespace, &names, of_metric)
+            .of_objects(
+                &entry.series,
+                label,
+                wanted.namespace,
+                &names,
+                metric_selector,
+            )
             .map_err(|error| ApiError::bad_request(error.to_string()))?;
         match self
             .adapter
@@ -257,7 +286,7 @@ impl CustomMetrics {
                 });
                 Ok(named.collect())
             }
-            // Upstream wants a value for each object, too.
+            // Upstream also rejects a scalar result.
             Value::Number(_) => Err(ApiError::internal(
                 "unable to fetch metrics: the rule's query returns a scalar, not a value for each object",
             )),
@@ -271,7 +300,7 @@ fn item(
     name: &str,
     sample: &Sample,
     value: String,
-    of_metric: &Selector,
+    metric_selector: &Selector,
 ) -> Result<Item, ApiError> {
     let described_object = Reference {
         kind: &wanted.resource_type.kind,
@@ -282,24 +311,24 @@ fn item(
             wanted.resource_type.group, wanted.resource_type.version
         ),
     };
-    let (timestamp, selector) = (timestamp(sample), selector(of_metric));
+    let (timestamp, selector) = (timestamp(sample), selector(metric_selector));
     if version == "v1beta1" {
         let metric_name = wanted.metric;
-        let first = First {
+        let metric_value = MetricValueV1Beta1 {
             described_object,
             metric_name,
             timestamp,
             value,
             selector,
         };
-        return Item::new(&first, Vec::new());
+        return Item::new(&metric_value, Vec::new());
     }
     let metric = Identifier {
         name: wanted.metric,
         selector,
     };
     Item::new(
-        &Second {
+        &MetricValueV1Beta2 {
             described_object,
             metric,
             timestamp,

@@ -1,5 +1,8 @@
-//! `external.metrics.k8s.io`: metrics that are of no object of the cluster.
-//! Upstream: prometheus-adapter's pkg/external-provider.
+//! `external.metrics.k8s.io`: metrics that describe no object of the cluster, such as the length of
+//! a queue. Upstream: prometheus-adapter's pkg/external-provider.
+//!
+//! The *adapter* does the work of prometheus-adapter. Its *catalogue* lists the available metrics,
+//! each with a rule that builds a PromQL query.
 
 use crate::values::{catalogue, failed, no_number, not_found, quantity, timestamp};
 use async_trait::async_trait;
@@ -13,9 +16,10 @@ use std::sync::Arc;
 
 const KIND: &str = "ExternalMetricValueList";
 
-/// The group, answered from what its adapter knows.
+/// Serves the API group by querying the adapter.
 pub struct ExternalMetrics {
     pub adapter: Arc<Adapter>,
+    /// Tells whether the nodes have been scraped since this server became the leader.
     pub progress: Arc<Progress>,
 }
 
@@ -42,31 +46,31 @@ impl ComputedApi for ExternalMetrics {
         let Ok(catalogue) = self.adapter.catalogue() else {
             return Vec::new();
         };
-        let offered = |name: String| ApiResource {
+        let api_resource = |name: String| ApiResource {
             name: name.into(),
             singular_name: "",
             namespaced: true,
             kind: KIND,
             verbs: &["get"],
         };
-        catalogue.all_external().map(offered).collect()
+        catalogue.all_external().map(api_resource).collect()
     }
 
     fn resources_are_fixed(&self) -> bool {
         false
     }
 
-    async fn answer(&self, asked: &ComputedRequest<'_>) -> Result<ComputedResponse, ApiError> {
-        let (metric, namespace) = (asked.resource, asked.namespace);
-        if namespace.is_empty() || !asked.name.is_empty() {
+    async fn answer(&self, request: &ComputedRequest<'_>) -> Result<ComputedResponse, ApiError> {
+        let (metric, namespace) = (request.resource, request.namespace);
+        if namespace.is_empty() || !request.name.is_empty() {
             return Err(ApiError::no_such_resource());
         }
-        let selector = asked.labels("labelSelector")?;
+        let selector = request.labels("labelSelector")?;
         let catalogue = catalogue(&self.adapter, &self.progress)?;
-        let of = format!("namespace {namespace}");
+        let scope = format!("namespace {namespace}");
         let entry = catalogue
             .external(namespace, metric)
-            .ok_or_else(|| not_found(metric, &of))?;
+            .ok_or_else(|| not_found(metric, &scope))?;
         let query = entry.rule.of_namespace(&entry.series, namespace, &selector);
         let query = query.map_err(|error| ApiError::bad_request(error.to_string()))?;
         let samples = match self
@@ -83,9 +87,10 @@ impl ComputedApi for ExternalMetrics {
             }],
         };
         let items = samples.iter().map(|sample| {
-            // All or none: whoever adds them up must not miss one.
+            // One unusable sample fails the request. Clients add the samples up, and would get a
+            // wrong sum if one were omitted.
             let value =
-                quantity(sample.value).ok_or_else(|| no_number(metric, &of, sample.value))?;
+                quantity(sample.value).ok_or_else(|| no_number(metric, &scope, sample.value))?;
             let item = ExternalMetricValue {
                 metric_name: metric,
                 metric_labels: &sample.labels,

@@ -1,4 +1,5 @@
-//! `?report=history` on a node's or a pod's metrics: its last hour, for whoever may get its current usage.
+//! Serves `?report=history` on a node's or a pod's metrics: its CPU and memory usage in the last
+//! hour. Any user who may get the current usage may also get the history.
 
 use caravel_api::{ApiError, ResourceType};
 use caravel_apiserver::{ComputedRequest, ComputedResponse, Item};
@@ -8,30 +9,34 @@ use serde::Serialize;
 
 #[derive(Serialize)]
 struct UsageHistory {
-    /// (seconds since 1970, cores, bytes of memory)
+    /// Each sample is its Unix time in seconds, the CPU cores and the bytes of memory.
     samples: Vec<(u32, f32, f32)>,
 }
 
-/// `resource_type` is that of nodes or of pods.
+/// Returns the history of the requested object. `resource_type` is Node or Pod.
 pub(crate) fn answer(
     usages: &Usages,
     snapshot: &Snapshot,
     resource_type: &ResourceType,
-    asked: &ComputedRequest<'_>,
+    request: &ComputedRequest<'_>,
 ) -> Result<ComputedResponse, ApiError> {
     let entry = snapshot
-        .entry(&resource_type.key(asked.namespace, asked.name))
-        .ok_or_else(|| ApiError::not_found_in("", asked.resource, asked.name))?;
+        .entry(&resource_type.key(request.namespace, request.name))
+        .ok_or_else(|| ApiError::not_found_in("", request.resource, request.name))?;
     let samples = match (resource_type.is_namespaced(), entry.meta.node.as_deref()) {
-        (false, _) => usages.history(asked.name, None),
-        (true, Some(node)) => usages.history(node, Some((asked.namespace, asked.name))),
+        (false, _) => usages.history(request.name, None),
+        (true, Some(node)) => usages.history(node, Some((request.namespace, request.name))),
         (true, None) => Vec::new(),
     };
-    // Earlier samples are of another object with this name.
-    let created = entry.meta.created.map_or(0, |it| it.as_second());
-    let own = samples.iter().filter(|it| i64::from(it.at) >= created);
+    // Samples from before the object was created belong to a deleted object of the same name.
+    let created = entry.meta.created.map_or(0, |time| time.as_second());
+    let since_creation = samples
+        .iter()
+        .filter(|sample| i64::from(sample.at) >= created);
     let history = UsageHistory {
-        samples: own.map(|it| (it.at, it.cores, it.bytes)).collect(),
+        samples: since_creation
+            .map(|sample| (sample.at, sample.cores, sample.bytes))
+            .collect(),
     };
     Ok(ComputedResponse::one(
         "UsageHistory",

@@ -1,4 +1,5 @@
-//! The metrics APIs: what the gatherer knows, as Kubernetes' clients ask for it.
+//! Serves the resource, custom and external metrics APIs of Kubernetes, from the metrics that the
+//! leader collects from the nodes or queries from a Prometheus.
 
 mod custom;
 mod external;

@@ -1,5 +1,5 @@
-//! `metrics.k8s.io/v1beta1`: what nodes and pods use, for `kubectl top` and the autoscaler.
-//! Upstream: metrics-server's pkg/api.
+//! `metrics.k8s.io/v1beta1`: the CPU and memory usage of nodes and pods, for `kubectl top` and the
+//! autoscaler. Upstream: metrics-server's pkg/api.
 
 use crate::schema;
 use async_trait::async_trait;
@@ -20,10 +20,11 @@ use std::time::Duration;
 
 const GROUP: &str = "metrics.k8s.io";
 
-/// The group, answered from what was gathered.
+/// Serves the API group from the usage that the leader has scraped from the nodes.
 pub struct ResourceMetrics {
     pub store: Store,
     pub usages: Arc<Usages>,
+    /// Tells whether the nodes have been scraped since this server became the leader.
     pub progress: Arc<Progress>,
 }
 
@@ -39,7 +40,7 @@ struct Metadata<'a> {
 }
 
 #[derive(Serialize)]
-struct Used {
+struct ResourceList {
     cpu: String,
     memory: String,
 }
@@ -49,7 +50,7 @@ struct NodeMetrics<'a> {
     metadata: Metadata<'a>,
     timestamp: String,
     window: &'a str,
-    usage: Used,
+    usage: ResourceList,
 }
 
 #[derive(Serialize)]
@@ -63,7 +64,7 @@ struct PodMetrics<'a> {
 #[derive(Serialize)]
 struct ContainerMetrics<'a> {
     name: &'a str,
-    usage: Used,
+    usage: ResourceList,
 }
 
 #[async_trait]
@@ -77,7 +78,7 @@ impl ComputedApi for ResourceMetrics {
     }
 
     fn resources(&self, _: &str) -> Vec<ApiResource> {
-        let offered = |name: &'static str, kind, namespaced| ApiResource {
+        let api_resource = |name: &'static str, kind, namespaced| ApiResource {
             name: name.into(),
             singular_name: "",
             namespaced,
@@ -85,8 +86,8 @@ impl ComputedApi for ResourceMetrics {
             verbs: &["get", "list"],
         };
         vec![
-            offered("nodes", "NodeMetrics", false),
-            offered("pods", "PodMetrics", true),
+            api_resource("nodes", "NodeMetrics", false),
+            api_resource("pods", "PodMetrics", true),
         ]
     }
 
@@ -94,8 +95,8 @@ impl ComputedApi for ResourceMetrics {
         schema::resource_metrics()
     }
 
-    async fn answer(&self, asked: &ComputedRequest<'_>) -> Result<ComputedResponse, ApiError> {
-        let what = match (asked.resource, asked.namespace, asked.subresource) {
+    async fn answer(&self, request: &ComputedRequest<'_>) -> Result<ComputedResponse, ApiError> {
+        let metrics_kind = match (request.resource, request.namespace, request.subresource) {
             ("nodes", "", "") => &NODES,
             ("pods", _, "") => &PODS,
             _ => return Err(ApiError::no_such_resource()),
@@ -103,28 +104,30 @@ impl ComputedApi for ResourceMetrics {
         let snapshot = self.store.snapshot();
         let kinds = snapshot.catalog();
         let resource_type = kinds
-            .by_resource("", "v1", asked.resource)
+            .by_resource("", "v1", request.resource)
             .ok_or_else(ApiError::no_such_resource)?;
-        let selected = Selected::parse(asked, what)?;
+        let selected = Selected::parse(request, metrics_kind)?;
         if !self.progress.is_known() {
             return Err(ApiError::unavailable(
                 "this server has just become the leader and is still gathering the nodes' metrics; try again in a few seconds",
             ));
         }
-        let look = UsageView {
+        let view = UsageView {
             usages: &self.usages,
             now: time::now(),
-            table: asked.table,
+            table: request.table,
         };
-        if asked.name.is_empty() {
-            return caravel_host::blocking(|| look.list(&snapshot, resource_type, what, &selected));
-        }
-        if asked.parameter("report") == Some("history") {
+        if request.name.is_empty() {
             return caravel_host::blocking(|| {
-                crate::history::answer(&self.usages, &snapshot, resource_type, asked)
+                view.list(&snapshot, resource_type, metrics_kind, &selected)
             });
         }
-        look.one(&snapshot, resource_type, what, asked)
+        if request.parameter("report") == Some("history") {
+            return caravel_host::blocking(|| {
+                crate::history::answer(&self.usages, &snapshot, resource_type, request)
+            });
+        }
+        view.get(&snapshot, resource_type, metrics_kind, request)
     }
 }
 
@@ -132,32 +135,35 @@ impl ComputedApi for ResourceMetrics {
 struct MetricsKind {
     kind: &'static str,
     list: &'static str,
-    /// As errors name it.
-    lower: &'static str,
-    /// As errors name the object that it is about.
-    object: &'static str,
+    /// The resource in the NotFound error for an object that has no metrics.
+    metrics_resource: &'static str,
+    /// The resource in the NotFound error for an object that does not exist.
+    object_resource: &'static str,
+    /// The fields that a field selector may use.
     fields: &'static [&'static str],
+    /// Builds the metrics of one stored object. It returns `None` if there are none.
     item: fn(&UsageView<'_>, &Entry) -> Option<Result<Item, ApiError>>,
 }
 
 const NODES: MetricsKind = MetricsKind {
     kind: "NodeMetrics",
     list: "NodeMetricsList",
-    lower: "nodemetrics",
-    object: "node",
+    metrics_resource: "nodemetrics",
+    object_resource: "node",
     fields: &["metadata.name"],
-    item: |look, entry| look.node(entry),
+    item: |view, entry| view.node(entry),
 };
 
 const PODS: MetricsKind = MetricsKind {
     kind: "PodMetrics",
     list: "PodMetricsList",
-    lower: "podmetrics",
-    object: "pods",
+    metrics_resource: "podmetrics",
+    object_resource: "pods",
     fields: &["metadata.name", "metadata.namespace"],
-    item: |look, entry| look.pod(entry),
+    item: |view, entry| view.pod(entry),
 };
 
+/// The namespace and the selectors of a list request.
 struct Selected<'a> {
     namespace: &'a str,
     labels: Selector,
@@ -165,15 +171,15 @@ struct Selected<'a> {
 }
 
 impl<'a> Selected<'a> {
-    fn parse(asked: &ComputedRequest<'a>, what: &MetricsKind) -> Result<Self, ApiError> {
+    fn parse(request: &ComputedRequest<'a>, metrics_kind: &MetricsKind) -> Result<Self, ApiError> {
         Ok(Self {
-            namespace: asked.namespace,
-            labels: asked.labels("labelSelector")?,
-            fields: asked.fields(what.fields)?,
+            namespace: request.namespace,
+            labels: request.labels("labelSelector")?,
+            fields: request.fields(metrics_kind.fields)?,
         })
     }
 
-    fn holds(&self, entry: &Entry) -> bool {
+    fn matches(&self, entry: &Entry) -> bool {
         self.labels.matches(&entry.meta.labels)
             && self.fields.iter().all(|field| {
                 let value = match field.path.as_str() {
@@ -189,6 +195,7 @@ impl<'a> Selected<'a> {
 struct UsageView<'a> {
     usages: &'a Usages,
     now: Timestamp,
+    /// Whether the client wants a Table, whose rows need cells.
     table: bool,
 }
 
@@ -197,36 +204,38 @@ impl UsageView<'_> {
         &self,
         snapshot: &Snapshot,
         resource_type: &ResourceType,
-        what: &MetricsKind,
+        metrics_kind: &MetricsKind,
         selected: &Selected<'_>,
     ) -> Result<ComputedResponse, ApiError> {
         let namespace = Some(selected.namespace).filter(|namespace| !namespace.is_empty());
         let range = resource_type.prefix(namespace);
-        let entries = snapshot.list(&range).filter(|entry| selected.holds(entry));
-        let items = entries.filter_map(|entry| (what.item)(self, entry));
-        let answer = ComputedResponse::list(what.list, items.collect::<Result<_, _>>()?);
+        let entries = snapshot
+            .list(&range)
+            .filter(|entry| selected.matches(entry));
+        let items = entries.filter_map(|entry| (metrics_kind.item)(self, entry));
+        let answer = ComputedResponse::list(metrics_kind.list, items.collect::<Result<_, _>>()?);
         Ok(answer.with_columns(columns()))
     }
 
-    fn one(
+    fn get(
         &self,
         snapshot: &Snapshot,
         resource_type: &ResourceType,
-        what: &MetricsKind,
-        asked: &ComputedRequest<'_>,
+        metrics_kind: &MetricsKind,
+        request: &ComputedRequest<'_>,
     ) -> Result<ComputedResponse, ApiError> {
-        let (namespace, name) = (asked.namespace, asked.name);
+        let (namespace, name) = (request.namespace, request.name);
         let entry = snapshot
             .entry(&resource_type.key(namespace, name))
-            .ok_or_else(|| ApiError::not_found_in("", what.object, name))?;
-        let item = (what.item)(self, &entry).ok_or_else(|| {
+            .ok_or_else(|| ApiError::not_found_in("", metrics_kind.object_resource, name))?;
+        let item = (metrics_kind.item)(self, &entry).ok_or_else(|| {
             let name = match namespace {
                 "" => name.to_owned(),
                 namespace => format!("{namespace}/{name}"),
             };
-            ApiError::not_found_in(GROUP, what.lower, &name)
+            ApiError::not_found_in(GROUP, metrics_kind.metrics_resource, &name)
         })?;
-        Ok(ComputedResponse::one(what.kind, item?).with_columns(columns()))
+        Ok(ComputedResponse::one(metrics_kind.kind, item?).with_columns(columns()))
     }
 
     fn node(&self, entry: &Entry) -> Option<Result<Item, ApiError>> {
@@ -236,34 +245,35 @@ impl UsageView<'_> {
             metadata: self.metadata(entry),
             timestamp: timestamp(usage.at),
             window: &window,
-            usage: used(usage.cpu_nanos, usage.memory),
+            usage: resource_list(usage.cpu_nanos, usage.memory),
         };
         Some(Item::new(&node, self.cells(entry, &[usage], &window)))
     }
 
-    /// None for a pod that has begun after its node was last asked: what is known is of another of that name.
+    /// Returns `None` for a pod that was created after its node was last scraped. Any usage under
+    /// its name then belongs to an earlier pod.
     fn pod(&self, entry: &Entry) -> Option<Result<Item, ApiError>> {
         let meta = &entry.meta;
         let window = self.usages.of_node(meta.node.as_deref()?)?;
-        let lives = self.now.duration_since(meta.created?).as_secs();
-        if window.age().as_secs() > u64::try_from(lives).unwrap_or(0) {
+        let pod_age_seconds = self.now.duration_since(meta.created?).as_secs();
+        if window.age().as_secs() > u64::try_from(pod_age_seconds).unwrap_or(0) {
             return None;
         }
         let containers = window.pod(&meta.namespace, &meta.name)?;
-        let usages: Vec<Usage> = containers.iter().map(|one| one.usage).collect();
+        let usages: Vec<Usage> = containers.iter().map(|container| container.usage).collect();
         let earliest = usages.iter().min_by_key(|usage| usage.at)?;
-        let over = duration(earliest.window);
-        let each = containers.iter().map(|one| ContainerMetrics {
-            name: one.name,
-            usage: used(one.usage.cpu_nanos, one.usage.memory),
+        let window_text = duration(earliest.window);
+        let container_metrics = containers.iter().map(|container| ContainerMetrics {
+            name: container.name,
+            usage: resource_list(container.usage.cpu_nanos, container.usage.memory),
         });
         let pod = PodMetrics {
             metadata: self.metadata(entry),
             timestamp: timestamp(earliest.at),
-            window: &over,
-            containers: each.collect(),
+            window: &window_text,
+            containers: container_metrics.collect(),
         };
-        Some(Item::new(&pod, self.cells(entry, &usages, &over)))
+        Some(Item::new(&pod, self.cells(entry, &usages, &window_text)))
     }
 
     fn metadata<'a>(&self, entry: &'a Entry) -> Metadata<'a> {
@@ -279,8 +289,9 @@ impl UsageView<'_> {
         if !self.table {
             return Vec::new();
         }
-        let sum = |of: fn(&Usage) -> u64| usages.iter().map(of).fold(0, u64::saturating_add);
-        let all = used(sum(|usage| usage.cpu_nanos), sum(|usage| usage.memory));
+        let sum =
+            |amount: fn(&Usage) -> u64| usages.iter().map(amount).fold(0, u64::saturating_add);
+        let all = resource_list(sum(|usage| usage.cpu_nanos), sum(|usage| usage.memory));
         let name = entry.meta.name.as_str();
         vec![
             name.into(),
@@ -307,10 +318,10 @@ fn columns() -> Vec<Column> {
     ]
 }
 
-fn used(cpu_nanos: u64, memory: u64) -> Used {
+fn resource_list(cpu_nanos: u64, memory: u64) -> ResourceList {
     let cpu = Quantity::parse(&format!("{cpu_nanos}n")).unwrap_or(Quantity::ZERO);
     let memory = Quantity::from_bytes(i64::try_from(memory).unwrap_or(i64::MAX));
-    Used {
+    ResourceList {
         cpu: cpu.canonical(),
         memory: memory.canonical(),
     }
@@ -320,7 +331,7 @@ fn timestamp(millis: i64) -> String {
     time::rfc3339(Timestamp::from_millisecond(millis).unwrap_or_default())
 }
 
-/// As Go writes a duration: `15.034s`, `1m0.5s`.
+/// Formats a duration as Go does: `15.034s`, `1m0.5s`.
 fn duration(window: Duration) -> String {
     let (minutes, millis) = (window.as_secs() / 60, window.as_millis() % 60_000);
     let seconds = format!("{}.{:03}", millis / 1000, millis % 1000);
@@ -336,15 +347,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amounts_and_durations_read_as_upstreams() {
+    fn amounts_and_durations_are_formatted_as_upstream_does() {
         for (cpu, memory, text) in [
             (0, 0, "0 0"),
             (200_000_000, 4096, "200m 4Ki"),
             (11_234_567, 5 << 20, "11234567n 5Mi"),
             (2_000_000_000, 1000, "2 1k"),
         ] {
-            let used = used(cpu, memory);
-            assert_eq!(format!("{} {}", used.cpu, used.memory), text);
+            let usage = resource_list(cpu, memory);
+            assert_eq!(format!("{} {}", usage.cpu, usage.memory), text);
         }
         for (millis, text) in [
             (15_034, "15.034s"),

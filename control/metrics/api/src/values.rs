@@ -10,37 +10,39 @@ use caravel_gather::Progress;
 use serde_json::{Map, Value, json};
 use std::sync::Arc;
 
-/// In thousandths, as upstream. None for what is no number, or none that fits: no value is better than a wrong one.
+/// Formats a value as a quantity, truncated to thousandths as upstream does. Returns `None` for NaN
+/// and for a value out of range, because a missing value is safer than a wrong one.
 pub(crate) fn quantity(value: f64) -> Option<String> {
     let milli = (value * 1000.0).trunc();
-    // Where every whole number still has a place in both.
+    // The cast to `i64` below would saturate outside this range. NaN also fails the comparison.
     #[allow(clippy::cast_possible_truncation, clippy::cast_precision_loss)]
     let fits = milli.abs() < i64::MAX as f64;
     #[allow(clippy::cast_possible_truncation)]
     fits.then(|| Quantity::from_milli(milli as i64).canonical())
 }
 
-/// When the pods were read whose series are in a value.
+/// Returns the time at which the sample was scraped. If it combines several pods, that is the time
+/// of the oldest scrape.
 pub(crate) fn timestamp(sample: &Sample) -> String {
     let age = i64::try_from(sample.age_ms).unwrap_or(i64::MAX);
     let at = time::now().as_millisecond().saturating_sub(age);
     time::rfc3339(jiff::Timestamp::from_millisecond(at).unwrap_or_default())
 }
 
-pub(crate) fn not_found(metric: &str, of: &str) -> ApiError {
+pub(crate) fn not_found(metric: &str, object: &str) -> ApiError {
     ApiError {
-        message: format!("the server could not find the metric {metric} for {of}"),
-        ..ApiError::not_found_in("", of, metric)
+        message: format!("the server could not find the metric {metric} for {object}"),
+        ..ApiError::not_found_in("", object, metric)
     }
 }
 
-/// A value that is there and says nothing.
-pub(crate) fn no_number(metric: &str, of: &str, value: f64) -> ApiError {
+/// The error for a metric whose value is not a valid quantity, such as NaN.
+pub(crate) fn no_number(metric: &str, object: &str, value: f64) -> ApiError {
     ApiError {
         message: format!(
-            "the metric {metric} for {of} is {value}: its series have no usable value"
+            "the metric {metric} for {object} is {value}: its series have no usable value"
         ),
-        ..ApiError::not_found_in("", of, metric)
+        ..ApiError::not_found_in("", object, metric)
     }
 }
 
@@ -57,12 +59,13 @@ pub(crate) fn failed(error: &QueryError) -> ApiError {
     }
 }
 
-/// The metrics that there are, once that is known.
+/// Returns the list of available metrics, or 503 if it is not known yet.
 pub(crate) fn catalogue(
     adapter: &Adapter,
     progress: &Progress,
 ) -> Result<Arc<Catalogue>, ApiError> {
-    // A Prometheus knows at once; nodes have to be asked first.
+    // If the metrics come from the nodes, a new leader must scrape those first. A Prometheus
+    // already has its data.
     if adapter.nodes().is_some() && !progress.is_known() {
         return Err(ApiError::unavailable(
             "this server has just become the leader and is still scraping the nodes; try again in a few seconds",
@@ -73,28 +76,28 @@ pub(crate) fn catalogue(
         .map_err(|why| ApiError::unavailable(format!("cannot list the available metrics: {why}")))
 }
 
-/// The metric's own selector, in the form of an object.
+/// Converts the request's `metricLabelSelector` to the JSON of a `LabelSelector`.
 pub(crate) fn selector(selector: &Selector) -> Value {
     if selector.is_empty() {
         return Value::Null;
     }
     let (mut labels, mut expressions) = (Map::new(), Vec::new());
-    for one in &selector.requirements {
-        let operator = match one.operator {
+    for requirement in &selector.requirements {
+        let operator = match requirement.operator {
             Operator::Equals => {
-                labels.insert(one.key.clone(), json!(one.values.first()));
+                labels.insert(requirement.key.clone(), json!(requirement.values.first()));
                 continue;
             }
             Operator::In => "In",
             Operator::NotIn | Operator::NotEquals => "NotIn",
             Operator::Exists => "Exists",
             Operator::DoesNotExist => "DoesNotExist",
-            // Refused before: PromQL has no words for them.
+            // PromQL cannot express these operators, so the request has already been rejected.
             Operator::GreaterThan | Operator::LessThan => continue,
         };
-        let mut expression = json!({"key": one.key, "operator": operator});
-        if !one.values.is_empty() {
-            expression["values"] = json!(one.values);
+        let mut expression = json!({"key": requirement.key, "operator": operator});
+        if !requirement.values.is_empty() {
+            expression["values"] = json!(requirement.values);
         }
         expressions.push(expression);
     }
@@ -130,10 +133,10 @@ mod tests {
 
     #[test]
     fn selectors() {
-        let of = |text| selector(&Selector::parse(text).unwrap());
-        assert_eq!(of(""), Value::Null);
+        let convert = |text| selector(&Selector::parse(text).unwrap());
+        assert_eq!(convert(""), Value::Null);
         assert_eq!(
-            of("a=b,c in (d),!e"),
+            convert("a=b,c in (d),!e"),
             json!({"matchLabels": {"a": "b"}, "matchExpressions": [
                 {"key": "c", "operator": "In", "values": ["d"]}, {"key": "e", "operator": "DoesNotExist"}]})
         );

@@ -1,4 +1,6 @@
-//! Custom metrics as clients ask for them, over a whole API server in memory: from nodes that tell of a pod, and from a Prometheus.
+//! Tests the custom and external metrics APIs through a complete API server in memory. The
+//! *adapter*, which does the work of prometheus-adapter, gets its series from a simulated node in
+//! one test, and from a fake Prometheus in the other.
 #![allow(clippy::disallowed_methods)]
 
 use caravel_adapter::{Adapter, Inventory, PodSeries, Prometheus, PrometheusConfig, Rules, Source};
@@ -21,17 +23,19 @@ use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+// The API server's own test fixture, which configures a whole server.
 #[allow(dead_code, reason = "these tests use only part of that fixture")]
 #[path = "../../../apiserver/tests/api/server.rs"]
 mod whole;
 
-struct World {
+struct Cluster {
     api: Arc<ApiServer>,
     progress: Arc<Progress>,
 }
 
-/// An API server whose metrics come from `adapter`, and a gatherer that has no nodes of its own.
-async fn world(adapter: &Arc<Adapter>) -> World {
+/// Starts an API server whose metrics come from `adapter`. The gatherer, which scrapes the nodes,
+/// is given none, so its first round completes at once.
+async fn cluster(adapter: &Arc<Adapter>) -> Cluster {
     let store = Store::memory().await.unwrap();
     let mut config = whole::config(store.clone(), whole::authority(), None);
     let progress = Arc::<Progress>::default();
@@ -55,19 +59,19 @@ async fn world(adapter: &Arc<Adapter>) -> World {
         listener: None,
     };
     tokio::spawn(gatherer.run(Vec::new));
-    World {
+    Cluster {
         api: ApiServer::new(config).unwrap(),
         progress,
     }
 }
 
-impl World {
-    /// The answer, or its code and message.
+impl Cluster {
+    /// Returns the response body, or `[code, message]` if the request fails.
     async fn get(&self, path: &str) -> Value {
-        self.ask("GET", path, Value::Null).await
+        self.send("GET", path, Value::Null).await
     }
 
-    async fn ask(&self, method: &str, path: &str, body: Value) -> Value {
+    async fn send(&self, method: &str, path: &str, body: Value) -> Value {
         let user = UserInfo::new("admin", &["system:masters", "system:authenticated"]);
         let request = Request::builder().method(method).uri(path).extension(user);
         let request = request.header("content-type", "application/json");
@@ -83,14 +87,17 @@ impl World {
     }
 }
 
-/// Names and values of a list.
+/// Returns `[object name, value]` for each item of a list. An error is returned unchanged.
 fn values(list: &Value) -> Value {
-    let of = |item: &Value| json!([item["describedObject"]["name"], item["value"]]);
+    let name_and_value = |item: &Value| json!([item["describedObject"]["name"], item["value"]]);
     let items = list["items"].as_array();
-    items.map_or_else(|| list.clone(), |items| items.iter().map(of).collect())
+    items.map_or_else(
+        || list.clone(),
+        |items| items.iter().map(name_and_value).collect(),
+    )
 }
 
-/// `shop/web` is on every node, behind every Service.
+/// A cluster in which the pod `shop/web` runs on every node, and every Service selects it.
 struct OnePod;
 
 impl Inventory for OnePod {
@@ -111,35 +118,37 @@ const ROOT: &str = "/apis/custom.metrics.k8s.io/v1beta1";
 
 #[tokio::test(start_paused = true)]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
-async fn what_a_node_tells_of_a_pod() {
+async fn custom_metrics_come_from_the_series_of_a_node() {
     let hurry = Arc::new(Notify::new());
     let adapter = Adapter::of_nodes(Rules::defaults(Source::Nodes), hurry.clone());
     let adapter = Arc::new(adapter);
-    let world = world(&adapter).await;
+    let cluster = cluster(&adapter).await;
     let series = PodSeries::of(&adapter, Arc::new(OnePod)).unwrap();
-    while !world.progress.is_known() {
+    while !cluster.progress.is_known() {
         tokio::task::yield_now().await;
     }
-    assert_eq!(world.get(&format!("{ROOT}/nodes/n1/jobs")).await[0], 404);
+    assert_eq!(cluster.get(&format!("{ROOT}/nodes/n1/jobs")).await[0], 404);
 
+    // The node's recent samples: two scrapes of the pod, 15 seconds apart.
     let mut windows = Windows::new("n1");
-    for (now, page) in [
+    for (now, metrics) in [
         (0, "done_total 100\njobs 4\nodd NaN\n"),
         (15_000, "done_total 130\njobs 5\nodd NaN\n"),
     ] {
-        let of = Recorded {
+        let pod = Recorded {
             key: "u".into(),
             namespace: "shop".into(),
             pod: "web".into(),
             services: vec!["front".into()],
         };
-        let page = parse(Format::Text, page.as_bytes(), true, 10).unwrap();
-        windows.record(of, now, page).unwrap();
+        let metrics = parse(Format::Text, metrics.as_bytes(), true, 10).unwrap();
+        windows.record(pod, now, metrics).unwrap();
     }
-    let mut tell = || {
-        let ask = SeriesRequest::decode(series.question("n1")).unwrap();
+    // Does the gatherer's work: passes the adapter's request to the node, and the response back.
+    let mut scrape_node = || {
+        let request = SeriesRequest::decode(series.question("n1")).unwrap();
         let now = Instant::now();
-        let body = windows.answer(&ask, 15_000).encode_to_vec().into();
+        let body = windows.answer(&request, 15_000).encode_to_vec().into();
         series
             .take(
                 "n1",
@@ -151,32 +160,35 @@ async fn what_a_node_tells_of_a_pod() {
             )
             .unwrap();
     };
-    tell();
-    let listed = world.get(ROOT).await;
+    scrape_node();
+    let listed = cluster.get(ROOT).await;
     let names = listed["resources"].as_array().unwrap().iter();
-    let names: Vec<&str> = names.filter_map(|one| one["name"].as_str()).collect();
+    let names: Vec<&str> = names
+        .filter_map(|resource| resource["name"].as_str())
+        .collect();
     assert!(
         names.contains(&"services/done") && names.contains(&"pods/jobs"),
         "{names:?}"
     );
 
-    // The first question for a metric has the node asked for it.
+    // The node only sends the series that the adapter requests. So the first query of a metric
+    // notifies `hurry`, and waits for another scrape of the node.
     let path = format!("{ROOT}/namespaces/shop/services/front/jobs");
-    let first = world.get(&path);
+    let first = cluster.get(&path);
     let first = tokio::select! {
         biased;
         first = first => first,
         () = async {
             loop {
                 hurry.notified().await;
-                tell();
+                scrape_node();
             }
         } => unreachable!(),
     };
     assert_eq!(values(&first), json!([["front", "5"]]));
     assert_eq!(first["items"][0]["describedObject"]["apiVersion"], "/v1");
-    let _node = world
-        .ask(
+    let _node = cluster
+        .send(
             "POST",
             "/api/v1/nodes",
             json!({"metadata": {"name": "n1", "labels": {"a": "b"}}}),
@@ -184,7 +196,8 @@ async fn what_a_node_tells_of_a_pod() {
         .await;
     for (path, expected) in [
         ("namespaces/shop/pods/web/jobs", json!([["web", "5"]])),
-        // The first sample is older than the server.
+        // The counter grew by 30 in 15 seconds. As in Prometheus, `rate` extrapolates that by half
+        // a scrape interval, to 45, and divides it by the range of 60 seconds.
         ("namespaces/shop/pods/web/done", json!([["web", "750m"]])),
         ("namespaces/shop/metrics/jobs", json!([["shop", "5"]])),
         ("nodes/*/jobs?labelSelector=a%3Db", json!([["n1", "5"]])),
@@ -214,25 +227,25 @@ async fn what_a_node_tells_of_a_pod() {
             ]),
         ),
     ] {
-        let whole = format!("{ROOT}/{path}");
-        let answer = world.get(&whole);
+        let url = format!("{ROOT}/{path}");
+        let answer = cluster.get(&url);
         let answer = tokio::select! {
             biased;
             answer = answer => answer,
-            () = async { loop { hurry.notified().await; tell(); } } => unreachable!(),
+            () = async { loop { hurry.notified().await; scrape_node(); } } => unreachable!(),
         };
         assert_eq!(values(&answer), expected, "{path}");
     }
 }
 
-/// Says the same to whatever it is asked, by the path.
-async fn prometheus(listener: TcpListener, says: fn(&str) -> &'static str) {
+/// A fake Prometheus. `body_for_path` returns the response body for a request's path.
+async fn prometheus(listener: TcpListener, body_for_path: fn(&str) -> &'static str) {
     loop {
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut request = vec![0; 8192];
         let length = stream.read(&mut request).await.unwrap();
         let path = String::from_utf8_lossy(&request[..length]);
-        let body = says(path.split(' ').nth(1).unwrap_or_default());
+        let body = body_for_path(path.split(' ').nth(1).unwrap_or_default());
         let code = if body.contains("error") {
             "422 Unprocessable"
         } else {
@@ -247,7 +260,7 @@ async fn prometheus(listener: TcpListener, says: fn(&str) -> &'static str) {
 }
 
 #[tokio::test]
-async fn a_prometheus_as_the_source() {
+async fn errors_of_a_prometheus_reach_the_client() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/prefix", listener.local_addr().unwrap());
     let client = Prometheus::new(&PrometheusConfig {
@@ -259,9 +272,9 @@ async fn a_prometheus_as_the_source() {
         Rules::defaults(Source::Prometheus),
         client,
     ));
-    let world = world(&adapter).await;
+    let cluster = cluster(&adapter).await;
     let path = "/apis/external.metrics.k8s.io/v1beta1/namespaces/shop/jobs";
-    let unknown = world.get(path).await;
+    let unknown = cluster.get(path).await;
     assert_eq!(
         unknown,
         json!([
@@ -270,23 +283,23 @@ async fn a_prometheus_as_the_source() {
         ])
     );
 
-    let says = |path: &str| match path {
+    let body_for_path = |path: &str| match path {
         "/prefix/api/v1/series" => {
             r#"{"status":"success","data":[{"__name__":"jobs","namespace":"shop","pod":"web"}]}"#
         }
         _ => r#"{"status":"error","errorType":"execution","error":"query timed out"}"#,
     };
-    let asked = async {
+    let once_available = async {
         loop {
-            match world.get(path).await {
+            match cluster.get(path).await {
                 answer if answer[0] == 503 => tokio::task::yield_now().await,
                 answer => return answer,
             }
         }
     };
     let answer = tokio::select! {
-        answer = asked => answer,
-        () = prometheus(listener, says) => unreachable!(),
+        answer = once_available => answer,
+        () = prometheus(listener, body_for_path) => unreachable!(),
         () = adapter.follow() => unreachable!(),
     };
     let message = "Internal error occurred: unable to fetch metrics: Prometheus rejected the query: query timed out";
