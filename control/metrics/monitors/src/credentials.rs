@@ -1,8 +1,8 @@
-//! An endpoint's credentials and TLS settings: the references in its monitor, and the values that
-//! they have at a snapshot (ADR 110).
+//! Parses the credentials and TLS settings of one endpoint of a ServiceMonitor or PodMonitor (a
+//! *monitor*), and looks up the Secrets and ConfigMaps that they refer to (ADR 110).
 //!
-//! A reference has no namespace, and is only resolved in that of its monitor. Fields that name a
-//! file are not supported.
+//! A reference is only resolved in the monitor's own namespace. Fields that name a file are not
+//! supported.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use caravel_scrape::wire::Credentials;
@@ -27,18 +27,19 @@ enum Authorization {
 }
 
 impl Settings {
+    /// Takes the settings out of `endpoint`. Adds a warning to `findings` for each ignored field.
     pub fn read(endpoint: &mut Fields, findings: &mut Vec<Finding>) -> Result<Self, MonitorError> {
-        let mut all = Vec::new();
+        let mut methods = Vec::new();
         let mut basic = endpoint.object("basicAuth")?;
         let user = Reference::secret(&mut basic, "username")?;
         let password = Reference::secret(&mut basic, "password")?;
         if user.is_some() || password.is_some() {
-            all.push(Authorization::Basic(user, password));
+            methods.push(Authorization::Basic(user, password));
         }
         basic.finish(findings)?;
 
         let bearer = Reference::secret(endpoint, "bearerTokenSecret")?;
-        all.extend(bearer.map(|token| Authorization::Token("Bearer".into(), token)));
+        methods.extend(bearer.map(|token| Authorization::Token("Bearer".into(), token)));
 
         let mut header = endpoint.object("authorization")?;
         let scheme = header.text("type", "Bearer")?.trim().to_owned();
@@ -46,19 +47,19 @@ impl Settings {
             return Err(header.invalid("type", "must be a short word other than Basic"));
         }
         let token = Reference::secret(&mut header, "credentials")?;
-        all.extend(token.map(|token| Authorization::Token(scheme, token)));
+        methods.extend(token.map(|token| Authorization::Token(scheme, token)));
         header.finish(findings)?;
 
         let oauth2 = OAuth2::read(endpoint.object("oauth2")?, findings)?;
-        all.extend(oauth2.map(|oauth2| Authorization::OAuth2(oauth2.into())));
-        if all.len() > 1 {
+        methods.extend(oauth2.map(|oauth2| Authorization::OAuth2(oauth2.into())));
+        if methods.len() > 1 {
             return Err(MonitorError::field(
                 &endpoint.path,
                 "must have at most one of basicAuth, bearerTokenSecret, authorization and oauth2",
             ));
         }
         Ok(Self {
-            authorization: all.pop(),
+            authorization: methods.pop(),
             tls: TlsSettings::read(endpoint, findings)?,
         })
     }

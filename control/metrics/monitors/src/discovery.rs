@@ -17,7 +17,8 @@ const DISCOVERED: &str = "namespace endpoint_port_name endpoint_port_protocol en
 /// Longer annotations, such as the last applied configuration, are not offered to relabelings.
 const LONGEST_ANNOTATION: usize = 1024;
 
-/// False for a label that Prometheus might give a target and [`discover`] does not.
+/// Whether a relabeling may read this label. It is false for a `__meta_kubernetes_*` label that
+/// [`discover`] never sets, although Prometheus might.
 pub(crate) fn is_discovered(label: &str) -> bool {
     label.strip_prefix(META).is_none_or(|rest| {
         DISCOVERED
@@ -31,19 +32,19 @@ pub(crate) fn discover(port: &Located<'_>, service: Option<&Service>, pod: &Pod)
     let mut set = |name: &str, value: Option<&str>| {
         labels.extend(value.map(|value| (format!("{META}{name}"), value.to_owned())));
     };
-    let of_service = service
+    let service_roles = service
         .into_iter()
         .flat_map(|service| ["service", "endpoints"].map(|role| (role, &service.metadata)));
-    for (role, meta) in of_service.chain([("pod", &pod.metadata)]) {
+    for (role, meta) in service_roles.chain([("pod", &pod.metadata)]) {
         set(&format!("{role}_name"), meta.name.as_deref());
         // An Endpoints object has the labels of its Service, but not the annotations.
         let annotations = meta.annotations.as_ref().filter(|_| role != "endpoints");
-        for (sort, map) in [("label", meta.labels.as_ref()), ("annotation", annotations)] {
+        for (map_kind, map) in [("label", meta.labels.as_ref()), ("annotation", annotations)] {
             let pairs = map.into_iter().flatten();
             for (name, value) in pairs.filter(|(_, value)| value.len() <= LONGEST_ANNOTATION) {
                 let name = label_name(name);
-                set(&format!("{role}_{sort}_{name}"), Some(value));
-                set(&format!("{role}_{sort}present_{name}"), Some("true"));
+                set(&format!("{role}_{map_kind}_{name}"), Some(value));
+                set(&format!("{role}_{map_kind}present_{name}"), Some("true"));
             }
         }
     }
@@ -59,10 +60,12 @@ pub(crate) fn discover(port: &Located<'_>, service: Option<&Service>, pod: &Pod)
         set("pod_phase", status.phase.as_deref());
     }
     if let Some(container) = port.container {
-        let is_init = pod
-            .spec
-            .iter()
-            .any(|spec| !spec.containers.iter().any(|one| one.name == container.name));
+        let is_init = pod.spec.iter().any(|spec| {
+            !spec
+                .containers
+                .iter()
+                .any(|regular| regular.name == container.name)
+        });
         set("pod_container_name", Some(&container.name));
         set("pod_container_image", container.image.as_deref());
         set("pod_container_init", Some(&is_init.to_string()));
@@ -72,9 +75,9 @@ pub(crate) fn discover(port: &Located<'_>, service: Option<&Service>, pod: &Pod)
         set("pod_container_port_number", Some(&port.number.to_string()));
         set("pod_container_port_protocol", declared.protocol.as_deref());
     }
-    if let Some(served) = port.service_port {
-        set("endpoint_port_name", served.name.as_deref());
-        set("endpoint_port_protocol", served.protocol.as_deref());
+    if let Some(service_port) = port.service_port {
+        set("endpoint_port_name", service_port.name.as_deref());
+        set("endpoint_port_protocol", service_port.protocol.as_deref());
         set("endpoint_node_name", node);
         set("endpoint_ready", Some(&ready));
         set("endpoint_address_target_kind", Some("Pod"));

@@ -1,4 +1,5 @@
-//! The reasons why a monitor, or one of its endpoints, is skipped. Users read them in the monitor's events.
+//! The reasons why a ServiceMonitor or PodMonitor, or one of its endpoints, is skipped. Users read
+//! them in that object's events.
 
 pub(crate) type Cause = Box<dyn std::error::Error + Send + Sync>;
 
@@ -8,7 +9,8 @@ pub(crate) enum MonitorError {
     Json(#[from] serde_json::Error),
     #[error("{path}: {source}")]
     Field { path: String, source: Cause },
-    /// The cause begins with the name of a field of the rule at `path`.
+    /// The relabeling rule at `path` is invalid. The message of `source` begins with the name of
+    /// the rule's field, so the two are joined with a dot.
     #[error("{path}.{source}")]
     Relabeling { path: String, source: Cause },
     #[error("{}: not supported", .paths.join(": not supported; "))]

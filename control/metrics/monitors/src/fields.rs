@@ -1,14 +1,16 @@
-//! Reads an object field by field, so that whatever is left over can be named. Definitions differ between operator releases.
+//! Parses a JSON object of a ServiceMonitor or PodMonitor by removing its fields one by one, so
+//! that the fields that remain can be reported as ignored or unsupported. A fixed struct would not
+//! do, because the CRDs differ between releases of the Prometheus operator.
 
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use crate::error::{Cause, MonitorError};
 
-/// Something in a monitor that is not followed.
+/// A warning about a part of a ServiceMonitor or PodMonitor that has no effect.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Finding {
-    /// Whether pages are left unread because of it.
+    /// Whether targets are not scraped because of it. Otherwise, only a setting is ignored.
     pub skipped: bool,
     pub message: String,
 }
@@ -29,7 +31,8 @@ impl Finding {
     }
 }
 
-/// Fields without which a page can still be read, and what holds instead.
+/// The fields that can be ignored without preventing a scrape. Each row has field names, separated
+/// by spaces, and the explanation for the user.
 const IGNORED: &[(&str, &str)] = &[
     ("interval", "targets are scraped every 15s"),
     (
@@ -55,7 +58,9 @@ const IGNORED: &[(&str, &str)] = &[
 ];
 
 pub(crate) struct Fields {
+    /// The object's field path, such as `spec.endpoints[0]`.
     pub path: String,
+    /// The fields that have not been taken yet.
     rest: Map<String, Value>,
 }
 
@@ -72,7 +77,7 @@ impl Fields {
         MonitorError::field(format!("{}.{name}", self.path), cause)
     }
 
-    /// A field's value, or its type's default.
+    /// Removes a field and returns its value, or the type's default if it is missing.
     pub fn take<T: DeserializeOwned + Default>(&mut self, name: &str) -> Result<T, MonitorError> {
         match self.rest.remove(name) {
             None | Some(Value::Null) => Ok(T::default()),
@@ -80,7 +85,7 @@ impl Fields {
         }
     }
 
-    /// A string, or `default` where it is missing or empty.
+    /// Takes a string, or returns `default` if it is missing or empty.
     pub fn text(&mut self, name: &str, default: &str) -> Result<String, MonitorError> {
         let text: String = self.take(name)?;
         Ok(if text.is_empty() {
@@ -90,7 +95,7 @@ impl Fields {
         })
     }
 
-    /// A duration or a size, which is 0 where it is missing.
+    /// Takes a duration or a size, which is 0 if it is missing.
     pub fn amount(
         &mut self,
         name: &str,
@@ -104,16 +109,17 @@ impl Fields {
         Ok(Self::new(format!("{}.{name}", self.path), self.take(name)?))
     }
 
-    pub fn list(&mut self, name: &str, most: usize) -> Result<Vec<Self>, MonitorError> {
+    pub fn list(&mut self, name: &str, max_items: usize) -> Result<Vec<Self>, MonitorError> {
         let items: Vec<Map<String, Value>> = self.take(name)?;
-        if items.len() > most {
-            return Err(self.invalid(name, format!("must have at most {most} items")));
+        if items.len() > max_items {
+            return Err(self.invalid(name, format!("must have at most {max_items} items")));
         }
-        let item = |(at, rest)| Self::new(format!("{}.{name}[{at}]", self.path), rest);
+        let item = |(index, rest)| Self::new(format!("{}.{name}[{index}]", self.path), rest);
         Ok(items.into_iter().enumerate().map(item).collect())
     }
 
-    /// Names the fields that were not taken: harmless ones in `findings`, the others as the error.
+    /// Reports the fields that were not taken. Those in [`IGNORED`] are added to `findings`, and
+    /// any other is an error.
     pub fn finish(self, findings: &mut Vec<Finding>) -> Result<(), MonitorError> {
         let mut unsupported = Vec::new();
         for (name, _) in self.rest.iter().filter(|(_, value)| !is_empty(value)) {
@@ -121,8 +127,8 @@ impl Fields {
                 .iter()
                 .find(|(names, _)| names.split(' ').any(|known| known == name))
             {
-                Some((_, instead)) => findings.push(Finding::ignored(format!(
-                    "{}.{name}: ignored: {instead}",
+                Some((_, explanation)) => findings.push(Finding::ignored(format!(
+                    "{}.{name}: ignored: {explanation}",
                     self.path
                 ))),
                 None => unsupported.push(format!("{}.{name}", self.path)),
@@ -136,7 +142,8 @@ impl Fields {
     }
 }
 
-/// Go clients write unset structs out, as in `bearerTokenSecret: {key: ""}`.
+/// Whether a value counts as unset. Go clients serialize unset structs, as in
+/// `bearerTokenSecret: {key: ""}`.
 fn is_empty(value: &Value) -> bool {
     match value {
         Value::Null => true,

@@ -1,7 +1,8 @@
-//! ServiceMonitors and PodMonitors of the Prometheus operator: which pages of which pods they select at a snapshot.
+//! Computes the scrape targets that the Prometheus operator's ServiceMonitors and PodMonitors
+//! select in a snapshot of the datastore.
 //!
-//! Pure. The server that leads sends each node its pages, so nodes need no access to monitors. Every field of a monitor is
-//! followed or named in a [`Finding`].
+//! This crate does no I/O. The leader sends each node its targets, so nodes need no access to the
+//! monitors. Every field of a monitor either takes effect or is reported in a [`Finding`].
 
 mod credentials;
 mod discovery;

@@ -1,4 +1,5 @@
-//! The spec of a ServiceMonitor or PodMonitor. An endpoint that cannot be followed is left out; the others stay.
+//! Parses the spec of a ServiceMonitor or PodMonitor. An invalid or unsupported endpoint is skipped
+//! and reported in a [`Finding`], and the monitor's other endpoints are still scraped.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,18 +18,19 @@ use crate::fields::{Fields, Finding};
 use crate::port::Port;
 use crate::units;
 
-const MOST_ENDPOINTS: usize = 16;
-const MOST_RELABELINGS: usize = 32;
+const MAX_ENDPOINTS: usize = 16;
+const MAX_RELABELINGS: usize = 32;
 /// The size limit of `path` with `params`, before they are encoded.
 const MAX_URL_BYTES: usize = 2048;
 
 pub(crate) struct Monitor {
-    pub of_services: bool,
+    /// True for a ServiceMonitor, and false for a PodMonitor.
+    pub is_service_monitor: bool,
     pub namespace: String,
-    /// `namespace/name`
+    /// The monitor's name, as `namespace/name`.
     pub name: String,
     pub selector: Selector,
-    /// None: all of them.
+    /// The namespaces in which the selector applies. `None` means all namespaces.
     pub namespaces: Option<BTreeSet<String>>,
     pub job_label: String,
     pub service_labels: Vec<String>,
@@ -37,7 +39,7 @@ pub(crate) struct Monitor {
 }
 
 pub(crate) struct Endpoint {
-    /// `spec.endpoints[0]`
+    /// The endpoint's field path, such as `spec.endpoints[0]`.
     pub field: String,
     /// The name of the operator's scrape job, such as `podMonitor/shop/web/0`.
     pub job: String,
@@ -49,8 +51,8 @@ pub(crate) struct Endpoint {
     pub timeout: String,
     pub credentials: Settings,
     pub relabelings: Vec<Relabeler>,
-    /// What the pages of all pods have in common.
-    pub page: Monitored,
+    /// The scrape settings that all targets of this endpoint share. Each target starts as a copy.
+    pub template: Monitored,
 }
 
 impl Monitor {
@@ -66,7 +68,7 @@ impl Monitor {
             return Err(MonitorError::field("spec", "Required value"));
         };
         let mut spec = Fields::new("spec".into(), spec);
-        let of_services = kind == "ServiceMonitor";
+        let is_service_monitor = kind == "ServiceMonitor";
         let selector: Option<LabelSelector> = spec.take("selector")?;
         let selector = selector.ok_or_else(|| spec.invalid("selector", "Required value"))?;
         let mut scope = spec.object("namespaceSelector")?;
@@ -77,14 +79,14 @@ impl Monitor {
             namespaces.insert(namespace.into());
         }
         let mut monitor = Self {
-            of_services,
+            is_service_monitor,
             namespace: namespace.into(),
             name: format!("{namespace}/{name}"),
             selector: Selector::from_label_selector(Some(&selector))
                 .map_err(|error| spec.invalid("selector", error))?,
             namespaces: (!any).then_some(namespaces),
             job_label: spec.take("jobLabel")?,
-            service_labels: if of_services {
+            service_labels: if is_service_monitor {
                 spec.take("targetLabels")?
             } else {
                 Vec::new()
@@ -92,7 +94,7 @@ impl Monitor {
             pod_labels: spec.take("podTargetLabels")?,
             endpoints: Vec::new(),
         };
-        let page = Monitored {
+        let template = Monitored {
             monitor: format!("{kind} {}", monitor.name),
             sample_limit: spec.take("sampleLimit")?,
             limits: Some(Limits {
@@ -103,14 +105,18 @@ impl Monitor {
             }),
             ..Monitored::default()
         };
-        let (list, jobs) = if of_services {
+        let (list_field, job_prefix) = if is_service_monitor {
             ("endpoints", "serviceMonitor")
         } else {
             ("podMetricsEndpoints", "podMonitor")
         };
-        for (index, fields) in spec.list(list, MOST_ENDPOINTS)?.into_iter().enumerate() {
-            let job = format!("{jobs}/{namespace}/{name}/{index}");
-            match Endpoint::read(fields, of_services, job, page.clone(), findings) {
+        for (index, fields) in spec
+            .list(list_field, MAX_ENDPOINTS)?
+            .into_iter()
+            .enumerate()
+        {
+            let job = format!("{job_prefix}/{namespace}/{name}/{index}");
+            match Endpoint::read(fields, is_service_monitor, job, template.clone(), findings) {
                 Ok(endpoint) => monitor.endpoints.push(endpoint),
                 Err(why) => findings.push(Finding::skipped(why)),
             }
@@ -123,44 +129,45 @@ impl Monitor {
 impl Endpoint {
     fn read(
         mut fields: Fields,
-        of_services: bool,
+        is_service_monitor: bool,
         job: String,
-        mut page: Monitored,
+        mut template: Monitored,
         findings: &mut Vec<Finding>,
     ) -> Result<Self, MonitorError> {
-        let (port, name) = port(&mut fields, of_services)?;
-        page.https = match fields.text("scheme", "http")?.to_lowercase().as_str() {
+        let (port, name) = port(&mut fields, is_service_monitor)?;
+        template.https = match fields.text("scheme", "http")?.to_lowercase().as_str() {
             "http" => false,
             "https" => true,
             _ => return Err(fields.invalid("scheme", "must be http or https")),
         };
-        page.path = fields.text("path", "/metrics")?;
+        template.path = fields.text("path", "/metrics")?;
         let params: BTreeMap<String, Vec<String>> = fields.take("params")?;
-        let pairs = params
+        let param_lengths = params
             .iter()
             .map(|(name, values)| name.len() * values.len().max(1) + values.join("&").len() + 1);
-        if page.path.len() + pairs.sum::<usize>() > MAX_URL_BYTES {
+        if template.path.len() + param_lengths.sum::<usize>() > MAX_URL_BYTES {
             let why = format!("longer than {MAX_URL_BYTES} bytes, with params");
             return Err(fields.invalid("path", why));
         }
-        page.refuses_redirects = fields.take::<Option<bool>>("followRedirects")? == Some(false);
+        template.refuses_redirects = fields.take::<Option<bool>>("followRedirects")? == Some(false);
         let timeout = fields.amount("scrapeTimeout", units::milliseconds)?;
         if u128::from(timeout) > MAX_TIMEOUT.as_millis() {
             let why = format!("lowered to {MAX_TIMEOUT:?}");
             findings.push(Finding::ignored(fields.invalid("scrapeTimeout", why)));
         }
-        page.honor_labels = fields.take("honorLabels")?;
-        if page.honor_labels {
+        template.honor_labels = fields.take("honorLabels")?;
+        if template.honor_labels {
             findings.push(Finding::ignored(fields.invalid(
                 "honorLabels",
                 "ignored for the labels namespace, node and pod",
             )));
         }
-        for rule in fields.list("metricRelabelings", MOST_RELABELINGS)? {
-            page.relabelings
+        for rule in fields.list("metricRelabelings", MAX_RELABELINGS)? {
+            template
+                .relabelings
                 .push(relabeler(rule, false, findings)?.written);
         }
-        let rules = fields.list("relabelings", MOST_RELABELINGS)?.into_iter();
+        let rules = fields.list("relabelings", MAX_RELABELINGS)?.into_iter();
         let relabelings = rules
             .map(|rule| relabeler(rule, true, findings))
             .collect::<Result<_, _>>()?;
@@ -173,7 +180,7 @@ impl Endpoint {
             timeout: format!("{timeout}ms"),
             credentials: Settings::read(&mut fields, findings)?,
             relabelings,
-            page,
+            template,
         };
         fields.finish(findings)?;
         Ok(endpoint)
@@ -181,7 +188,7 @@ impl Endpoint {
 }
 
 /// Returns the port, and the value of the label `endpoint`.
-fn port(fields: &mut Fields, of_services: bool) -> Result<(Port, String), MonitorError> {
+fn port(fields: &mut Fields, is_service_monitor: bool) -> Result<(Port, String), MonitorError> {
     let name: String = fields.take("port")?;
     if name.contains(['|', '*', '+', '(', '[']) {
         return Err(fields.invalid("port", "regular expressions are not supported"));
@@ -195,7 +202,7 @@ fn port(fields: &mut Fields, of_services: bool) -> Result<(Port, String), Monito
         None => String::new(),
     };
     let port = match (name.is_empty(), number.or(target)) {
-        (false, _) if of_services => Port::OfService(name),
+        (false, _) if is_service_monitor => Port::OfService(name),
         (false, _) => Port::OfContainer(IntOrString::String(name)),
         (true, Some(port)) => Port::OfContainer(port),
         (true, None) => Port::Any,
@@ -203,9 +210,11 @@ fn port(fields: &mut Fields, of_services: bool) -> Result<(Port, String), Monito
     Ok((port, label))
 }
 
+/// Compiles one rule. `is_target_rule` is true for `relabelings`, which apply to a target's labels,
+/// and false for `metricRelabelings`.
 fn relabeler(
     mut fields: Fields,
-    of_target: bool,
+    is_target_rule: bool,
     findings: &mut Vec<Finding>,
 ) -> Result<Relabeler, MonitorError> {
     let written = Relabeling {
@@ -221,7 +230,7 @@ fn relabeler(
             .unwrap_or_else(|| "$1".into()),
         modulus: fields.take("modulus")?,
     };
-    if of_target
+    if is_target_rule
         && let Some(label) = written
             .source_labels
             .iter()

@@ -1,5 +1,7 @@
-//! An endpoint's `oauth2`. Its `tokenUrl` must name a Service of the monitor's namespace, since a
-//! node sends the request, and can reach addresses that a tenant cannot.
+//! The `oauth2` settings of an endpoint of a ServiceMonitor or PodMonitor.
+//!
+//! `tokenUrl` must name a Service in the monitor's namespace. A node sends the token request, so
+//! any other URL would let a tenant reach addresses that only nodes can reach.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +14,12 @@ use crate::reference::{Namespace, Reference};
 use crate::tls::TlsSettings;
 
 pub(crate) struct OAuth2 {
-    /// `spec.endpoints[0].oauth2.tokenUrl`
+    /// The URL's field path for errors, such as `spec.endpoints[0].oauth2.tokenUrl`.
     url_field: String,
     url: Url,
     client_id: Option<Reference>,
     client_secret: Option<Reference>,
+    /// The URL-encoded body of the token request, without the client's ID and secret.
     form: String,
     tls: Option<TlsSettings>,
 }
@@ -54,13 +57,17 @@ impl OAuth2 {
 
     pub fn resolve(&self, namespace: &dyn Namespace) -> Result<TokenRequest, MonitorError> {
         let invalid = |why: String| MonitorError::field(&self.url_field, why);
-        let (host, own) = (self.url.domain().unwrap_or_default(), namespace.name());
+        let (host, own_namespace) = (self.url.domain().unwrap_or_default(), namespace.name());
         let service = match *Vec::from_iter(host.split('.')) {
-            [service, of] | [service, of, "svc", ..] if of == own => service,
+            [service, host_namespace] | [service, host_namespace, "svc", ..]
+                if host_namespace == own_namespace =>
+            {
+                service
+            }
             [service] if !service.is_empty() => service,
             _ => {
                 return Err(invalid(format!(
-                    "must name a Service of this namespace, as in http://NAME.{own}.svc/token"
+                    "must name a Service of this namespace, as in http://NAME.{own_namespace}.svc/token"
                 )));
             }
         };

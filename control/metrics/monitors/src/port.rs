@@ -1,5 +1,5 @@
-//! Finds the ports of a pod that an endpoint selects, as Prometheus' service discovery and the
-//! operator's first relabelings do.
+//! Finds the ports of a pod that an endpoint of a ServiceMonitor or PodMonitor selects. In
+//! Prometheus, service discovery and the relabelings that the operator generates do this.
 
 use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -7,13 +7,14 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 pub(crate) enum Port {
     OfService(String),
     OfContainer(IntOrString),
-    /// Every port. Relabelings usually select one.
+    /// Every port. The endpoint's own relabelings usually keep only one of them.
     Any,
 }
 
+/// A port of a pod, with the Service port and the container that declare it, if any.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Located<'a> {
-    /// 0 for a container that declares no port.
+    /// The port number, or 0 for a container that declares no port.
     pub number: i32,
     pub service_port: Option<&'a ServicePort>,
     pub container: Option<&'a Container>,
@@ -26,24 +27,27 @@ pub(crate) fn locate<'a>(
     pod: &'a Pod,
 ) -> Vec<Located<'a>> {
     let spec = service.and_then(|service| service.spec.as_ref());
-    let served = spec
+    let service_ports = spec
         .into_iter()
         .flat_map(|spec| spec.ports.iter().flatten());
-    let served = served.filter(|served| match port {
-        Port::OfService(name) => served.name.as_ref() == Some(name),
+    let service_ports = service_ports.filter(|service_port| match port {
+        Port::OfService(name) => service_port.name.as_ref() == Some(name),
         Port::OfContainer(_) | Port::Any => true,
     });
-    let mut all = Vec::from_iter(served.filter_map(|served| behind(served, pod)));
+    let mut all =
+        Vec::from_iter(service_ports.filter_map(|service_port| behind(service_port, pod)));
     if matches!(port, Port::OfService(_)) {
         return all;
     }
-    let is_served = |port: &Located<'_>| all.iter().any(|served| served.number == port.number);
-    let others = Vec::from_iter(declared(pod).filter(|port| !is_served(port)));
+    let is_behind_service =
+        |port: &Located<'_>| all.iter().any(|located| located.number == port.number);
+    let others = Vec::from_iter(declared(pod).filter(|port| !is_behind_service(port)));
     all.extend(others);
     if let Port::OfContainer(wanted) = port {
         all.retain(|port| is_declared_as(port, wanted));
     } else if service.is_none() {
-        let portless = containers(pod).filter(|one| one.ports.iter().flatten().next().is_none());
+        let portless =
+            containers(pod).filter(|container| container.ports.iter().flatten().next().is_none());
         all.extend(portless.map(|container| Located {
             container: Some(container),
             ..Located::default()
@@ -53,9 +57,9 @@ pub(crate) fn locate<'a>(
 }
 
 /// The port of a pod that a Service's port routes to. The pod need not declare it.
-pub(crate) fn behind<'a>(served: &'a ServicePort, pod: &'a Pod) -> Option<Located<'a>> {
-    let wanted = served.target_port.clone();
-    let wanted = wanted.unwrap_or(IntOrString::Int(served.port));
+pub(crate) fn behind<'a>(service_port: &'a ServicePort, pod: &'a Pod) -> Option<Located<'a>> {
+    let wanted = service_port.target_port.clone();
+    let wanted = wanted.unwrap_or(IntOrString::Int(service_port.port));
     let port = match (
         declared(pod).find(|port| is_declared_as(port, &wanted)),
         &wanted,
@@ -68,11 +72,12 @@ pub(crate) fn behind<'a>(served: &'a ServicePort, pod: &'a Pod) -> Option<Locate
         (None, IntOrString::String(_)) => return None,
     };
     Some(Located {
-        service_port: Some(served),
+        service_port: Some(service_port),
         ..port
     })
 }
 
+/// The ports that the pod's containers declare.
 pub(crate) fn declared(pod: &Pod) -> impl Iterator<Item = Located<'_>> {
     containers(pod).flat_map(|container| {
         container.ports.iter().flatten().map(move |port| Located {

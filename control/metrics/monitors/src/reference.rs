@@ -1,4 +1,5 @@
-//! A monitor's reference to a key of a Secret or a ConfigMap in its own namespace.
+//! A reference from a ServiceMonitor or PodMonitor to a key of a Secret or ConfigMap in the same
+//! namespace.
 
 use std::net::SocketAddr;
 
@@ -8,7 +9,7 @@ use serde::Deserialize;
 use crate::error::{Cause, MonitorError};
 use crate::fields::Fields;
 
-/// The size limit of a value, which is sent to a node with each of its targets.
+/// The size limit of a referenced value. A node receives a copy with every target that uses it.
 const MAX_VALUE_BYTES: usize = 64 << 10;
 
 /// The objects of one monitor's namespace.
@@ -29,7 +30,7 @@ pub(crate) enum Source {
 }
 
 pub(crate) struct Reference {
-    /// `spec.endpoints[0].basicAuth.password`
+    /// The reference's field path for errors, such as `spec.endpoints[0].basicAuth.password`.
     field: String,
     source: Source,
     selector: KeySelector,
@@ -95,7 +96,8 @@ impl Reference {
     }
 }
 
-/// A node chooses the namespace and the labels of its mirror pods, so these must get no referenced value.
+/// Whether this is a mirror pod, which must never be sent a referenced value. A node chooses the
+/// namespace and labels of its mirror pods, so it could otherwise obtain any monitor's credentials.
 pub(crate) fn is_mirror(pod: &Pod) -> bool {
     let annotations = pod.metadata.annotations.as_ref();
     annotations.is_some_and(|all| all.contains_key("kubernetes.io/config.mirror"))

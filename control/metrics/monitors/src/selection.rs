@@ -1,4 +1,9 @@
-//! Matches all monitors with the Services and pods of a snapshot.
+//! Matches all ServiceMonitors and PodMonitors (*monitors*) against the Services and pods of a
+//! snapshot, and computes the scrape targets of each node.
+//!
+//! A *page* is one such target: a port and path of a pod that serves metrics. A *finding* is a
+//! warning about a monitor, which becomes an event. Every limit applies per namespace, or is
+//! divided fairly among namespaces, so that one tenant cannot crowd out the others.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -20,20 +25,22 @@ use crate::stored::Stored;
 use crate::target::Target;
 
 const GROUP: &str = "monitoring.coreos.com";
-const MOST_MONITORS: usize = 1000;
-/// Of the compiled relabelings of all monitors.
-const MOST_REGEX_BYTES: usize = 128 << 20;
-/// Of those of one namespace.
-const MOST_REGEX_BYTES_OF_NAMESPACE: usize = 32 << 20;
-/// The bytes of labels that one namespace's monitors may relabel in a selection, since all namespaces wait for it.
+const MAX_MONITORS: usize = 1000;
+/// The memory limit for the compiled relabelings of all monitors.
+const MAX_REGEX_BYTES: usize = 128 << 20;
+/// The memory limit for the compiled relabelings of one namespace's monitors.
+const MAX_REGEX_BYTES_PER_NAMESPACE: usize = 32 << 20;
+/// The bytes of labels that one namespace's monitors may relabel in one call of
+/// [`Monitors::select`]. That call serves all namespaces, so a slow one would delay the rest.
 pub(crate) const MAX_WORK_OF_NAMESPACE: usize = 256 << 20;
-const MOST_PAGES_OF_POD: usize = 16;
-/// The most ports of a pod that one endpoint relabels.
+const MAX_PAGES_PER_POD: usize = 16;
+/// The most ports of a pod that are considered for one endpoint of a monitor.
 const MAX_PORTS: usize = 32;
-/// Half of what a node accepts in one request.
-const MOST_BYTES_OF_NODE: usize = 512 * 1024;
-/// Of one monitor; more events of one reason would be combined.
-const MOST_FINDINGS: usize = 9;
+/// The limit on the encoded pages of one node. It is half of what a node accepts in one request.
+const MAX_BYTES_PER_NODE: usize = 512 * 1024;
+/// The most findings that are reported for one monitor. More events with the same reason would be
+/// combined into one.
+const MAX_FINDINGS: usize = 9;
 
 /// The monitors as they were last read. Only those that changed are compiled again.
 #[derive(Default)]
@@ -47,18 +54,19 @@ struct Compiled {
 
 #[derive(Default)]
 pub struct Selection {
-    /// By node.
+    /// The scrape targets, by node name.
     pub pages: HashMap<String, Vec<Monitored>>,
     pub findings: Vec<(ObjectReference, Finding)>,
     /// Whether the cluster has a Prometheus object, for which the monitors were probably written.
     pub has_prometheus: bool,
     /// The size of `pages`, by node and the pod's namespace.
     bytes: HashMap<(String, String), usize>,
-    /// For each of `pages`: its pod's namespace, and its monitor's position.
+    /// By node, and in the order of `pages`: the namespace of each page's pod, and the index of its
+    /// monitor.
     owners: HashMap<String, Vec<(String, usize)>>,
     /// The bytes that have been relabeled, by the monitors' namespace.
     pub(crate) work: HashMap<String, usize>,
-    /// The position of the monitor that is being added.
+    /// The index of the monitor that is being added, in the list of all monitors sorted by age.
     pub(crate) current: usize,
 }
 
@@ -75,45 +83,46 @@ impl Monitors {
                     .map(move |entry| (resource_type, entry))
             })
             .collect();
-        // The oldest first: a new monitor takes neither a page nor room from those that work.
+        // Sort the oldest first, so that a new monitor cannot take a target or a part of a limit
+        // from a monitor that already works.
         all.sort_by_key(|(_, entry)| entry.meta.created);
-        let mut before = std::mem::take(&mut self.0);
+        let mut previous = std::mem::take(&mut self.0);
         let mut selection = Selection::default();
-        let readers = [("v1", "prometheuses"), ("v1alpha1", "prometheusagents")];
-        selection.has_prometheus = readers
+        let prometheus_kinds = [("v1", "prometheuses"), ("v1alpha1", "prometheusagents")];
+        selection.has_prometheus = prometheus_kinds
             .into_iter()
             .filter_map(|(version, plural)| kinds.by_resource(GROUP, version, plural))
             .any(|resource_type| snapshot.list(&resource_type.prefix(None)).next().is_some());
         let mut demands = Demands::new();
-        for (at, (_, entry)) in all.iter().enumerate() {
+        for (index, (_, entry)) in all.iter().enumerate() {
             demands
                 .entry(&entry.meta.namespace)
                 .or_default()
-                .push((1, at));
+                .push((1, index));
         }
-        let admitted: HashSet<usize> = share::split(MOST_MONITORS, demands).0.into_iter().collect();
-        let (mut room, mut rooms) = (MOST_REGEX_BYTES, HashMap::new());
-        let mut found = Vec::new();
-        let mut spent: HashMap<&str, Cell<usize>> = HashMap::new();
-        for (at, &(resource_type, entry)) in all.iter().enumerate() {
+        let admitted: HashSet<usize> = share::split(MAX_MONITORS, demands).0.into_iter().collect();
+        let (mut cluster_budget, mut namespace_budgets) = (MAX_REGEX_BYTES, HashMap::new());
+        let mut findings_by_monitor = Vec::new();
+        let mut decoded_bytes: HashMap<&str, Cell<usize>> = HashMap::new();
+        for (index, &(resource_type, entry)) in all.iter().enumerate() {
             let mut findings = BTreeSet::new();
-            selection.current = at;
-            if admitted.contains(&at) {
-                let known = before
+            selection.current = index;
+            if admitted.contains(&index) {
+                let known = previous
                     .remove(&entry.key)
                     .filter(|known| known.revision == entry.revision);
                 let mut compiled = known.unwrap_or_else(|| Compiled::new(resource_type, entry));
-                let own = rooms
+                let namespace_budget = namespace_budgets
                     .entry(&entry.meta.namespace)
-                    .or_insert(MOST_REGEX_BYTES_OF_NAMESPACE);
-                compiled.fit(&mut room, own);
+                    .or_insert(MAX_REGEX_BYTES_PER_NAMESPACE);
+                compiled.reserve_memory(&mut cluster_budget, namespace_budget);
                 findings.extend(compiled.findings.iter().cloned());
                 if let Some(monitor) = &compiled.monitor {
                     let namespace = &*entry.meta.namespace;
                     let stored = Stored {
                         snapshot,
                         namespace,
-                        spent: spent.entry(namespace).or_default(),
+                        decoded_bytes: decoded_bytes.entry(namespace).or_default(),
                     };
                     let resolved = Resolved::new(monitor, &stored, &mut findings);
                     selection.add_monitor(snapshot, &resolved, &mut findings);
@@ -121,16 +130,16 @@ impl Monitors {
                 self.0.insert(entry.key.clone(), compiled);
             } else {
                 findings.insert(Finding::skipped(format!(
-                    "the namespace has used up its share of the cluster's {MOST_MONITORS} monitors"
+                    "the namespace has used up its share of the cluster's {MAX_MONITORS} monitors"
                 )));
             }
-            found.push(findings);
+            findings_by_monitor.push(findings);
         }
-        for at in selection.share_nodes() {
-            found[at].insert(Finding::skipped(TargetError::NodeIsFull));
+        for index in selection.share_nodes() {
+            findings_by_monitor[index].insert(Finding::skipped(TargetError::NodeIsFull));
         }
-        for ((resource_type, entry), findings) in all.into_iter().zip(found) {
-            let worst = findings.into_iter().rev().take(MOST_FINDINGS);
+        for ((resource_type, entry), findings) in all.into_iter().zip(findings_by_monitor) {
+            let worst = findings.into_iter().rev().take(MAX_FINDINGS);
             selection
                 .findings
                 .extend(worst.map(|finding| (reference(resource_type, entry), finding)));
@@ -140,22 +149,23 @@ impl Monitors {
 }
 
 impl Compiled {
-    /// Takes the monitor's memory from the cluster's `room` and its namespace's `own`, or gives the monitor up until it is changed.
-    fn fit(&mut self, room: &mut usize, own: &mut usize) {
+    /// Subtracts the memory of the monitor's relabelings from the bytes that the cluster and the
+    /// namespace have left. If they do not fit, the monitor is skipped until it is changed.
+    fn reserve_memory(&mut self, cluster_budget: &mut usize, namespace_budget: &mut usize) {
         let endpoints = self.monitor.iter().flat_map(|monitor| &monitor.endpoints);
         let size: usize = endpoints
             .flat_map(|endpoint| &endpoint.relabelings)
             .map(|rule| rule.size)
             .sum();
-        if size <= *room && size <= *own {
-            *room -= size;
-            *own -= size;
+        if size <= *cluster_budget && size <= *namespace_budget {
+            *cluster_budget -= size;
+            *namespace_budget -= size;
         } else {
             self.monitor = None;
             self.findings.push(Finding::skipped(format!(
                 "the relabelings of the namespace's monitors take more than {} MiB, or those of all monitors more than {} MiB",
- MOST_REGEX_BYTES_OF_NAMESPACE >> 20,
-                MOST_REGEX_BYTES >> 20
+ MAX_REGEX_BYTES_PER_NAMESPACE >> 20,
+                MAX_REGEX_BYTES >> 20
             )));
         }
     }
@@ -216,7 +226,7 @@ impl Selection {
             None => vec![None],
         };
         for namespace in namespaces {
-            if !monitor.of_services {
+            if !monitor.is_service_monitor {
                 for pod in matching::<Pod>(snapshot, namespace, &monitor.selector) {
                     self.add_pod(resolved, None, &pod, findings);
                 }
@@ -276,7 +286,7 @@ impl Selection {
                     pod,
                     port,
                 };
-                let added = match target.page(&mut work) {
+                let added = match target.relabel(&mut work) {
                     Ok(Some(mut page)) => {
                         page.credentials = Some(credentials.clone());
                         self.add_page(node, pod.metadata.namespace(), page)
@@ -288,12 +298,13 @@ impl Selection {
             }
         }
         self.work.insert(namespace.clone(), work);
-        while findings.len() > MOST_FINDINGS {
+        while findings.len() > MAX_FINDINGS {
             findings.pop_first();
         }
     }
 
-    /// A page is read once however often it is selected, or sums over it would double.
+    /// Adds a page unless it is already selected. Scraping it twice would double every sum over its
+    /// series.
     fn add_page(
         &mut self,
         node: &str,
@@ -307,7 +318,7 @@ impl Selection {
             Some(other) => {
                 return Err(TargetError::Duplicate(other.monitor.clone()));
             }
-            None if of_pod().count() >= MOST_PAGES_OF_POD => {
+            None if of_pod().count() >= MAX_PAGES_PER_POD => {
                 return Err(TargetError::PodIsFull);
             }
             None => {}
@@ -316,7 +327,7 @@ impl Selection {
             .bytes
             .entry((node.into(), namespace.into()))
             .or_default();
-        if *bytes + page.encoded_len() > MOST_BYTES_OF_NODE {
+        if *bytes + page.encoded_len() > MAX_BYTES_PER_NODE {
             return Err(TargetError::NodeIsFull);
         }
         *bytes += page.encoded_len();
@@ -326,7 +337,8 @@ impl Selection {
         Ok(())
     }
 
-    /// Divides each node's bytes among its pods' namespaces. Returns the positions of the monitors that lose a page.
+    /// Divides [`MAX_BYTES_PER_NODE`] among the namespaces of each node's pods, and drops the pages
+    /// that do not fit. Returns the indexes of the monitors that lose a page.
     pub(crate) fn share_nodes(&mut self) -> BTreeSet<usize> {
         let mut losers = BTreeSet::new();
         for (node, owners) in std::mem::take(&mut self.owners) {
@@ -338,7 +350,7 @@ impl Selection {
                     .or_default()
                     .push((page.encoded_len(), (*monitor, page)));
             }
-            let (kept, dropped) = share::split(MOST_BYTES_OF_NODE, demands);
+            let (kept, dropped) = share::split(MAX_BYTES_PER_NODE, demands);
             pages.extend(kept.into_iter().map(|(_, page)| page));
             losers.extend(dropped.into_iter().map(|(monitor, _)| monitor));
         }
@@ -351,14 +363,14 @@ impl Selection {
 enum TargetError {
     #[error("the same metrics endpoint is already scraped for {0}")]
     Duplicate(String),
-    #[error("a pod has more than {MOST_PAGES_OF_POD} metrics endpoints")]
+    #[error("a pod has more than {MAX_PAGES_PER_POD} metrics endpoints")]
     PodIsFull,
     #[error("the namespace's monitors relabel more than {} MiB of labels", MAX_WORK_OF_NAMESPACE >> 20)]
     TooMuchWork,
     #[error("credentials are not sent to static pods")]
     MirrorPod,
     #[error(
-        "the pods' namespace has used up its share of a node's {MOST_BYTES_OF_NODE} bytes of targets"
+        "the pods' namespace has used up its share of a node's {MAX_BYTES_PER_NODE} bytes of targets"
     )]
     NodeIsFull,
 }

@@ -1,4 +1,5 @@
-//! Reads the objects that monitors refer to from a snapshot, within one namespace.
+//! Looks up the Secrets, ConfigMaps and Services that ServiceMonitors and PodMonitors refer to,
+//! within one namespace of a datastore snapshot.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -12,14 +13,15 @@ use crate::error::Cause;
 use crate::port;
 use crate::reference::{Namespace, Source, is_mirror};
 
-/// The most bytes of objects that the monitors of one namespace may decode in one selection.
+/// The most bytes of objects that the monitors of one namespace may decode each time that the
+/// scrape targets are computed.
 const MAX_BYTES: usize = 32 << 20;
 
 pub(crate) struct Stored<'a> {
     pub snapshot: &'a Snapshot,
     pub namespace: &'a str,
     /// The bytes that the namespace has decoded so far.
-    pub spent: &'a Cell<usize>,
+    pub decoded_bytes: &'a Cell<usize>,
 }
 
 impl Stored<'_> {
@@ -30,10 +32,13 @@ impl Stored<'_> {
     }
 
     fn decode<K: Kind>(&self, entry: &Arc<Entry>) -> Result<Arc<K>, Cause> {
-        self.spent.set(self.spent.get() + entry.json.len());
-        if self.spent.get() > MAX_BYTES {
-            let most = MAX_BYTES >> 20;
-            return Err(format!("the namespace's monitors refer to more than {most} MiB").into());
+        self.decoded_bytes
+            .set(self.decoded_bytes.get() + entry.json.len());
+        if self.decoded_bytes.get() > MAX_BYTES {
+            let limit_mib = MAX_BYTES >> 20;
+            return Err(
+                format!("the namespace's monitors refer to more than {limit_mib} MiB").into(),
+            );
         }
         // The decoder's error could quote a Secret.
         let decoded = entry.decode().ok();
@@ -57,7 +62,8 @@ impl Namespace for Stored<'_> {
         })
     }
 
-    /// The Service's selector finds the pod, since a tenant may write any address into an EndpointSlice.
+    /// Finds the pod by the Service's selector. EndpointSlices are not used, because a tenant can
+    /// write any address into them.
     fn backend(&self, service: &str, port: u16) -> Result<Option<SocketAddr>, Cause> {
         let service = self.get::<Service>(service)?;
         let Some(spec) = service.as_ref().and_then(|service| service.spec.as_ref()) else {
@@ -65,7 +71,7 @@ impl Namespace for Stored<'_> {
         };
         let labels = spec.selector.as_ref().filter(|labels| !labels.is_empty());
         let mut ports = spec.ports.iter().flatten();
-        let port = ports.find(|one| one.port == i32::from(port));
+        let port = ports.find(|service_port| service_port.port == i32::from(port));
         let (Some(selector), Some(port)) = (labels.map(Selector::from_map), port) else {
             return Ok(None);
         };

@@ -1,5 +1,6 @@
-//! One endpoint of a monitor on one port of a pod: the labels that the Prometheus operator would give
-//! it, and the URL that its relabelings leave. That URL always has the pod's IP address.
+//! Builds the scrape target for one endpoint of a ServiceMonitor or PodMonitor and one port of a
+//! pod. The target gets the labels that the Prometheus operator would give it, and its URL is read
+//! from those labels after relabeling. The host of that URL must be the pod's IP address.
 
 use caravel_api::ObjectMetaExt;
 use caravel_scrape::MAX_TIMEOUT;
@@ -41,7 +42,7 @@ pub(crate) struct Target<'a> {
 
 impl Target<'_> {
     /// Returns `None` if a relabeling drops the target. Adds the bytes that were relabeled to `work`.
-    pub fn page(&self, work: &mut usize) -> Result<Option<Monitored>, MonitorError> {
+    pub fn relabel(&self, work: &mut usize) -> Result<Option<Monitored>, MonitorError> {
         self.relabeled(work)
             .map_err(|cause| MonitorError::field(&self.endpoint.field, cause))
     }
@@ -49,8 +50,14 @@ impl Target<'_> {
     fn relabeled(&self, work: &mut usize) -> Result<Option<Monitored>, String> {
         let (meta, spec) = (&self.pod.metadata, self.pod.spec.as_ref());
         let node = spec.and_then(|spec| spec.node_name.as_deref());
-        let owner = [meta.namespace(), node.unwrap_or_default(), meta.name()].map(String::from);
-        let labels = relabel::apply(&self.endpoint.relabelings, &owner, self.labels(), work);
+        let pod_identity =
+            [meta.namespace(), node.unwrap_or_default(), meta.name()].map(String::from);
+        let labels = relabel::apply(
+            &self.endpoint.relabelings,
+            &pod_identity,
+            self.labels(),
+            work,
+        );
         let Some(mut labels) = labels.map_err(|why| format!("relabelings: {why}"))? else {
             return Ok(None);
         };
@@ -74,7 +81,7 @@ impl Target<'_> {
             labels,
             service: self.service_name().into(),
             timeout_ms: timeout.min(MAX_TIMEOUT.as_secs() * 1000) as u32,
-            ..self.endpoint.page.clone()
+            ..self.endpoint.template.clone()
         }))
     }
 
@@ -89,7 +96,8 @@ impl Target<'_> {
         self.service.map_or("", |service| service.metadata.name())
     }
 
-    /// The labels before the endpoint's own relabelings, apart from those of the pod's identity.
+    /// Returns the labels that the endpoint's relabelings start from. `namespace`, `node` and `pod`
+    /// are not among them: `relabel::apply` receives those separately.
     fn labels(&self) -> Labels {
         let (monitor, endpoint) = (self.monitor, self.endpoint);
         let mut labels = Labels::new();
@@ -105,8 +113,15 @@ impl Target<'_> {
             0 => set(ADDRESS, self.ip()),
             number => set(ADDRESS, &caravel_net::host_port(self.ip(), number)),
         }
-        set(SCHEME, if endpoint.page.https { "https" } else { "http" });
-        set(PATH, &endpoint.page.path);
+        set(
+            SCHEME,
+            if endpoint.template.https {
+                "https"
+            } else {
+                "http"
+            },
+        );
+        set(PATH, &endpoint.template.path);
         set(TIMEOUT, &endpoint.timeout);
         set("__tmp_prometheus_job_name", &endpoint.job);
         for (name, values) in &endpoint.params {
@@ -136,7 +151,8 @@ impl Target<'_> {
         labels
     }
 
-    /// Returns the port of a relabeled address. A pod of another namespace must offer that port.
+    /// Returns the port of a relabeled address. If the pod is not in the monitor's namespace, the
+    /// pod or its Service must declare that port.
     fn port_of(&self, address: &str, https: bool) -> Result<u16, String> {
         let prefix = caravel_net::host_port(self.ip(), "");
         let port = match address.strip_prefix(&prefix) {
@@ -146,9 +162,9 @@ impl Target<'_> {
         let port = port.ok_or_else(|| {
             format!("relabelings: {ADDRESS} must be the pod's IP address with a port")
         })?;
-        let mut offered = port::declared(self.pod).chain([self.port]);
+        let mut declared = port::declared(self.pod).chain([self.port]);
         if self.pod.metadata.namespace() != self.monitor.namespace
-            && !offered.any(|offered| offered.number == i32::from(port))
+            && !declared.any(|declared| declared.number == i32::from(port))
         {
             return Err(format!(
                 "a pod of another namespace does not declare the port {port}"
@@ -185,7 +201,7 @@ impl Target<'_> {
     }
 }
 
-fn label<'a>(of: &'a ObjectMeta, name: &str) -> &'a str {
-    let value = of.labels.as_ref().and_then(|labels| labels.get(name));
+fn label<'a>(metadata: &'a ObjectMeta, name: &str) -> &'a str {
+    let value = metadata.labels.as_ref().and_then(|labels| labels.get(name));
     value.map_or("", String::as_str)
 }

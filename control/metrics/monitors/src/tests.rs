@@ -1,4 +1,5 @@
-//! Endpoints of monitors against one Service and its pod.
+//! Tests which scrape targets (`pages`) and warnings (`findings`) result from ServiceMonitors and
+//! PodMonitors. Most tests use one Service and its pod, in the namespace `shop`.
 
 use std::net::SocketAddr;
 
@@ -27,16 +28,18 @@ impl Namespace for Shop {
     }
 }
 
-/// The pages, then the findings, a line each.
+/// Applies a monitor in `shop` to the Service and its pod. Returns a line `:PORT/PATH {LABELS}` for
+/// each target, and then a line for each warning.
 fn outcome(kind: &str, spec: &Value) -> String {
     outcome_in("shop", kind, spec)
 }
 
-/// The same for a monitor in any namespace.
+/// Like `outcome`, for a monitor in any namespace.
 fn outcome_in(namespace: &str, kind: &str, spec: &Value) -> String {
     outcome_after(&mut Selection::default(), namespace, kind, spec)
 }
 
+/// Like `outcome_in`, but adds to an existing `selection`.
 fn outcome_after(selection: &mut Selection, namespace: &str, kind: &str, spec: &Value) -> String {
     let pod = from_value(json!({
         "metadata": {"name": "p", "namespace": "shop", "uid": "u", "labels": {"a.b/c": "d"}},
@@ -55,7 +58,7 @@ fn outcome_after(selection: &mut Selection, namespace: &str, kind: &str, spec: &
     let mut findings = findings.into_iter().collect();
     selection.add_pod(
         &Resolved::new(&monitor, &Shop, &mut findings),
-        monitor.of_services.then_some(&service),
+        monitor.is_service_monitor.then_some(&service),
         &pod,
         &mut findings,
     );
@@ -74,7 +77,8 @@ fn outcome_after(selection: &mut Selection, namespace: &str, kind: &str, spec: &
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn endpoints() {
     let rule = |rule| json!({"relabelings": [rule]});
-    for (mut endpoint, read, expected) in [
+    // Each case has the endpoint, whether a target is scraped, and a part of the outcome.
+    for (mut endpoint, is_scraped, expected) in [
         (
             json!({}),
             true,
@@ -182,7 +186,7 @@ fn endpoints() {
             &json!({"selector": {}, "endpoints": [endpoint]}),
         );
         assert!(
-            got.starts_with(':') == read && got.contains(expected),
+            got.starts_with(':') == is_scraped && got.contains(expected),
             "{endpoint}: {got}"
         );
     }
@@ -239,6 +243,7 @@ fn namespaces_share_the_targets_of_a_node() {
             selection.add_pod(&resolved, None, &pod, &mut Default::default());
         }
     }
+    // Only the monitor at index 0, which selects the pods of `greedy`, loses targets.
     assert_eq!(Vec::from_iter(selection.share_nodes()), [0]);
     let pages = &selection.pages["n1"];
     assert_eq!(
@@ -325,7 +330,7 @@ fn credentials() {
         let resolved = monitor
             .endpoints
             .first()
-            .map(|one| one.credentials.resolve(&Shop));
+            .map(|parsed| parsed.credentials.resolve(&Shop));
         let got = match resolved {
             None => findings[0].message.clone(),
             Some(Err(error)) => error.to_string(),

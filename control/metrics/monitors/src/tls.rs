@@ -1,4 +1,5 @@
-//! The `tlsConfig` of an endpoint or of its `oauth2`.
+//! The `tlsConfig` of an endpoint of a ServiceMonitor or PodMonitor, or of that endpoint's
+//! `oauth2`.
 
 use caravel_scrape::wire::Tls;
 

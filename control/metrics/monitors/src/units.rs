@@ -1,5 +1,6 @@
-//! Prometheus' durations, such as `1m30s`, and sizes, such as `1.5MB`.
+//! Parses Prometheus' durations, such as `1m30s`, and sizes, such as `1.5MB`.
 
+/// Each unit with its length in milliseconds.
 const DURATIONS: [(&str, f64); 7] = [
     ("ms", 1.0),
     ("s", 1e3),
