@@ -1,4 +1,7 @@
-//! Series of nodes, namespaces, Services, storage and quotas.
+//! Writes the kube-state-metrics series of nodes, namespaces, Services, storage and quotas.
+//!
+//! `out` adds the kind's prefix, such as `kube_node_`, and the object's labels to each series.
+//! `out.part` extends that prefix and those labels, and an empty name adds nothing to the prefix.
 
 use serde_json::Value;
 
@@ -8,8 +11,8 @@ pub(crate) fn node(out: &mut Subject<'_>, node: &Value) {
     let (spec, status) = (&node["spec"], &node["status"]);
     let internal = items(&status["addresses"])
         .iter()
-        .find(|one| one["type"] == "InternalIP");
-    let internal = internal.map_or("", |one| text(&one["address"]));
+        .find(|address| address["type"] == "InternalIP");
+    let internal = internal.map_or("", |address| text(&address["address"]));
     out.part(
         "",
         &[

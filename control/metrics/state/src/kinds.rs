@@ -1,4 +1,5 @@
-//! The kinds that have series: one list.
+//! Lists the kinds that have kube-state-metrics series, and renders the series of all their
+//! objects.
 
 use caravel_store::Snapshot;
 use serde_json::Value;
@@ -8,7 +9,8 @@ use crate::{cluster, pods, workloads};
 
 type Describe = fn(&mut Subject<'_>, &Value);
 
-/// API version, kind, and what writes its series. A kind that is not served has none.
+/// Each row has an API version, a kind, and the function that writes the series of one object. A
+/// kind that the cluster does not serve is skipped.
 const DESCRIBED: &[(&str, &str, Describe)] = &[
     ("v1", "Pod", pods::pod),
     ("v1", "Node", cluster::node),

@@ -1,7 +1,9 @@
-//! `/metrics/state`: the state of objects as series, under the names and labels of kube-state-metrics.
+//! Serves `/metrics/state`: the state of objects as Prometheus series, with the names and labels of
+//! kube-state-metrics.
 //!
-//! Written from one snapshot on each request; nothing is kept in between. Objects are read as JSON, so that a scrape does not
-//! push the controllers' objects out of the store's cache of decoded ones. Labels, annotations and Secrets are never shown.
+//! Each request renders one snapshot of the datastore, and nothing is cached. Objects are parsed as
+//! plain JSON, so that a scrape does not evict the controllers' objects from the store's cache of
+//! decoded objects. Labels, annotations and Secrets are never shown.
 
 mod cluster;
 mod kinds;

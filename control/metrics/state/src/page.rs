@@ -1,4 +1,5 @@
-//! The text of the page, and the shapes of series that many kinds share.
+//! Builds the Prometheus text of `/metrics/state` (the *page*), with helpers for the patterns of
+//! kube-state-metrics series that many kinds share.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -8,21 +9,22 @@ use caravel_exporter::text::family;
 use jiff::Timestamp;
 use serde_json::Value;
 
-/// Lines by the name of their family: the format wants each family in one piece.
+/// The sample lines, by the name of their metric family. The text format requires the lines of a
+/// family to be contiguous.
 #[derive(Default)]
 pub(crate) struct Page(BTreeMap<String, String>);
 
-/// What series are written of: an object or a part of one.
+/// Writes the series of one object, or of a part of it such as a container.
 pub(crate) struct Subject<'a> {
     page: &'a mut Page,
-    /// `kube_pod`
+    /// The start of every metric name, such as `kube_pod`.
     prefix: String,
-    /// Each after a comma.
+    /// The labels of every series, each formatted as `,name="value"`.
     labels: String,
 }
 
 impl Page {
-    /// Begins an object, with the series that every kind has.
+    /// Returns the writer for an object, after writing the `_created` series that every kind has.
     pub fn subject(&mut self, kind: &str, object: &Value) -> Subject<'_> {
         let (kind, meta) = (kind.to_lowercase(), &object["metadata"]);
         // `job` is Prometheus' own label.
@@ -32,7 +34,7 @@ impl Page {
         } else {
             ""
         };
-        let labels = written(&[
+        let labels = format_labels(&[
             ("namespace", text(&meta["namespace"])),
             (label, text(&meta["name"])),
             ("uid", uid),
@@ -69,17 +71,21 @@ impl Subject<'_> {
         }
     }
 
-    /// A subject with a longer prefix and more labels.
+    /// Returns a writer that appends `name`, unless it is empty, to the prefix, and adds `labels`.
     pub fn part(&mut self, name: &str, labels: &[(&str, &str)]) -> Subject<'_> {
         Subject {
             prefix: self.family(name),
-            labels: self.labels.clone() + &written(labels),
+            labels: self.labels.clone() + &format_labels(labels),
             page: self.page,
         }
     }
 
+    /// Writes one series, whose name is the prefix followed by `name`.
     pub fn put(&mut self, name: &str, labels: &[(&str, &str)], value: impl Into<f64>) {
-        let (name, labels) = (self.family(name), self.labels.clone() + &written(labels));
+        let (name, labels) = (
+            self.family(name),
+            self.labels.clone() + &format_labels(labels),
+        );
         let lines = self.page.0.entry(name.clone()).or_default();
         let _ = writeln!(
             lines,
@@ -89,37 +95,40 @@ impl Subject<'_> {
         );
     }
 
-    /// A number, time or quantity, where the field is set.
+    /// Writes a field that holds a number, a time or a quantity, unless the field is unset.
     pub fn optional(&mut self, name: &str, field: &Value) {
         if let Some(value) = number(field) {
             self.put(name, &[], value);
         }
     }
 
-    /// A series for each (name, field of `of`). The API leaves out fields that are 0.
-    pub fn counts(&mut self, of: &Value, fields: &[(&str, &str)]) {
+    /// Writes a series for each pair of a metric name and a field of `object`. A missing field
+    /// counts as 0, because the API omits zeros.
+    pub fn counts(&mut self, object: &Value, fields: &[(&str, &str)]) {
         for (name, field) in fields {
-            self.put(name, &[], number(&of[field]).unwrap_or(0.0));
+            self.put(name, &[], number(&object[field]).unwrap_or(0.0));
         }
     }
 
-    /// A series of value 1, with a label for each (label, JSON pointer into `of`).
-    pub fn info(&mut self, name: &str, of: &Value, fields: &[(&str, &str)]) {
+    /// Writes a series of value 1, with a label for each pair of a label name and a JSON pointer
+    /// into `object`.
+    pub fn info(&mut self, name: &str, object: &Value, fields: &[(&str, &str)]) {
         let labels: Vec<_> = fields
             .iter()
-            .map(|(label, at)| (*label, of.pointer(at).map_or("", text)))
+            .map(|(label, pointer)| (*label, object.pointer(pointer).map_or("", text)))
             .collect();
         self.put(name, &labels, 1);
     }
 
-    /// A series of value 1 with the field as its label, where the field is set.
+    /// Writes a series of value 1 whose `label` has the field's value, unless the field is unset.
     pub fn named(&mut self, name: &str, label: &str, field: &Value) {
         if let Some(value) = field.as_str() {
             self.put(name, &[(label, value)], 1);
         }
     }
 
-    /// A series for each of the words in `states`: 1 for the field's, else 0.
+    /// Writes a series for each of the space-separated `states`. Its value is 1 if the field has
+    /// that state, and 0 otherwise.
     pub fn one_of(&mut self, name: &str, label: &str, states: &str, field: &Value) {
         for state in states.split(' ') {
             self.put(
@@ -130,7 +139,7 @@ impl Subject<'_> {
         }
     }
 
-    /// One condition as a family of its own.
+    /// Writes the condition of type `kind` as the metric `name`, if `status` has that condition.
     pub fn condition(&mut self, name: &str, status: &Value, kind: &str) {
         if let Some(found) = condition(status, kind) {
             self.one_of(name, "condition", "true false unknown", &found["status"]);
@@ -138,13 +147,14 @@ impl Subject<'_> {
     }
 
     pub fn conditions(&mut self, status: &Value) {
-        for one in items(&status["conditions"]) {
-            self.part("", &[("condition", text(&one["type"]))]).one_of(
-                "status_condition",
-                "status",
-                "true false unknown",
-                &one["status"],
-            );
+        for entry in items(&status["conditions"]) {
+            self.part("", &[("condition", text(&entry["type"]))])
+                .one_of(
+                    "status_condition",
+                    "status",
+                    "true false unknown",
+                    &entry["status"],
+                );
         }
     }
 
@@ -154,13 +164,13 @@ impl Subject<'_> {
             self.put("owner", &[], 1);
         }
         for owner in owners {
-            let controls = (owner["controller"] == true).to_string();
+            let is_controller = (owner["controller"] == true).to_string();
             self.put(
                 "owner",
                 &[
                     ("owner_kind", text(&owner["kind"])),
                     ("owner_name", text(&owner["name"])),
-                    ("owner_is_controller", &controls),
+                    ("owner_is_controller", &is_controller),
                 ],
                 1,
             );
@@ -193,7 +203,7 @@ pub(crate) fn items(field: &Value) -> &[Value] {
 pub(crate) fn condition<'a>(status: &'a Value, kind: &str) -> Option<&'a Value> {
     items(&status["conditions"])
         .iter()
-        .find(|one| one["type"] == kind)
+        .find(|entry| entry["type"] == kind)
 }
 
 fn number(field: &Value) -> Option<f64> {
@@ -207,8 +217,8 @@ fn number(field: &Value) -> Option<f64> {
     }
 }
 
-/// An empty label is left out: to Prometheus that is the same.
-fn written(labels: &[(&str, &str)]) -> String {
+/// Formats labels and omits the empty ones, which Prometheus treats as absent anyway.
+fn format_labels(labels: &[(&str, &str)]) -> String {
     let mut set = labels.to_vec();
     set.retain(|(_, value)| !value.is_empty());
     caravel_exporter::text::labels(&set)

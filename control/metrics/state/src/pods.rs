@@ -1,4 +1,7 @@
-//! `kube_pod_*`
+//! Writes the `kube_pod_*` series of kube-state-metrics.
+//!
+//! `out` adds the prefix `kube_pod_` and the pod's labels to each series. `out.part` extends that
+//! prefix and those labels, and an empty name adds nothing to the prefix.
 
 use serde_json::Value;
 
@@ -42,7 +45,7 @@ pub(crate) fn pod(out: &mut Subject<'_>, pod: &Value) {
     out.named("status_reason", "reason", &status["reason"]);
     out.condition("status_ready", status, "Ready");
     out.condition("status_scheduled", status, "PodScheduled");
-    if condition(status, "PodScheduled").is_some_and(|one| one["status"] == "False") {
+    if condition(status, "PodScheduled").is_some_and(|scheduled| scheduled["status"] == "False") {
         out.put("status_unschedulable", &[], 1);
     }
     for volume in items(&spec["volumes"]) {
@@ -65,7 +68,7 @@ pub(crate) fn pod(out: &mut Subject<'_>, pod: &Value) {
             }
             if let Some(status) = items(&status[statuses])
                 .iter()
-                .find(|one| one["name"] == spec["name"])
+                .find(|status| status["name"] == spec["name"])
             {
                 container(&mut out, spec, status);
             }

@@ -7,19 +7,20 @@ use tokio::sync::Semaphore;
 
 use crate::kinds;
 
-static TURN: PerHost<Semaphore> = PerHost::new(|| Semaphore::new(1));
+static RENDERING: PerHost<Semaphore> = PerHost::new(|| Semaphore::new(1));
 
-/// The page in Prometheus' text format.
+/// Renders `/metrics/state` in Prometheus' text format.
 ///
 /// # Errors
-/// 503 from a server that is cut off, whose state may be old.
+/// 503 if this server cannot reach a quorum, because its data may be stale.
 pub async fn page(store: &Store) -> Result<String, ApiError> {
     with_snapshot(store, kinds::render)
         .await?
         .map_err(ApiError::internal)
 }
 
-/// Renders a page whose size follows the cluster's.
+/// Runs `render` on a snapshot of the datastore. Its output grows with the cluster, so it runs on a
+/// blocking thread, and only one call runs at a time.
 ///
 /// # Errors
 /// As [`page`].
@@ -27,16 +28,16 @@ pub async fn with_snapshot<T: Send + 'static>(
     store: &Store,
     render: fn(&Snapshot) -> T,
 ) -> Result<T, ApiError> {
-    let turn = TURN.acquire().await.map_err(ApiError::internal)?;
+    let permit = RENDERING.acquire().await.map_err(ApiError::internal)?;
     if !*store.contact().borrow() {
         return Err(ApiError::unavailable(
             "this server cannot reach a majority of the servers; try another server",
         ));
     }
     let snapshot = store.snapshot();
-    let written = caravel_host::try_spawn_blocking(move || {
-        let _turn = turn;
+    let rendered = caravel_host::try_spawn_blocking(move || {
+        let _permit = permit;
         render(&snapshot)
     });
-    written.await.map_err(ApiError::internal)
+    rendered.await.map_err(ApiError::internal)
 }

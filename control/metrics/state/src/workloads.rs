@@ -1,4 +1,7 @@
-//! Series of the kinds that make or scale pods.
+//! Writes the kube-state-metrics series of workloads, PodDisruptionBudgets and autoscalers.
+//!
+//! `out` adds the kind's prefix, such as `kube_deployment_`, and the object's labels to each
+//! series. `out.counts` takes pairs of a metric name and the field that holds its value.
 
 use serde_json::Value;
 
