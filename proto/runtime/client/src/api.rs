@@ -1,7 +1,8 @@
 //! A typed client for one kind, with the method names of `kube::Api`.
 //!
-//! `kube::Api<K>` compiles its requests, its watcher and two more JSON decoders again for each `K` in each crate. This one moves
-//! [`Raw`] JSON through a single instance of them and leaves decoding to `caravel_codec`.
+//! It exists to save compile time and code size. `kube::Api<K>` compiles its requests, its watcher
+//! and two JSON decoders again for each `K` in each crate. This client instantiates them once, for
+//! [`Raw`] JSON, and decodes that with `caravel_codec`.
 
 use std::marker::PhantomData;
 
@@ -126,7 +127,8 @@ impl<K: Resource + Codec> Api<K> {
         self.0.delete(name, params).await
     }
 
-    /// `kube::runtime::watcher`. Watched objects are cached, never written back, so they come without `managedFields`.
+    /// Like `kube::runtime::watcher`, but the objects come without `managedFields`. Callers only
+    /// cache them, and never write them back.
     pub fn watcher(self, config: watcher::Config) -> BoxStream<'static, watcher::Result<Event<K>>>
     where
         K: 'static,
@@ -136,7 +138,8 @@ impl<K: Resource + Codec> Api<K> {
             caravel_host::blocking_if_large(raw.json().len(), decode)
                 .map_err(|error| watcher::Error::WatchFailed(Error::SerdeError(error)))
         };
-        // A page of a list is ready all at once, and would be decoded in one poll.
+        // All objects of a list page are ready at once. Yield between them, or decoding the whole
+        // page in one poll would block the thread.
         let events = self.0.watcher(config).then(|event| async {
             if matches!(event, Ok(Event::InitApply(_))) {
                 tokio::task::yield_now().await;

@@ -9,7 +9,8 @@
 //! New connections go to a random ready follower. The leader comes last among the ready servers: it
 //! is the busiest, and if it dies, the followers' clients only see a slower write.
 //!
-//! A server that the [`Fence`] refuses gets no connection, even if no other is left.
+//! The [`Fence`] *admits* only the servers of this machine's cluster. Those of a cluster that a
+//! restore or reset has replaced get no connection, even if no other server is left.
 
 use crate::connect::{self, Config, Credential};
 use crate::fence::{Cluster, Fence};
@@ -43,13 +44,13 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// How long a server that is shutting down may take to finish its responses.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 
-/// What is known of one server.
 #[derive(Clone)]
 struct KnownServer {
     address: String,
     state: Arc<watch::Sender<State>>,
+    /// This machine's address as the server sees it, which reveals NAT.
     source: watch::Sender<Source>,
-    /// Shared by all servers.
+    /// The fence, which all servers share.
     fence: watch::Sender<Fence>,
 }
 
@@ -152,10 +153,10 @@ async fn probe_all(
             let probing = probe(url.clone(), ca.clone(), backend.clone());
             probers.insert(url.clone(), (backend, spawn::owned(probing)));
         }
-        let now = urls
+        let listed = urls
             .iter()
             .filter_map(|url| Some(probers.get(url)?.0.clone()));
-        backends.send_replace(now.collect());
+        backends.send_replace(listed.collect());
         if servers.changed().await.is_err() {
             // The list can no longer change, but the probers must keep running.
             std::future::pending::<()>().await;
@@ -195,24 +196,24 @@ async fn probe_with(url: String, ca: String, server: &KnownServer) {
     };
     let mut missed = 0;
     loop {
-        let answer = timeout(PROBE_TIMEOUT, check_readyz(&client, server)).await;
-        missed = if matches!(answer, Ok(Ok(_))) {
+        let response = timeout(PROBE_TIMEOUT, check_readyz(&client, server)).await;
+        missed = if matches!(response, Ok(Ok(_))) {
             0
         } else {
             missed + 1
         };
-        if matches!(answer, Ok(Ok(State::Refuses)) | Err(_)) {
+        if matches!(response, Ok(Ok(State::Refuses)) | Err(_)) {
             fence.send_if_modified(|fence| fence.failed(address));
         }
-        let is = match answer {
+        let next = match response {
             _ if !server.is_admitted() => State::Gone,
-            Ok(Ok(answer)) => answer,
+            Ok(Ok(reported)) => reported,
             Ok(Err(NotReady)) | Err(_) if missed >= FAILURE_THRESHOLD => State::Gone,
             // Keep the state until enough probes have failed.
             Ok(Err(NotReady)) | Err(_) => *state.borrow(),
         };
-        if state.send_if_modified(|was| std::mem::replace(was, is) != is) {
-            tracing::info!(server = %url, state = ?is, "the API server");
+        if state.send_if_modified(|old| std::mem::replace(old, next) != next) {
+            tracing::info!(server = %url, state = ?next, "the API server");
         }
         sleep(PROBE_INTERVAL).await;
     }
@@ -225,9 +226,9 @@ async fn check_readyz(client: &kube::Client, server: &KnownServer) -> Result<Sta
     let request = http::Request::get("/readyz")
         .body(kube::client::Body::empty())
         .map_err(|_| NotReady)?;
-    let answer = client.send(request).await;
-    let (answer, body) = match answer {
-        Ok(answer) => answer.into_parts(),
+    let response = client.send(request).await;
+    let (response, body) = match response {
+        Ok(response) => response.into_parts(),
         Err(error) if refused(&error) => return Ok(State::Refuses),
         Err(_) => {
             server
@@ -236,21 +237,21 @@ async fn check_readyz(client: &kube::Client, server: &KnownServer) -> Result<Sta
             return Err(NotReady);
         }
     };
-    let header = answer.headers.get(caravel_rpc::CLUSTER);
+    let header = response.headers.get(caravel_rpc::CLUSTER);
     let cluster = header.and_then(|header| Cluster::parse(header.to_str().ok()?));
     // An error such as 429 has no header, whatever the server's release.
-    if cluster.is_some() || answer.status.is_success() {
+    if cluster.is_some() || response.status.is_success() {
         server
             .fence
             .send_if_modified(|fence| fence.responded(&server.address, cluster));
-        let header = answer.headers.get(caravel_rpc::SOURCE);
+        let header = response.headers.get(caravel_rpc::SOURCE);
         let source = header.and_then(|header| header.to_str().ok()?.parse().ok());
         (server.source).send_replace(source.map_or(Source::NotReported, Source::Address));
     }
     // Drain the body, so that the next probe can reuse the connection.
-    let whole = body.collect_bytes().await;
-    match (whole, answer.headers.contains_key(caravel_rpc::LEADS)) {
-        (Ok(_), leads) if answer.status.is_success() => {
+    let drained = body.collect_bytes().await;
+    match (drained, response.headers.contains_key(caravel_rpc::LEADS)) {
+        (Ok(_), leads) if response.status.is_success() => {
             Ok(if leads { State::Leads } else { State::Ready })
         }
         _ => Err(NotReady),
@@ -269,9 +270,14 @@ fn refused(error: &(dyn std::error::Error + 'static)) -> bool {
     false
 }
 
-/// Accepts up to `most` concurrent connections until `end`, and returns when the last has closed.
-async fn accept(listener: TcpListener, most: usize, backends: ServerList, end: &CancellationToken) {
-    let pool = Pool::new(most);
+/// Accepts up to `limit` concurrent connections until `end`, and returns when the last has closed.
+async fn accept(
+    listener: TcpListener,
+    limit: usize,
+    backends: ServerList,
+    end: &CancellationToken,
+) {
+    let pool = Pool::new(limit);
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
@@ -315,8 +321,7 @@ async fn serve(mut client: TcpStream, backends: watch::Receiver<Vec<KnownServer>
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
     // The node's own daemons connect from loopback, and pods from their addresses.
     let is_daemon = client.peer_addr().is_ok_and(|peer| peer.ip().is_loopback());
-    // The copy borrows the stream, so keepalive uses a second descriptor until the server has
-    // responded to a probe.
+    // `copy_bidirectional` borrows the stream, so keepalive is set through a second descriptor.
     let socket = SockRef::from(&server).try_clone();
     let keepalive =
         async { keepalive::behind_nat(&socket?, backend.source.subscribe(), is_daemon).await };
@@ -376,8 +381,8 @@ async fn should_fail_over(backend: &KnownServer, mut backends: watch::Receiver<V
 }
 
 async fn gone(mut state: watch::Receiver<State>) {
-    let ends = state.wait_for(|state| matches!(state, State::Refuses | State::Gone));
-    if ends.await.is_ok_and(|state| *state == State::Refuses) {
+    let down = state.wait_for(|state| matches!(state, State::Refuses | State::Gone));
+    if down.await.is_ok_and(|state| *state == State::Refuses) {
         // Allow for a graceful shutdown. A killed server has already closed its connections.
         sleep(SHUTDOWN_GRACE).await;
     }
@@ -387,208 +392,15 @@ async fn any_ready(backends: &[KnownServer]) {
     if backends.is_empty() {
         return std::future::pending().await;
     }
-    let mut each: Vec<_> = backends.iter().map(|one| one.state.subscribe()).collect();
-    let ready = each
+    let mut states: Vec<_> = backends
+        .iter()
+        .map(|server| server.state.subscribe())
+        .collect();
+    let ready = states
         .iter_mut()
-        .map(|one| one.wait_for(|state| state.is_ready()).boxed());
+        .map(|receiver| receiver.wait_for(|state| state.is_ready()).boxed());
     drop(select_all(ready).await);
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-
-    async fn server() -> (KnownServer, TcpListener) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let backend = KnownServer {
-            address,
-            state: Arc::new(watch::Sender::new(State::Ready)),
-            source: watch::Sender::default(),
-            fence: watch::Sender::default(),
-        };
-        (backend, listener)
-    }
-
-    #[tokio::test]
-    async fn connections_leave_a_server_that_is_not_ready() {
-        let (first, at_first) = server().await;
-        let (second, at_second) = server().await;
-        second.state.send_replace(State::Leads);
-        let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = front.local_addr().unwrap();
-        let backends: ServerList = Arc::new(watch::Sender::new(vec![first.clone(), second]));
-        let mut running = JoinSet::new();
-        let end = CancellationToken::new();
-        running.spawn(async move { accept(front, 9, backends, &end).await });
-        let mut client = TcpStream::connect(address).await.unwrap();
-        let (mut there, _) = at_first.accept().await.unwrap();
-        there.write_all(b"1").await.unwrap();
-        assert_eq!(client.read_u8().await.unwrap(), b'1');
-        first.state.send_replace(State::Gone);
-        assert_eq!(client.read(&mut [0; 8]).await.unwrap(), 0, "closed");
-        let mut client = TcpStream::connect(address).await.unwrap();
-        let (mut there, _) = at_second.accept().await.unwrap();
-        there.write_all(b"2").await.unwrap();
-        assert_eq!(client.read_u8().await.unwrap(), b'2');
-    }
-
-    #[tokio::test]
-    async fn a_pod_that_holds_all_connections_loses_one_to_another() {
-        let (backend, server) = server().await;
-        let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = front.local_addr().unwrap();
-        let backends: ServerList = Arc::new(watch::Sender::new(vec![backend]));
-        let mut running = JoinSet::new();
-        running.spawn(async move { accept(front, 2, backends, &CancellationToken::new()).await });
-        let connect = async |host: u8| {
-            let socket = tokio::net::TcpSocket::new_v4().unwrap();
-            socket.bind(([127, 0, 0, host], 0).into()).unwrap();
-            socket.connect(address).await.unwrap()
-        };
-        let _oldest = (connect(2).await, server.accept().await.unwrap());
-        let (mut newest, _there) = (connect(2).await, server.accept().await.unwrap());
-        assert!(connect(2).await.read_u8().await.is_err(), "over its share");
-        let (mut other, (mut there, _)) = (connect(3).await, server.accept().await.unwrap());
-        there.write_all(b"1").await.unwrap();
-        assert_eq!(other.read_u8().await.unwrap(), b'1');
-        assert!(newest.read_u8().await.is_err());
-    }
-
-    #[tokio::test]
-    async fn a_stopping_balancer_closes_its_listener_even_when_full() {
-        let (backend, server) = server().await;
-        let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = front.local_addr().unwrap();
-        let backends: ServerList = Arc::new(watch::Sender::new(vec![backend]));
-        let end = CancellationToken::new();
-        let mut accepting = Box::pin(accept(front, 1, backends, &end));
-        let client = async {
-            let client = TcpStream::connect(address).await.unwrap();
-            (client, server.accept().await.unwrap())
-        };
-        let (client, there) = tokio::select! {
-            () = &mut accepting => panic!("it goes on"),
-            both = client => both,
-        };
-        end.cancel();
-        assert!((&mut accepting).now_or_never().is_none(), "it is served");
-        assert!(TcpStream::connect(address).await.is_err());
-        drop((client, there));
-        accepting.await;
-    }
-
-    #[tokio::test]
-    async fn ready_servers_are_tried_first_and_all_are_tried() {
-        use State::{Gone, Leads, Ready, Refuses, Unknown};
-        let (first, at_first) = server().await;
-        let (second, at_second) = server().await;
-        let backends = [first, second];
-        let reached = async |states: [State; 2]| {
-            for (backend, state) in backends.iter().zip(states) {
-                backend.state.send_replace(state);
-            }
-            let (_, backend) = connect_to_best(&backends).await?;
-            backends
-                .iter()
-                .position(|one| one.address == backend.address)
-        };
-        let mut both = [false; 2];
-        while both != [true; 2] {
-            both[reached([Ready, Ready]).await.unwrap()] = true;
-        }
-        assert_eq!(reached([Leads, Ready]).await, Some(1), "spared");
-        assert_eq!(reached([Leads, Unknown]).await, Some(0));
-        assert_eq!(reached([Unknown, Ready]).await, Some(1));
-        assert_eq!(reached([Gone, Unknown]).await, Some(1));
-        assert_eq!(reached([Gone, Refuses]).await, Some(1));
-        drop(at_second);
-        assert_eq!(reached([Gone, Ready]).await, Some(0), "rather than nobody");
-        drop(at_first);
-        assert_eq!(reached([Ready, Ready]).await, None);
-    }
-
-    #[tokio::test]
-    async fn a_connection_fails_over_to_a_ready_server() {
-        use State::{Gone, Ready, Unknown};
-        let (first, _) = server().await;
-        let (second, _) = server().await;
-        let (list, known) = watch::channel(vec![first.clone(), second.clone()]);
-        // A connection to the first server, opened while none was ready.
-        for steps in [
-            vec![
-                ((Gone, Gone), false),
-                ((Ready, Gone), false),
-                ((Gone, Gone), false),
-                ((Gone, Ready), true),
-            ],
-            vec![
-                ((Gone, Gone), false),
-                ((Gone, Unknown), false),
-                ((Gone, Ready), true),
-            ],
-            vec![
-                ((Unknown, Unknown), false),
-                ((Unknown, Ready), false),
-                ((Gone, Gone), false),
-                ((Gone, Ready), true),
-            ],
-        ] {
-            let mut left = Box::pin(should_fail_over(&first, known.clone()));
-            for (states, expected) in steps {
-                first.state.send_replace(states.0);
-                second.state.send_replace(states.1);
-                assert_eq!((&mut left).now_or_never().is_some(), expected, "{states:?}");
-            }
-        }
-        first.state.send_replace(Gone);
-        second.state.send_replace(Ready);
-        list.send_replace(vec![first.clone()]);
-        let mut left = Box::pin(should_fail_over(&first, known.clone()));
-        assert!(
-            (&mut left).now_or_never().is_none(),
-            "the other is not listed yet"
-        );
-        list.send_replace(vec![first.clone(), second.clone()]);
-        assert!((&mut left).now_or_never().is_some());
-
-        first.state.send_replace(Ready);
-        let mut left = Box::pin(should_fail_over(&first, known.clone()));
-        assert!((&mut left).now_or_never().is_none());
-        list.send_replace(vec![second]);
-        assert!((&mut left).now_or_never().is_some(), "no longer listed");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_server_that_shuts_down_may_finish_its_responses() {
-        let (backend, _) = server().await;
-        let begun = Instant::now();
-        backend.state.send_replace(State::Refuses);
-        gone(backend.state.subscribe()).await;
-        assert_eq!(begun.elapsed(), SHUTDOWN_GRACE);
-        backend.state.send_replace(State::Gone);
-        gone(backend.state.subscribe()).await;
-        assert_eq!(begun.elapsed(), SHUTDOWN_GRACE, "at once");
-    }
-
-    #[tokio::test]
-    async fn a_server_that_restarts_is_waited_for() {
-        let (backend, listener) = server().await;
-        let address = backend.address.clone();
-        drop(listener);
-        let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut client = TcpStream::connect(front.local_addr().unwrap())
-            .await
-            .unwrap();
-        let backends: ServerList = Arc::new(watch::Sender::new(vec![backend]));
-        let mut running = JoinSet::new();
-        let end = CancellationToken::new();
-        running.spawn(async move { accept(front, 9, backends, &end).await });
-        client.write_all(b"1").await.unwrap();
-        sleep(RECONNECT_DELAY).await;
-        let back = TcpListener::bind(address).await.unwrap();
-        let (mut there, _) = back.accept().await.unwrap();
-        assert_eq!(there.read_u8().await.unwrap(), b'1');
-    }
-}
+mod tests;

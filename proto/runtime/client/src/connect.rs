@@ -20,7 +20,7 @@ use tower::{BoxError, Service};
 
 /// The connect timeout for each server. Servers are tried in order.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The retry limit after a 429 or 503, followed by the bounds of the back-off.
+/// The most retries after a 429 or 503.
 const MAX_RETRIES: u32 = 3;
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -62,7 +62,7 @@ pub struct Config {
     pub namespace: Option<String>,
 }
 
-/// Installs ring as the process's TLS provider. Idempotent.
+/// Installs `ring` as the process's crypto provider for rustls. Repeated calls have no effect.
 pub fn install_crypto() {
     let _ = caravel_tls::provider().install_default();
 }
@@ -163,7 +163,7 @@ fn kube_config(config: &Config, server: &str) -> Result<kube::Config, ConnectErr
     Ok(kube)
 }
 
-/// Finishes a client: it retries after 429 and 503, and honours `Retry-After`.
+/// Builds a client that retries after 429 and 503, and honours `Retry-After`.
 pub fn with_retries<S, B>(stack: ClientBuilder<S>) -> Result<kube::Client, ConnectError>
 where
     S: Service<Request<Body>, Response = Response<B>, Error = BoxError> + Send + 'static,
@@ -171,11 +171,11 @@ where
     B: hyper::body::Body<Data = hyper::body::Bytes> + Send + 'static,
     B::Error: Into<BoxError>,
 {
-    let again = RetryPolicy::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY, MAX_RETRIES, true)
+    let policy = RetryPolicy::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY, MAX_RETRIES, true)
         .map_err(setup_failed)?;
     Ok(stack
         .with_layer(&BufferLayer::new(MAX_QUEUED_REQUESTS))
-        .with_layer(&RetryLayer::new(RetryExceptTimeout(again)))
+        .with_layer(&RetryLayer::new(RetryExceptTimeout(policy)))
         .build())
 }
 
@@ -259,7 +259,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_requests_that_had_no_effect_are_retried() {
-        for (status, again) in [
+        for (status, is_retried) in [
             (429_u16, true),
             (503, true),
             (504, false),
@@ -269,9 +269,9 @@ mod tests {
             let mut policy = RetryExceptTimeout(
                 RetryPolicy::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY, MAX_RETRIES, true).unwrap(),
             );
-            let answer = Response::builder().status(status).body(()).unwrap();
-            let asked = policy.retry(&mut Request::new(Body::empty()), &mut Ok(answer));
-            assert_eq!(asked.is_some(), again, "{status}");
+            let response = Response::builder().status(status).body(()).unwrap();
+            let delay = policy.retry(&mut Request::new(Body::empty()), &mut Ok(response));
+            assert_eq!(delay.is_some(), is_retried, "{status}");
         }
     }
 

@@ -53,14 +53,16 @@ impl Fence {
     }
 
     pub(crate) fn admits(&self, address: &str) -> bool {
-        // Earlier releases restore without a generation, so clusters of generation 0 have no order.
+        // Earlier releases restore without raising the generation. Two clusters of generation 0
+        // therefore cannot be ordered, and every server is admitted.
         let Some(own) = self.own.as_ref().filter(|own| own.generation > 0) else {
             return true;
         };
         match self.servers.get(address) {
             Some(Some(cluster)) => cluster == own,
-            // Assume that such a server runs the replaced cluster, unless all servers were
-            // downgraded.
+            // The server reports no cluster, so it runs an earlier release. Assume that it belongs
+            // to the replaced cluster, unless no server reports this machine's cluster, as after a
+            // downgrade of all servers.
             Some(None) => !self
                 .servers
                 .values()
@@ -80,8 +82,9 @@ impl Fence {
         self.servers.insert(address.to_owned(), cluster.clone()) != Some(cluster) || is_newer
     }
 
-    /// Records that a server is down. An admitted server stays admitted, so that clients need not
-    /// wait for a probe after its restart.
+    /// Records that a server is down, and returns whether that changed anything. A refused server
+    /// is forgotten. An admitted server stays admitted, so that clients need not wait for a probe
+    /// after its restart.
     pub(crate) fn failed(&mut self, address: &str) -> bool {
         !self.admits(address) && self.servers.remove(address).is_some()
     }
@@ -97,7 +100,8 @@ mod tests {
 
     #[test]
     fn only_the_newest_generation_is_admitted() {
-        // The headers of a and b, and whether a, b and a server that never responded are admitted.
+        // Each case has the `ID/GENERATION` that the servers a and b report, and whether a, b and c
+        // are admitted. The server c never responds.
         for (a, b, expected) in [
             ("x/0", "x/0", [true, true, true]),
             ("x/0", "y/0", [true, true, true]),

@@ -15,14 +15,14 @@ pub type Channel = BoxCloneSyncService<http::Request<Body>, http::Response<Body>
 
 /// The timeout for connecting and for the handshake. A stopped server process accepts TCP
 /// connections but never responds.
-const CONNECT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A channel to the first server that completes a handshake.
 ///
 /// # Errors
 /// No server responds, or a certificate cannot be used.
 pub async fn channel(config: &Config) -> Result<Channel, ConnectError> {
-    Ok(first(config).await?.1)
+    Ok(connect_to_first(config).await?.1)
 }
 
 /// The URL of the first server that completes a handshake.
@@ -30,21 +30,21 @@ pub async fn channel(config: &Config) -> Result<Channel, ConnectError> {
 /// # Errors
 /// As [`channel`].
 pub async fn answering(config: &Config) -> Result<String, ConnectError> {
-    Ok(first(config).await?.0)
+    Ok(connect_to_first(config).await?.0)
 }
 
-async fn first(config: &Config) -> Result<(String, Channel), ConnectError> {
+async fn connect_to_first(config: &Config) -> Result<(String, Channel), ConnectError> {
     let mut failed = Vec::new();
     for server in &config.servers {
         let session = connect::session(config, server)?;
-        match tokio::time::timeout(CONNECT, dial(&session, server)?).await {
+        match tokio::time::timeout(CONNECT_TIMEOUT, dial(&session, server)?).await {
             Ok(Ok(channel)) => {
                 return Ok((server.clone(), authenticate(&session, server, channel)?));
             }
             Ok(Err(error)) => failed.push(format!("{server}: {}", cause(&error))),
             Err(_) => failed.push(format!(
                 "{server}: no response within {} s",
-                CONNECT.as_secs()
+                CONNECT_TIMEOUT.as_secs()
             )),
         }
     }
@@ -62,7 +62,9 @@ fn dial(session: &Session, server: &str) -> Result<Dialing, ConnectError> {
     let endpoint = Endpoint::from_shared(format!("http://{}", connect::authority(server)?));
     let endpoint = endpoint.map_err(setup_failed)?;
     // The channel reconnects by itself.
-    let endpoint = endpoint.origin(url.clone()).connect_timeout(CONNECT);
+    let endpoint = endpoint
+        .origin(url.clone())
+        .connect_timeout(CONNECT_TIMEOUT);
     let connector = session.connector(server, "h2")?;
     let connector = connector.map_request(move |_: http::Uri| url.clone());
     let connector = BoxCloneSyncService::new(connector.map_err(std::io::Error::other));

@@ -2,8 +2,8 @@
 //!
 //! The server sends its CA at the end of its TLS chain. That certificate is trusted only if its
 //! SHA-256 matches the hash. The chain and the server's name are then verified as usual, and only
-//! after that is the token's secret sent. A machine that has only a chosen secret first gets the hash
-//! from [`ca_hash`].
+//! after that is the token's secret sent. An administrator may instead choose a secret, which
+//! contains no hash. A machine with such a secret first gets the hash from [`ca_hash`].
 
 mod secret;
 mod survey;
@@ -44,6 +44,7 @@ pub enum JoinError {
         "the certificate of {0} is refused ({1}), so this machine's clock or that server's is wrong"
     )]
     Clock(String, Box<rustls::Error>),
+    /// The server is temporarily unavailable, and the request should be retried.
     #[error("{server} responded: {message}")]
     Later { server: String, message: String },
     #[error("{0} belongs to a cluster that was replaced by a restore or reset")]
@@ -120,8 +121,8 @@ pub struct JoinTarget {
     pub servers: Vec<String>,
     /// SHA-256 of the cluster CA's certificate (DER), hex.
     pub ca_hash: String,
-    /// Holds the machine's current cluster, if any, and is updated when a server reports a newer
-    /// one.
+    /// Rejects the servers of a cluster that a restore or reset has replaced. It holds the
+    /// machine's current cluster, if any, and is updated when a server reports a newer one.
     pub fence: watch::Sender<Fence>,
 }
 
@@ -228,7 +229,7 @@ async fn channel(
     ca_hash: &str,
     identity: ClientCertificate<'_>,
 ) -> Result<Channel, JoinError> {
-    let connector = pinned(ca_hash, identity).map_err(|e| JoinError::Refused {
+    let connector = pinned_connector(ca_hash, identity).map_err(|e| JoinError::Refused {
         server: server.to_owned(),
         message: format!("the client certificate cannot be used: {e}"),
     })?;
@@ -296,7 +297,10 @@ where
     survey::verify(target, server, answer)
 }
 
-fn pinned(ca_hash: &str, identity: ClientCertificate<'_>) -> Result<TlsConnector, rustls::Error> {
+fn pinned_connector(
+    ca_hash: &str,
+    identity: ClientCertificate<'_>,
+) -> Result<TlsConnector, rustls::Error> {
     let provider = Arc::new(caravel_tls::provider());
     let config = ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()

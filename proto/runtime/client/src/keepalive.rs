@@ -1,8 +1,9 @@
 //! TCP keepalive that detects a dead path to a server within seconds, as after a NAT has dropped
 //! its table. The probes also keep the NAT's entry alive.
 //!
-//! Packet loss looks the same as a dead path, so only tunnels and connections through NAT get the
-//! fast probes.
+//! Packet loss looks the same as a dead path, so fast probes could close a healthy connection. They
+//! are only used for connections through NAT and for tunnels, which a node keeps open so that
+//! servers can reach it.
 
 use socket2::{SockRef, Socket, TcpKeepalive};
 use std::io;
@@ -14,7 +15,8 @@ use tokio::sync::watch;
 const IDLE: Duration = Duration::from_secs(3);
 const INTERVAL: Duration = Duration::from_secs(1);
 const RETRIES: u32 = 5;
-/// Allows four retransmissions with a round trip of 400 ms.
+/// How long sent data may stay unacknowledged. It allows four retransmissions with a round trip of
+/// 400 ms.
 const UNACKNOWLEDGED: Duration = Duration::from_secs(8);
 
 /// The keepalive without NAT. It detects a rebooted server by its reset, and tolerates two minutes
@@ -34,7 +36,9 @@ pub(crate) enum Source {
     Address(IpAddr),
 }
 
-/// Sets the deadlines of a connection to a server, once it is known whether there is NAT on the way.
+/// Enables slow keepalive on a connection to a server, and switches to fast keepalive if `source`
+/// reveals NAT. `is_daemon` is true for a connection of the node's own daemon, and false for that
+/// of a pod, which may carry bulk data.
 pub(crate) async fn behind_nat(
     socket: &Socket,
     mut source: watch::Receiver<Source>,
@@ -49,7 +53,7 @@ pub(crate) async fn behind_nat(
     if own.is_some_and(|own| own.ip().to_canonical() == seen) {
         Ok(())
     } else if is_daemon {
-        always(socket)
+        when_idle_or_unacknowledged(socket)
     } else {
         when_idle(socket)
     }
@@ -67,7 +71,7 @@ pub(crate) fn when_idle(stream: &impl AsFd) -> io::Result<()> {
 /// As `when_idle`, and also closes the connection if sent data stays unacknowledged. A closed
 /// receive window counts as that too, so this is not for bulk data, such as a tunnel or the input
 /// of an `exec`.
-fn always(stream: &impl AsFd) -> io::Result<()> {
+fn when_idle_or_unacknowledged(stream: &impl AsFd) -> io::Result<()> {
     when_idle(stream)?;
     SockRef::from(stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED))
 }
@@ -82,6 +86,7 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let [own, router] =
             [[127, 0, 0, 1], [192, 0, 2, 1]].map(|octets| Source::Address(octets.into()));
+        // `expected` is whether keepalive is fast, and whether unacknowledged data times out.
         for (source, is_daemon, expected) in [
             (own, true, (false, false)),
             (own, false, (false, false)),

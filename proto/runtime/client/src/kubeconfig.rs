@@ -1,10 +1,10 @@
 //! Reads and writes kubeconfig files with one cluster, one user and one context.
 //!
-//! The format allows one server per cluster. The others are listed in an extension, which other
-//! programs ignore and preserve.
+//! The format, `client-go/tools/clientcmd/api/v1`, allows one server per cluster. Further servers
+//! are listed in an extension, which other programs ignore and preserve.
 //!
-//! Format as `client-go/tools/clientcmd/api/v1`. [`Kubeconfig::parse`] is for the files that Caravel writes, and never runs an exec
-//! plugin. Commands read a user's files with [`Files`].
+//! [`Kubeconfig::parse`] is for the files that Caravel writes, and never runs an exec plugin.
+//! Commands read a user's files with [`Files`].
 
 mod context;
 mod files;
@@ -153,8 +153,8 @@ mod tests {
     }
 
     #[test]
-    fn other_programs_extensions_are_passed_over() {
-        let of = |extensions: &str| {
+    fn extensions_of_other_programs_are_ignored() {
+        let other_servers = |extensions: &str| {
             let text = format!(
                 "{{apiVersion: v1, kind: Config, current-context: a, contexts: [{{name: a, context: {{cluster: a, user: a}}}}], \
                  users: [{{name: a, user: {{}}}}], clusters: [{{name: a, cluster: {{server: 'https://a', \
@@ -164,8 +164,8 @@ mod tests {
         };
         let theirs = "{name: cluster_info, extension: {provider: minikube.sigs.k8s.io}}";
         let ours = "{name: caravel.dev/servers, extension: {urls: ['https://b']}}";
-        assert!(of("null").is_empty());
-        assert!(of(&format!("[{theirs}]")).is_empty());
-        assert_eq!(of(&format!("[{theirs}, {ours}]")), ["https://b"]);
+        assert!(other_servers("null").is_empty());
+        assert!(other_servers(&format!("[{theirs}]")).is_empty());
+        assert_eq!(other_servers(&format!("[{theirs}, {ours}]")), ["https://b"]);
     }
 }

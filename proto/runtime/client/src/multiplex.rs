@@ -26,10 +26,12 @@ use crate::spawn;
 const STREAMS: usize = 200;
 /// Bytes that the server may send ahead of a reader.
 const STREAM_WINDOW: u32 = 1 << 20;
-/// Large enough that readers which stall cannot block the other streams.
+/// The connection's window exceeds the sum of its streams' windows, so that stalled readers cannot
+/// block the other streams.
 const CONNECTION_WINDOW: u32 = STREAM_WINDOW * (STREAMS as u32 + 1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A connection that is silent for this long is pinged, and closed if the reply takes `PING_TIMEOUT`. client-go's figures.
+/// A connection that is silent for this long is pinged, and closed if there is no reply within
+/// `PING_TIMEOUT`. Both values are client-go's.
 const PING_AFTER: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -85,7 +87,8 @@ impl Pool {
         }))
     }
 
-    /// A free stream of the oldest connection that has one. The server closes the others when they are idle.
+    /// Reserves a stream on the oldest connection that has a free one, or opens a new connection.
+    /// Newer connections thus become idle, and the server closes them.
     async fn reserve(&self) -> Result<(SendRequest<Body>, OwnedSemaphorePermit), BoxError> {
         let mut connections = self.connections.lock().await;
         connections.retain(|connection| !connection.sender.is_closed());
@@ -95,7 +98,7 @@ impl Pool {
                     return Ok((sender.clone(), permit));
                 }
             }
-            // Each attempt has the whole time, however long its caller waited for the lock.
+            // The timeout starts here, so waiting for the lock does not shorten it.
             let attempt = tokio::time::timeout(CONNECT_TIMEOUT, self.connect()).await;
             let timed_out = |_| format!("connecting to {} timed out", self.address);
             connections.push(attempt.map_err(timed_out)??);

@@ -1,6 +1,8 @@
-//! Runs a kubeconfig's exec plugin as client-go does (`plugin/pkg/client/auth/exec`). Errors never quote its arguments or output.
+//! Runs a kubeconfig's exec plugin as client-go does (`plugin/pkg/client/auth/exec`). Errors never
+//! quote the plugin's arguments or output, which may be secret.
 //!
-//! `kube` hides a non-interactive plugin's prompts, does not check for a terminal, and ignores a plugin that returns no credentials.
+//! The implementation in `kube` is not used, because it hides a non-interactive plugin's prompts,
+//! does not check for a terminal, and ignores a plugin that returns no credentials.
 
 use crate::error::ConnectError;
 use http::HeaderValue;
@@ -182,6 +184,7 @@ mod tests {
     #[test]
     fn only_an_expired_token_is_replaced() {
         for (year, is_replaced) in [(2000, true), (9000, false)] {
+            // The token is the shell's PID, so it differs in each run.
             let status =
                 json!({"token": "'$$'", "expirationTimestamp": format!("{year}-01-01T00:00:00Z")});
             let plugin = shell(&format!("echo '{}'", json!({"status": status})));

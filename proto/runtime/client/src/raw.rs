@@ -1,4 +1,5 @@
-//! Requests for objects that stay JSON: the one instance of `kube`'s generic client and watcher.
+//! API requests whose objects stay undecoded JSON. The generic client and watcher of `kube` are
+//! instantiated only here, instead of once for each kind, to save compile time.
 //!
 //! Futures are boxed so that they are compiled here, not in each caller.
 
@@ -37,7 +38,7 @@ impl Raw {
 impl<'de> Deserialize<'de> for Raw {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
-        struct Outline {
+        struct MetadataOnly {
             metadata: Option<Version>,
         }
         #[derive(Deserialize)]
@@ -46,10 +47,10 @@ impl<'de> Deserialize<'de> for Raw {
             resource_version: Option<String>,
         }
         let json = Box::<RawValue>::deserialize(deserializer)?;
-        let outline: Outline =
+        let partial: MetadataOnly =
             serde_json::from_str(json.get()).map_err(serde::de::Error::custom)?;
         let metadata = ObjectMeta {
-            resource_version: outline.metadata.and_then(|meta| meta.resource_version),
+            resource_version: partial.metadata.and_then(|meta| meta.resource_version),
             ..ObjectMeta::default()
         };
         Ok(Raw { metadata, json })
@@ -80,7 +81,7 @@ impl Resource for Raw {
     }
 }
 
-type Built = Result<http::Request<Vec<u8>>, kube::core::request::Error>;
+type BuiltRequest = Result<http::Request<Vec<u8>>, kube::core::request::Error>;
 
 pub(crate) struct RawApi {
     client: Client,
@@ -102,7 +103,7 @@ impl RawApi {
         }
     }
 
-    fn send(&self, request: Built) -> BoxFuture<'_, Result<Raw>> {
+    fn send(&self, request: BuiltRequest) -> BoxFuture<'_, Result<Raw>> {
         async move {
             self.client
                 .request(request.map_err(Error::BuildRequest)?)
@@ -122,14 +123,15 @@ impl RawApi {
         self.api.list(params).boxed()
     }
 
-    /// `below` is a subresource and the name of its object.
+    /// Creates an object, or posts to `subresource_of`, which is a subresource and its object's
+    /// name.
     pub(crate) fn create(
         &self,
-        below: Option<(&str, &str)>,
+        subresource_of: Option<(&str, &str)>,
         params: &PostParams,
         json: Vec<u8>,
     ) -> BoxFuture<'_, Result<Raw>> {
-        self.send(match below {
+        self.send(match subresource_of {
             Some((subresource, name)) => {
                 self.request
                     .create_subresource(subresource, name, params, json)

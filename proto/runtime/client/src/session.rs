@@ -58,7 +58,8 @@ impl Session {
         self.config.root_cert.is_none() || self.config.tls_server_name.is_some()
     }
 
-    /// `tls-server-name` applies to the kubeconfig's own server. The certificates of the other servers need not have that name.
+    /// Returns the name that the certificate of `server` must have. `tls-server-name` applies only
+    /// to the kubeconfig's `server`, because the cluster's other servers need not have that name.
     pub(crate) fn server_name(&self, server: &str) -> Result<ServerName<'static>, ConnectError> {
         let url = parse_url(server)?;
         let name = match &self.config.tls_server_name {

@@ -1,4 +1,5 @@
-//! Input that stored objects may hold, and that later versions of two pinned crates refuse.
+//! Guards the pinned versions of `serde_json` and `http`. Later versions reject the input below,
+//! which stored objects may contain.
 
 #[test]
 fn a_raw_object_may_have_any_key() {

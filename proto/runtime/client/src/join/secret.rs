@@ -1,6 +1,12 @@
-//! Learns the hash of the cluster's CA from a server that proves that it knows a chosen secret (ADR 100).
+//! Gets the hash of the cluster's CA from a server that proves that it knows the join secret. This
+//! is for a secret that an administrator chose, which unlike a generated token does not contain the
+//! hash (ADR 100).
 //!
-//! The server's certificate cannot be verified yet, so nothing that reveals the secret is sent here.
+//! The server's certificate cannot be verified yet, so nothing that reveals the secret is sent. The
+//! two sides run a password-authenticated key exchange (PAKE) instead. The server sends *offers*,
+//! its public values for the secrets that it accepts. The client replies to each with its own
+//! public value (`share`) and a proof of the resulting key, and the server returns its proof with
+//! the hash.
 
 use super::{JoinError, check_servers, grpc_over, handshake, within_deadline};
 use caravel_rpc::cluster::v1::join_client::JoinClient;
@@ -12,8 +18,8 @@ use std::time::Duration;
 use tokio_rustls::TlsConnector;
 use tonic::transport::Channel;
 
-/// The wait after proofs that did not succeed. It limits the guesses of a false server, whatever that responds and however
-/// soon the caller retries.
+/// The wait after a failed exchange. Each exchange lets an impostor of a server test guesses of the
+/// secret. This limits their rate, however it responds and however soon the caller retries.
 const PAUSE: Duration = Duration::from_secs(10);
 
 /// Returns the hash of the CA of the first server that knows `secret`.

@@ -1,5 +1,9 @@
-//! Keeps joins and renewals away from the servers of a replaced cluster (ADR 52), by probing every
-//! server's generation before any gets the request.
+//! Keeps joins and certificate renewals away from the servers of a cluster that a restore or reset
+//! has replaced (ADR 52).
+//!
+//! Each server reports its cluster's ID and *generation*, which a restore or reset raises. The
+//! *fence* admits only servers of the highest generation that it has seen. So all servers are
+//! probed before any of them gets the request.
 
 use super::{JoinError, JoinTarget, channel};
 use crate::fence::{Cluster, Fence};
@@ -23,7 +27,7 @@ pub(super) async fn candidates(target: &JoinTarget) -> Vec<Result<&String, JoinE
     ordered
 }
 
-/// A server's cluster; `None` from an earlier release.
+/// The cluster that a server reports. It is `None` for an earlier release, which reports none.
 type Report = Option<Cluster>;
 
 /// Probes without a client certificate, since an expired one would be rejected.
@@ -32,7 +36,7 @@ async fn probe(server: &str, ca_hash: &str) -> Option<Report> {
     let request = http::Request::get("/readyz").body(tonic::body::Body::empty());
     let response = channel.oneshot(request.ok()?).await.ok()?;
     let cluster = reported(response.headers());
-    // An error such as 429 has no header, whatever the server's release.
+    // An error such as 429 never has the header, so it does not indicate an earlier release.
     (cluster.is_some() || response.status().is_success()).then_some(cluster)
 }
 
@@ -88,7 +92,8 @@ mod tests {
     #[test]
     fn the_newest_generation_is_tried_first_and_older_ones_never() {
         let servers = ["a", "b", "c"].map(String::from);
-        // The own cluster, each server's header ("-": silent), and the order ("!": refused).
+        // Each case has this machine's cluster as `ID/GENERATION`, the cluster that each server
+        // reports ("-" for no response), and the expected order ("!" for a refused server).
         for (own, headers, expected) in [
             ("", ["x/0", "x/0", "x/0"], "abc"),
             ("", ["-", "", "x/0"], "bca"),

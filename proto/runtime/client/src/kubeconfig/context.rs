@@ -63,13 +63,16 @@ impl Context {
         })
     }
 
-    /// The CA is empty if the cluster has none.
+    /// Resolves the context with only its static credentials. The CA is empty if the cluster has
+    /// none.
     pub fn without_plugins(&self) -> Result<Kubeconfig, KubeconfigError> {
         let Self { names, cluster, .. } = self;
         let extensions = cluster.extensions.iter().flatten();
         let others = extensions
-            .filter(|one| one.name == SERVERS)
-            .filter_map(|one| serde_json::from_value(one.extension["urls"].clone()).ok())
+            .filter(|extension| extension.name == SERVERS)
+            .filter_map(|extension| {
+                serde_json::from_value(extension.extension["urls"].clone()).ok()
+            })
             .flat_map(|urls: Vec<String>| urls);
         let ca = pem(
             cluster.certificate_authority_data.as_deref(),
@@ -90,7 +93,7 @@ impl Context {
         })
     }
 
-    /// Blocks while the exec plugin runs, if there is one.
+    /// Resolves the context, and blocks while its exec plugin runs, if it has one.
     pub fn with_plugins(self) -> Result<Kubeconfig, KubeconfigError> {
         connect::install_crypto();
         let mut kubeconfig = self.without_plugins()?;
@@ -102,7 +105,8 @@ impl Context {
         let mut session = Session::new(self.into_config(&kubeconfig)?)?;
         session.certificate = kubeconfig.credential.certificate().map(str::to_owned);
         kubeconfig.credential = Credential::Session(Arc::new(session));
-        // Elsewhere in Caravel, a URL without a port means 6443.
+        // kubectl takes a URL without a port to mean 443, and the rest of Caravel takes it to mean
+        // 6443. So the port is made explicit.
         let url = parse_url(&kubeconfig.server)?;
         if let (Some("https"), Some(host), None) = (url.scheme_str(), url.host(), url.port()) {
             kubeconfig.server = format!("https://{host}:443{}", url.path().trim_end_matches('/'));
@@ -135,7 +139,8 @@ impl Context {
         cluster.certificate_authority_data = has_ca.then(|| encode(resolved.ca.as_bytes()));
         cluster.insecure_skip_tls_verify.take_if(|_| has_ca);
         cluster.tls_server_name.take_if(|name| name.is_empty());
-        // No proxy is used. Without a placeholder, the loader would fail on an HTTPS_PROXY that it cannot parse.
+        // No proxy is ever used. But if `proxy_url` is unset, kube's loader reads HTTPS_PROXY, and
+        // fails if it cannot parse that. So the loader gets a placeholder.
         let proxy_url = cluster.proxy_url.replace("/".to_owned());
         if proxy_url.as_ref().is_some_and(|url| !url.is_empty()) {
             tracing::warn!("the kubeconfig's proxy-url is not supported: connecting directly");
@@ -231,7 +236,8 @@ fn pem(
         (None, Some(path)) => read(path)?,
         (None, None) => return Ok(None),
     };
-    // An empty CA file must not select the system's CAs.
+    // Reject an empty file. An empty CA would otherwise count as unset, and the system's CAs would
+    // be trusted.
     if text.is_empty() {
         return Err(KubeconfigError::Missing(what));
     }

@@ -70,7 +70,9 @@ impl Files {
         self.verbatim.clone().unwrap_or_else(merged)
     }
 
-    /// The YAML of an edited result of [`Self::without_plugins`], with the plugin and the TLS settings that still apply to it.
+    /// Returns `edited`, a modified result of [`Self::without_plugins`], as YAML. The original user
+    /// is restored if `edited` has no credentials, which keeps an exec plugin. `tls-server-name`
+    /// and `insecure-skip-tls-verify` are restored if they still apply.
     pub fn export(&self, edited: &Kubeconfig) -> Result<String, KubeconfigError> {
         let Context { cluster, user, .. } = Context::current(&self.merged)?;
         let mut file = edited.to_json()?;

@@ -1,4 +1,5 @@
-//! Kubeconfigs as kubectl reads them: lists, contexts, and the headers that each kind of user sends.
+//! Tests that kubeconfigs are read as kubectl reads them: lists of files, contexts, and the headers
+//! that each kind of credential produces.
 
 use super::{Files, Kubeconfig, KubeconfigError};
 use crate::connect;
@@ -16,6 +17,7 @@ fn load(directory: &Path, user: &str) -> Result<Kubeconfig, KubeconfigError> {
     Files::read(&directory.join("config"), None)?.authenticate()
 }
 
+/// Returns the value of a header in a request that is sent with this kubeconfig.
 async fn header(kubeconfig: &Kubeconfig, name: &str) -> String {
     let session = connect::session(&kubeconfig.config(), &kubeconfig.server).unwrap();
     let echo = tower::service_fn(|request: http::Request<String>| {
@@ -146,7 +148,7 @@ fn a_certificate_plugin_runs_once() {
 }
 
 #[test]
-fn half_of_a_client_certificate_is_named() {
+fn a_missing_client_certificate_or_key_is_reported() {
     for (user, expected) in [
         ("token: t", None),
         ("{client-certificate: a, client-key-data: b}", None),

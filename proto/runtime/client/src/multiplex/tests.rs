@@ -1,4 +1,4 @@
-//! The pool against an HTTP/2 server with the API server's stream limit.
+//! Tests the pool of HTTP/2 connections against a server that has the API server's stream limit.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ struct Fixture {
     _listener: JoinSet<()>,
 }
 
-/// `/flood` has an endless body, `/watch` a silent one, and any other path one that ends.
+/// `/flood` sends data forever, `/watch` stays open and sends nothing, and other paths return `ok`.
 async fn respond(
     request: Request<Incoming>,
 ) -> Result<Response<impl hyper::body::Body<Data = Bytes, Error = Infallible>>, Infallible> {

@@ -1,0 +1,221 @@
+//! Tests the API load balancer with plain TCP listeners as its servers. The tests set each server's
+//! health directly, in place of the readiness probes: `Leads` is a ready leader, `Refuses` is a
+//! server that refuses connections, and `Gone` is one that has failed its probes.
+//!
+//! `front` is the balancer's listener, and `upstream` is a server's end of a forwarded connection.
+
+use super::*;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+async fn server() -> (KnownServer, TcpListener) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let backend = KnownServer {
+        address,
+        state: Arc::new(watch::Sender::new(State::Ready)),
+        source: watch::Sender::default(),
+        fence: watch::Sender::default(),
+    };
+    (backend, listener)
+}
+
+#[tokio::test]
+async fn connections_leave_a_server_that_is_not_ready() {
+    let (first, first_listener) = server().await;
+    let (second, second_listener) = server().await;
+    second.state.send_replace(State::Leads);
+    let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = front.local_addr().unwrap();
+    let backends: ServerList = Arc::new(watch::Sender::new(vec![first.clone(), second]));
+    let mut running = JoinSet::new();
+    let end = CancellationToken::new();
+    running.spawn(async move { accept(front, 9, backends, &end).await });
+    let mut client = TcpStream::connect(address).await.unwrap();
+    let (mut upstream, _) = first_listener.accept().await.unwrap();
+    upstream.write_all(b"1").await.unwrap();
+    assert_eq!(client.read_u8().await.unwrap(), b'1');
+    first.state.send_replace(State::Gone);
+    assert_eq!(client.read(&mut [0; 8]).await.unwrap(), 0, "closed");
+    let mut client = TcpStream::connect(address).await.unwrap();
+    let (mut upstream, _) = second_listener.accept().await.unwrap();
+    upstream.write_all(b"2").await.unwrap();
+    assert_eq!(client.read_u8().await.unwrap(), b'2');
+}
+
+#[tokio::test]
+async fn a_pod_that_holds_all_connections_loses_one_to_another() {
+    let (backend, server) = server().await;
+    let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = front.local_addr().unwrap();
+    let backends: ServerList = Arc::new(watch::Sender::new(vec![backend]));
+    let mut running = JoinSet::new();
+    running.spawn(async move { accept(front, 2, backends, &CancellationToken::new()).await });
+    let connect = async |host: u8| {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, host], 0).into()).unwrap();
+        socket.connect(address).await.unwrap()
+    };
+    let _oldest = (connect(2).await, server.accept().await.unwrap());
+    let (mut newest, _upstream) = (connect(2).await, server.accept().await.unwrap());
+    assert!(connect(2).await.read_u8().await.is_err(), "over its share");
+    let (mut other, (mut upstream, _)) = (connect(3).await, server.accept().await.unwrap());
+    upstream.write_all(b"1").await.unwrap();
+    assert_eq!(other.read_u8().await.unwrap(), b'1');
+    assert!(newest.read_u8().await.is_err());
+}
+
+#[tokio::test]
+async fn a_stopping_balancer_closes_its_listener_even_when_full() {
+    let (backend, server) = server().await;
+    let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = front.local_addr().unwrap();
+    let backends: ServerList = Arc::new(watch::Sender::new(vec![backend]));
+    let end = CancellationToken::new();
+    let mut accepting = Box::pin(accept(front, 1, backends, &end));
+    let client = async {
+        let client = TcpStream::connect(address).await.unwrap();
+        (client, server.accept().await.unwrap())
+    };
+    let (client, upstream) = tokio::select! {
+        () = &mut accepting => panic!("the balancer returned before it was stopped"),
+        both = client => both,
+    };
+    end.cancel();
+    assert!(
+        (&mut accepting).now_or_never().is_none(),
+        "the open connection is still served"
+    );
+    assert!(TcpStream::connect(address).await.is_err());
+    drop((client, upstream));
+    accepting.await;
+}
+
+#[tokio::test]
+async fn ready_servers_are_tried_first_and_all_are_tried() {
+    use State::{Gone, Leads, Ready, Refuses, Unknown};
+    let (first, first_listener) = server().await;
+    let (second, second_listener) = server().await;
+    let backends = [first, second];
+    let chosen_index = async |states: [State; 2]| {
+        for (backend, state) in backends.iter().zip(states) {
+            backend.state.send_replace(state);
+        }
+        let (_, backend) = connect_to_best(&backends).await?;
+        backends
+            .iter()
+            .position(|known| known.address == backend.address)
+    };
+    let mut seen = [false; 2];
+    while seen != [true; 2] {
+        seen[chosen_index([Ready, Ready]).await.unwrap()] = true;
+    }
+    assert_eq!(
+        chosen_index([Leads, Ready]).await,
+        Some(1),
+        "a follower is preferred to the leader"
+    );
+    assert_eq!(chosen_index([Leads, Unknown]).await, Some(0));
+    assert_eq!(chosen_index([Unknown, Ready]).await, Some(1));
+    assert_eq!(chosen_index([Gone, Unknown]).await, Some(1));
+    assert_eq!(chosen_index([Gone, Refuses]).await, Some(1));
+    drop(second_listener);
+    assert_eq!(
+        chosen_index([Gone, Ready]).await,
+        Some(0),
+        "a gone server is tried if no other accepts"
+    );
+    drop(first_listener);
+    assert_eq!(chosen_index([Ready, Ready]).await, None);
+}
+
+#[tokio::test]
+async fn a_connection_fails_over_to_a_ready_server() {
+    use State::{Gone, Ready, Unknown};
+    let (first, _) = server().await;
+    let (second, _) = server().await;
+    let (list, known) = watch::channel(vec![first.clone(), second.clone()]);
+    // A connection to the first server was opened while none was ready. Each step has the states of
+    // both servers, and whether that connection must now fail over.
+    for steps in [
+        vec![
+            ((Gone, Gone), false),
+            ((Ready, Gone), false),
+            ((Gone, Gone), false),
+            ((Gone, Ready), true),
+        ],
+        vec![
+            ((Gone, Gone), false),
+            ((Gone, Unknown), false),
+            ((Gone, Ready), true),
+        ],
+        vec![
+            ((Unknown, Unknown), false),
+            ((Unknown, Ready), false),
+            ((Gone, Gone), false),
+            ((Gone, Ready), true),
+        ],
+    ] {
+        let mut failover = Box::pin(should_fail_over(&first, known.clone()));
+        for (states, expected) in steps {
+            first.state.send_replace(states.0);
+            second.state.send_replace(states.1);
+            assert_eq!(
+                (&mut failover).now_or_never().is_some(),
+                expected,
+                "{states:?}"
+            );
+        }
+    }
+    first.state.send_replace(Gone);
+    second.state.send_replace(Ready);
+    list.send_replace(vec![first.clone()]);
+    let mut failover = Box::pin(should_fail_over(&first, known.clone()));
+    assert!(
+        (&mut failover).now_or_never().is_none(),
+        "the other is not listed yet"
+    );
+    list.send_replace(vec![first.clone(), second.clone()]);
+    assert!((&mut failover).now_or_never().is_some());
+
+    first.state.send_replace(Ready);
+    let mut failover = Box::pin(should_fail_over(&first, known.clone()));
+    assert!((&mut failover).now_or_never().is_none());
+    list.send_replace(vec![second]);
+    assert!((&mut failover).now_or_never().is_some(), "no longer listed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_shuts_down_may_finish_its_responses() {
+    let (backend, _) = server().await;
+    let begun = Instant::now();
+    backend.state.send_replace(State::Refuses);
+    gone(backend.state.subscribe()).await;
+    assert_eq!(begun.elapsed(), SHUTDOWN_GRACE);
+    backend.state.send_replace(State::Gone);
+    gone(backend.state.subscribe()).await;
+    assert_eq!(
+        begun.elapsed(),
+        SHUTDOWN_GRACE,
+        "a gone server gets no grace period"
+    );
+}
+
+#[tokio::test]
+async fn a_server_that_restarts_is_waited_for() {
+    let (backend, listener) = server().await;
+    let address = backend.address.clone();
+    drop(listener);
+    let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut client = TcpStream::connect(front.local_addr().unwrap())
+        .await
+        .unwrap();
+    let backends: ServerList = Arc::new(watch::Sender::new(vec![backend]));
+    let mut running = JoinSet::new();
+    let end = CancellationToken::new();
+    running.spawn(async move { accept(front, 9, backends, &end).await });
+    client.write_all(b"1").await.unwrap();
+    sleep(RECONNECT_DELAY).await;
+    let restarted = TcpListener::bind(address).await.unwrap();
+    let (mut upstream, _) = restarted.accept().await.unwrap();
+    assert_eq!(upstream.read_u8().await.unwrap(), b'1');
+}
