@@ -1,5 +1,5 @@
-//! Creates a component's metric families, and collects them as one. They record values even if they
-//! are not registered.
+//! Creates a group of Prometheus metric families, which is registered as one collector. The
+//! families record values even if they are not registered.
 
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
@@ -9,7 +9,8 @@ use std::sync::Arc;
 /// The label names and values of a family with a single series.
 pub const NO_LABELS: &[&str] = &[];
 
-/// Its methods panic on a malformed name or unordered buckets, so pass constants.
+/// A group of metric families. Its methods panic on a malformed name or unordered buckets, so pass
+/// constants.
 #[derive(Clone, Default)]
 pub struct Families(Vec<Arc<dyn Collector>>);
 

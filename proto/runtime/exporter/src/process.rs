@@ -21,6 +21,7 @@ pub(crate) fn families() -> Vec<MetricFamily> {
         .split_whitespace()
         .map(|field| field.parse().unwrap_or(0.0))
         .collect();
+    // `number` is the field's number in proc(5). The first field after the command name is 3.
     let field = |number: usize| fields.get(number - 3).copied().unwrap_or(0.0);
     if let Ok(counter) = Counter::new(
         "process_cpu_seconds_total",
@@ -65,7 +66,8 @@ pub(crate) fn families() -> Vec<MetricFamily> {
     out
 }
 
-/// `/proc/self/stat` counts pages, whose size differs between kernels.
+/// Reads the resident memory from `/proc/self/status`. `/proc/self/stat` has it too, but in pages,
+/// whose size differs between kernels.
 fn resident_bytes() -> Option<f64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let line = status

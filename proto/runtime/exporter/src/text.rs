@@ -1,10 +1,13 @@
-//! Writes Prometheus' text format, for series that are computed at each scrape and kept in no registry.
+//! Writes Prometheus' text format, for series that are computed at each scrape and kept in no
+//! registry.
 //!
-//! Not `prometheus::TextEncoder`: it allocates every label of every sample, and cannot write `untyped` families.
+//! `prometheus::TextEncoder` is not used, because it allocates every label of every sample, and
+//! cannot write `untyped` families.
 
 use std::fmt::{Display, Write as _};
 
-/// Begins a family, whose samples must follow in one piece. `kind` is `counter`, `gauge` or `untyped`.
+/// Writes the header of a family, all of whose samples must follow directly. `kind` is `counter`,
+/// `gauge` or `untyped`.
 pub fn family(out: &mut String, name: &str, kind: &str, help: impl Display) {
     let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}");
 }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 pub const PATH: &str = "/debug/warnings";
-/// Entries in one report.
+/// The most entries in one report.
 pub const MAX_ENTRIES: usize = 100;
 const MAX_TEXT: usize = 1024;
 
@@ -121,7 +121,8 @@ pub fn active() -> Vec<Entry> {
 pub async fn report() -> Vec<u8> {
     static PROCESS: PerHost<String> =
         PerHost::new(|| format!("{:x}", caravel_host::random::value::<u64>()));
-    let _found = match CHECK.get() {
+    // Hold the check's warning, so that it is active while the report is built.
+    let _warning = match CHECK.get() {
         Some(check) => check().await,
         None => None,
     };
