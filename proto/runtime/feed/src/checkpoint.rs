@@ -1,8 +1,12 @@
-//! A checkpoint is a table that is encoded once, and serves nodes at any earlier revision or none.
+//! The first part of each stream of the node feed, which sends nodes the Services, EndpointSlices
+//! and Nodes that they route by.
 //!
-//! Its objects are sorted newest first, so a node needs only the first chunks. The node finds
-//! deletions from the list of all keys. No history is needed, so this works after a restart and on
-//! every server.
+//! A *table* is all those objects at one revision. A *checkpoint* is a table that is encoded once,
+//! in compressed *chunks*, and then serves both new nodes and nodes at any earlier revision.
+//!
+//! Its objects are sorted newest first, so a node that has an earlier revision needs only the first
+//! chunks. It also gets the list of all keys, and deletes the objects that are not in it. No
+//! history of changes is needed, so this works after a restart and on every server.
 
 use std::cmp::Reverse;
 
@@ -10,7 +14,8 @@ use crate::kind::Kind;
 use crate::operation::{Action, CHUNK_SIZE, Chunk, Encoder};
 use crate::table::Table;
 
-/// Each later chunk is twice as large, so a node gets about twice what it needs at most.
+/// The size of the first group of objects. Each later group is twice as large, so a node receives
+/// at most about twice the bytes that it needs.
 const FIRST_CHUNK: usize = 4 << 10;
 
 pub(crate) struct Checkpoint {
@@ -43,7 +48,7 @@ impl Checkpoint {
                 size += record.json.len();
             }
             objects.push((newest.revision, encoder.finish()));
-            // The other half leaves room for the keys.
+            // `size` counts only the JSON. Half of a chunk is left for the objects' keys.
             limit = (limit * 2).min(CHUNK_SIZE / 2);
         }
         Self {
@@ -53,7 +58,8 @@ impl Checkpoint {
         }
     }
 
-    /// The chunks for a node that has every change up to `revision`.
+    /// The chunks for a node that has every change up to `revision`. The list of keys is omitted if
+    /// the node needs all objects anyway.
     pub fn since(&self, revision: u64) -> impl Iterator<Item = &Chunk> {
         let needed = self
             .objects

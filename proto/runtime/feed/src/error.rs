@@ -1,4 +1,5 @@
-//! The errors of reading and decoding the feed.
+//! The errors of reading and decoding the node feed, the stream in which a server sends nodes the
+//! Services, EndpointSlices and Nodes that they route by.
 
 #[derive(Debug, thiserror::Error)]
 pub enum FeedError {

@@ -1,5 +1,8 @@
-//! A node's client of the feed. It reconnects with back-off, resumes at its last revision, and
-//! decodes nothing.
+//! A node's client of the node feed, the stream of the Services, EndpointSlices and Nodes that it
+//! routes by. The client reconnects with back-off, and resumes at its last revision.
+//!
+//! The stream consists of *batches* of changes, which are returned still compressed. The first
+//! batch of each connection replaces the node's state (`replaces`), and later ones update it.
 
 use std::time::Duration;
 
@@ -10,7 +13,8 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::error::FeedError;
 use crate::frame::{Batch, HEARTBEAT, PATH, SILENCE, SINCE};
 
-/// The maximum is far below client-go's 30 s, because Services are stale meanwhile and a reconnect is cheap.
+/// The reconnect back-off. Its maximum is far below client-go's 30 s, because the node's Services
+/// are stale while it waits, and a reconnect is cheap.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(3)).jittered();
 
 type Body = Box<dyn AsyncBufRead + Send + Unpin>;
@@ -20,14 +24,15 @@ pub struct Follower {
     /// The revision of the last batch.
     revision: u64,
     body: Option<Body>,
-    /// The connections that were tried since one delivered more than its first batch.
+    /// The number of connection attempts, which determines the back-off. It is reset to 1 when a
+    /// connection proves healthy by delivering a second batch.
     attempts: u32,
     /// When the last connection delivered its first batch.
     synced_at: Option<Instant>,
 }
 
 impl Follower {
-    /// For a node that has every change up to `revision`.
+    /// Creates a client for a node that has every change up to `revision`.
     pub fn since(revision: u64) -> Self {
         Self {
             revision,
@@ -35,10 +40,12 @@ impl Follower {
         }
     }
 
-    /// Waits for the next batch. After an error or a cancellation, the next call backs off and reconnects. It does not back off
-    /// if the server closed a stream that had lasted, as it does routinely.
+    /// Waits for the next batch. After an error or a cancellation, the next call backs off and
+    /// reconnects. It does not back off if the server closed a stream that was at least one
+    /// [`HEARTBEAT`] old, because servers do that routinely.
     ///
-    /// The first batch of a connection includes every write that was acknowledged before the request.
+    /// The first batch of a connection includes every write that was acknowledged before the
+    /// request.
     pub async fn next(&mut self, client: &kube::Client) -> Result<Batch, FeedError> {
         let mut body = match self.body.take() {
             Some(body) => body,

@@ -1,4 +1,9 @@
-//! The request and the framing of the stream. A batch is any number of chunks, followed by a commit.
+//! The request and the framing of the node feed, the stream in which a server sends a node the
+//! Services, EndpointSlices and Nodes that it routes by. The node's copy of them is its *table*.
+//!
+//! The stream is a sequence of *batches*, each of which takes the table to a later revision. A
+//! batch is any number of *chunk* frames, which hold compressed operations on objects, followed by
+//! one *commit* frame.
 //!
 //! A frame is a type byte, a 32-bit length and a payload. All integers are big-endian.
 
@@ -25,11 +30,12 @@ const MAX_BATCH: usize = 1 << 30;
 const HEADER: usize = 5;
 const COMMIT_PAYLOAD: usize = 24;
 
-/// Operations, compressed with Zstandard.
+/// The type of a frame whose payload is operations, compressed with Zstandard.
 const CHUNK: u8 = 1;
-/// Commits a batch that changes the previous table. The payload is the revision and the checksum.
+/// The type of a commit frame whose batch changes the previous table. The payload of a commit is
+/// the revision and the checksum of the new table.
 pub(crate) const UPDATE: u8 = 2;
-/// Commits a batch that names every object of the new table.
+/// The type of a commit frame whose batch replaces the table, and so names every object.
 pub(crate) const REPLACE: u8 = 3;
 
 fn encode(frame_type: u8, payload: &[u8]) -> Bytes {
@@ -70,7 +76,7 @@ impl Batch {
         self.chunks.is_empty() && !self.replaces
     }
 
-    /// Not cancel-safe.
+    /// Reads the next batch. It is not cancel-safe: the frames that were already read are lost.
     pub async fn read(body: &mut (dyn AsyncBufRead + Send + Unpin)) -> Result<Self, FeedError> {
         let mut chunks = Vec::new();
         let mut size = 0;

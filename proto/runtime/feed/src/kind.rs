@@ -1,4 +1,5 @@
-//! The kinds that the feed carries.
+//! The kinds in the node feed, the stream in which a server sends nodes the objects that they route
+//! by.
 
 /// The discriminants are part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

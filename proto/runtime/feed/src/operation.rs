@@ -1,6 +1,9 @@
-//! The operations in a chunk, and their encoding.
+//! Encodes the operations of the node feed, the stream that keeps a node's copy (its *table*) of
+//! the Services, EndpointSlices and Nodes up to date. An operation changes one object, and a
+//! *chunk* is a compressed frame of many operations.
 //!
-//! Each is a kind byte, a key, an action byte and the action's fields. Keys and JSON follow their 32-bit length.
+//! An operation is a kind byte, a key, an action byte and the action's fields. Keys and JSON are
+//! prefixed with their 32-bit length.
 
 use std::sync::Arc;
 
@@ -12,13 +15,15 @@ use crate::kind::Kind;
 /// A chunk is closed when it has this many bytes before compression.
 pub(crate) const CHUNK_SIZE: usize = 1 << 20;
 
-/// An encoded frame. Streams hold it weakly, so that the publisher decides how long it uses memory.
+/// An encoded frame. The streams to nodes hold only weak references to it, so that a stalled node
+/// cannot keep it in memory.
 pub(crate) type Chunk = Arc<Bytes>;
 
 pub(crate) enum Action<'a> {
     Put(&'a [u8]),
     Remove,
-    /// In a batch that replaces the table: keep the node's copy of the object, if it has one.
+    /// Keeps the node's copy of the object, if it has one. It is used when the server replaces the
+    /// whole table, which deletes every object that no operation names.
     Keep,
     /// Replaces all but the first `prefix` and the last `suffix` bytes of the node's object.
     Splice {

@@ -1,6 +1,8 @@
-//! Reduces a stored object to the fields that nodes read. The result is still that kind's JSON.
+//! Reduces a Service, EndpointSlice or Node to the fields that nodes read, before a server streams
+//! it to them. The result is still JSON of that kind.
 //!
-//! A change to any other field is not sent. Nodes of earlier releases read this too, so a field is never taken out.
+//! A change to any other field is not sent. Nodes of earlier releases read the same stream, so
+//! never remove a field from the lists below.
 
 use std::collections::BTreeMap;
 
@@ -102,7 +104,7 @@ fn is_node_annotation(key: &str) -> bool {
         || key == EMBEDDED_REGISTRY
 }
 
-/// Returns `None` if `json` is not an object.
+/// Returns the reduced JSON, or `None` if `json` is not an object.
 pub fn project(kind: Kind, json: &[u8]) -> Option<String> {
     let json = str::from_utf8(json).ok()?;
     let shape = match kind {
@@ -131,7 +133,8 @@ fn text_at<'a>(mut json: &'a str, path: &[&str]) -> Option<&'a str> {
     serde_json::from_str(json).ok()
 }
 
-/// Returns `None` if nothing of `json` has the shape. The caller then discards what was written.
+/// Appends the parts of `json` that `shape` selects. Returns `None` if there are none, and the
+/// caller then discards what was written.
 fn write(shape: Shape, json: &str, output: &mut String) -> Option<()> {
     match shape {
         All => {
@@ -151,7 +154,8 @@ fn write(shape: Shape, json: &str, output: &mut String) -> Option<()> {
         }
         Keys(is_kept) => {
             let mut members = members(json)?;
-            // Valid keys need no escaping.
+            // Keys are written unescaped, so drop those that would need escaping. No valid label or
+            // annotation key does.
             members.retain(|key, _| is_kept(key) && key.escape_default().eq(key.chars()));
             let kept = members
                 .iter()
@@ -194,7 +198,8 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    /// Removes the members and items that have the value or the type `"drop"`.
+    /// Removes the members and items whose value or `type` is `"drop"`, which marks what the
+    /// projection must omit. Returns whether `value` itself is kept.
     fn without_dropped(value: &mut Value) -> bool {
         let is_kept = *value != "drop" && value["type"] != "drop";
         match value {
@@ -239,9 +244,10 @@ mod tests {
             without_dropped(&mut object);
             assert_eq!(serde_json::from_str::<Value>(&projected).unwrap(), object);
         }
-        let private = br#"{"metadata":{"name":"n"},"status":{"images":[{"names":["nginx:1"]}]}}"#;
+        let not_an_image_peer =
+            br#"{"metadata":{"name":"n"},"status":{"images":[{"names":["nginx:1"]}]}}"#;
         assert_eq!(
-            project(Kind::Node, private).unwrap(),
+            project(Kind::Node, not_an_image_peer).unwrap(),
             r#"{"metadata":{"name":"n"}}"#
         );
     }

@@ -1,4 +1,9 @@
-//! Decides what to send on each stream, and encodes it once for all streams that need it. No I/O.
+//! The server's side of the node feed, which streams Services, EndpointSlices and Nodes to every
+//! node. This decides what to send on each stream, and encodes it once for all streams that need
+//! it. It does no I/O.
+//!
+//! A *table* is all those objects at one revision. A *batch* takes a node from one table to a later
+//! one, and consists of compressed *chunks* and a final *commit* frame.
 //!
 //! A *version* is a published table. Its *churn* is the total size of all changes up to it, so the
 //! difference of two churns measures a stream's lag. A new stream gets the *checkpoint* (an encoded
@@ -60,7 +65,8 @@ impl Delivery {
         self.commit.is_none()
     }
 
-    /// Returns `None` if the rest of the batch has expired, or all of it is sent.
+    /// Returns the next bytes to send. Returns `None` if the whole batch is sent, or if
+    /// [`Publisher::trim`] has freed its remaining chunks.
     pub fn next_bytes(&mut self) -> Option<Bytes> {
         let mut joined = Vec::new();
         while let Some(chunk) = self.chunks.front() {
@@ -107,7 +113,10 @@ impl Publisher {
         }
         let churn = self.current.churn + changed;
         let tolerated = table.bytes() as u64 / CHECKPOINT_DIVISOR;
-        if let Some((_, checkpoint)) = self.checkpoint.take_if(|(at, _)| churn - *at > tolerated) {
+        if let Some((_, checkpoint)) = self
+            .checkpoint
+            .take_if(|(checkpoint_churn, _)| churn - *checkpoint_churn > tolerated)
+        {
             self.outdated.extend(checkpoint.chunks().cloned());
         }
         let deltas = std::mem::take(&mut self.deltas).into_values();
@@ -127,9 +136,10 @@ impl Publisher {
         let (_, checkpoint) = self
             .checkpoint
             .get_or_insert_with(|| (*churn, Checkpoint::new(table)));
-        // The node may be anywhere between the two tables, so no splice would fit.
-        let whole = || encode_changes(&checkpoint.table, table, |_, new| Action::Put(new));
-        let tail = self.tail.get_or_insert_with(whole);
+        // Send changed objects whole. The node may be at any revision between the checkpoint and
+        // the current table, so there is no known old JSON to send a byte-level diff against.
+        let encode_tail = || encode_changes(&checkpoint.table, table, |_, new| Action::Put(new));
+        let tail = self.tail.get_or_insert_with(encode_tail);
         let chunks = Vec::from_iter(checkpoint.since(since).chain(tail.iter()).cloned());
         self.delivery(&chunks, REPLACE)
     }
@@ -154,7 +164,7 @@ impl Publisher {
             .retain(|version| Arc::weak_count(version) > 0 && churn - version.churn <= MAX_LAG);
         self.earlier
             .drain(..self.earlier.len().saturating_sub(MAX_VERSIONS));
-        // Only the last change is likely to be needed again.
+        // Keep only the delta from the previous version, which other streams probably need too.
         let previous = self.earlier.last().map_or(churn, |version| version.churn);
         let recent = self.deltas.split_off(&previous);
         let older = std::mem::replace(&mut self.deltas, recent);

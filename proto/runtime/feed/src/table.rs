@@ -1,4 +1,7 @@
-//! The feed's objects at one revision, on a server or on a node. Clones share memory, and comparing them reads only the differences.
+//! The Services, EndpointSlices and Nodes that servers stream to nodes, at one revision. Both sides
+//! keep such a *table*, and a *batch* is one message that takes a node to a later table.
+//!
+//! Clones of a table share memory, so comparing two of them reads only their differences.
 
 use std::io::Read as _;
 use std::sync::Arc;
@@ -14,7 +17,7 @@ use crate::operation::{self, Action};
 
 #[derive(Clone)]
 pub(crate) struct Record {
-    /// On a server, the JSON has not changed after this revision. It is zero on a node.
+    /// On a server, the revision at which the JSON last changed, or a later one. It is 0 on a node.
     pub revision: u64,
     pub json: Arc<[u8]>,
     hash: u128,
@@ -53,7 +56,7 @@ impl Section {
             .map(|(key, record)| (&**key, &*record.json))
     }
 
-    /// An object whose JSON is unchanged keeps its earlier revision.
+    /// Adds or replaces an object. If its JSON is unchanged, it keeps its earlier revision.
     pub fn put(&mut self, key: &str, revision: u64, json: &[u8]) {
         if self.records.get(key).is_some_and(|old| *old.json == *json) {
             return;
@@ -93,7 +96,8 @@ impl Section {
         self.bytes -= old.json.len();
     }
 
-    /// Returns `None` if a splice does not fit the object.
+    /// Applies one operation. `previous` is this section before the batch. Returns `None` if a
+    /// splice, which replaces the middle of an object's JSON, does not fit the old object.
     fn apply(&mut self, key: &str, action: Action<'_>, previous: &Self) -> Option<()> {
         match action {
             Action::Put(json) => self.put(key, 0, json),
@@ -132,10 +136,11 @@ impl Table {
         &mut self.sections[kind as usize]
     }
 
-    /// Returns the table after `batch`. It takes long for a large batch.
+    /// Returns the table after `batch`. A large batch needs a lot of CPU time.
     ///
     /// # Errors
-    /// The batch is malformed, or the result differs from the server's table. The node then needs a snapshot.
+    /// The batch is malformed, or the result differs from the server's table. The node then needs a
+    /// snapshot.
     pub fn apply(&self, batch: &Batch) -> Result<Self, FeedError> {
         let mut next = if batch.replaces {
             Self::default()

@@ -1,4 +1,8 @@
-//! Tests of a publisher together with the nodes that read it.
+//! Tests the node feed, which streams Services, EndpointSlices and Nodes from servers to nodes.
+//!
+//! A `Table` is all those objects at one revision, and a `Batch` takes a node to a later table. A
+//! server's `Publisher` encodes each batch as a `Delivery`: `open` returns the first of a stream,
+//! and `advance` the changes since the stream's `Cursor`. A `Follower` is the node's HTTP client.
 
 use std::convert::Infallible;
 use std::sync::mpsc;
@@ -20,22 +24,22 @@ fn put(table: &mut Table, kind: Kind, key: usize, value: &str) {
         .put(&format!("a/{key}"), revision, json.as_bytes());
 }
 
-fn noise(random: &mut StdRng, words: usize) -> String {
+fn random_text(random: &mut StdRng, words: usize) -> String {
     (0..words)
         .map(|_| random.random::<u64>().to_string())
         .collect()
 }
 
-fn filled(count: usize) -> Table {
+fn table_with_services(count: usize) -> Table {
     let random = &mut StdRng::seed_from_u64(0);
     let mut table = Table::default();
     for key in 0..count {
-        put(&mut table, Kind::Service, key, &noise(random, 20));
+        put(&mut table, Kind::Service, key, &random_text(random, 20));
     }
     table
 }
 
-fn started(table: &Table) -> Publisher {
+fn publisher_of(table: &Table) -> Publisher {
     let mut publisher = Publisher::default();
     publisher.publish(table.clone());
     publisher
@@ -58,8 +62,9 @@ fn is_same(a: &Table, b: &Table) -> bool {
 async fn nodes_that_lag_and_change_servers_get_the_current_table() {
     for seed in 0..10 {
         let random = &mut StdRng::seed_from_u64(seed);
-        let mut store = filled(100);
-        let mut servers = [started(&store), started(&store)];
+        let mut store = table_with_services(100);
+        let mut servers = [publisher_of(&store), publisher_of(&store)];
+        // Each node has its table, the index of its server, and its position in the stream.
         let mut nodes: [(Table, usize, Option<Cursor>); 4] = Default::default();
         for step in 0..400 {
             let kind = Kind::ALL[random.random_range(0..3)];
@@ -95,15 +100,15 @@ async fn nodes_that_lag_and_change_servers_get_the_current_table() {
 
 #[tokio::test]
 async fn a_restarted_server_sends_little_and_encodes_it_once() {
-    let mut store = filled(2000);
-    let snapshot = started(&store).open(0).size;
-    let node = receive(&Table::default(), &mut started(&store).open(0))
+    let mut store = table_with_services(2000);
+    let snapshot = publisher_of(&store).open(0).size;
+    let node = receive(&Table::default(), &mut publisher_of(&store).open(0))
         .await
         .unwrap();
     store.section_mut(Kind::Service).remove("a/7");
     put(&mut store, Kind::Service, 8, "changed");
 
-    let mut restarted = started(&store);
+    let mut restarted = publisher_of(&store);
     let mut resumed = restarted.open(node.revision);
     assert!(
         resumed.size * 20 < snapshot,
@@ -127,10 +132,10 @@ async fn a_restarted_server_sends_little_and_encodes_it_once() {
 #[test]
 fn a_change_is_encoded_once_without_the_rest_of_its_object() {
     let random = &mut StdRng::seed_from_u64(0);
-    let [start, middle, end] = [10_000, 1000, 10_000].map(|words| noise(random, words));
+    let [start, middle, end] = [10_000, 1000, 10_000].map(|words| random_text(random, words));
     let mut store = Table::default();
     put(&mut store, Kind::EndpointSlice, 0, &format!("{start}{end}"));
-    let mut server = started(&store);
+    let mut server = publisher_of(&store);
     let streams = [server.open(0), server.open(0)];
     for is_change in [true, false] {
         put(
@@ -148,13 +153,15 @@ fn a_change_is_encoded_once_without_the_rest_of_its_object() {
 
 #[tokio::test]
 async fn a_node_notices_a_restored_datastore() {
-    let mut restored = filled(100);
+    let mut restored = table_with_services(100);
     let mut node = restored.clone();
     put(&mut node, Kind::Service, 0, "lost");
-    let behind = receive(&node, &mut started(&restored).open(node.revision)).await;
+    // A server that is behind the node sends a full snapshot.
+    let behind = receive(&node, &mut publisher_of(&restored).open(node.revision)).await;
     assert!(is_same(&behind.unwrap(), &restored));
+    // A server that is already ahead again sends only changes, so the checksum does not match.
     restored.revision += 1000;
-    let ahead = receive(&node, &mut started(&restored).open(node.revision)).await;
+    let ahead = receive(&node, &mut publisher_of(&restored).open(node.revision)).await;
     assert!(matches!(ahead, Err(FeedError::Diverged)));
 }
 
@@ -162,6 +169,9 @@ async fn a_node_notices_a_restored_datastore() {
 fn streams_that_are_not_read_lose_their_memory() {
     let mut large = vec![0; 1 << 20];
     StdRng::seed_from_u64(0).fill(&mut large[..]);
+    // The first case exceeds the limit on versions, and the second that on bytes of lag. Each has
+    // the object's size, the changes that fit the limit, and whether the oldest stream can still
+    // finish its batch.
     for (size, changes, keeps_chunks) in [
         (8, MAX_VERSIONS as u64, true),
         (large.len(), MAX_LAG >> 20, false),
@@ -186,6 +196,7 @@ fn streams_that_are_not_read_lose_their_memory() {
 
 #[tokio::test]
 async fn the_format_is_fixed_and_damage_is_an_error() {
+    // Two operations: replace the middle of Service `k` with "b", and remove Node `n`.
     let operations = b"\x02\0\0\0\x01kS\0\0\0\x01\0\0\0\x01\0\0\0\x01b\x00\0\0\0\x01nR";
     // The checksum is the first half of the SHA-256 of "abc".
     let commit = b"\x02\0\0\0\x18\0\0\0\0\0\0\0\x07\xba\x78\x16\xbf\x8f\x01\xcf\xea\x41\x41\x40\xde\x5d\xae\x22\x23";
@@ -209,9 +220,15 @@ async fn the_format_is_fixed_and_damage_is_an_error() {
 
 #[tokio::test(start_paused = true)]
 async fn a_follower_backs_off_and_resumes_after_its_last_whole_batch() {
-    let whole = frames(&mut started(&filled(3)).open(0)).concat();
-    let cut = whole[..whole.len() - 1].to_vec();
-    let mut responses = [(200, cut), (200, whole), (429, vec![]), (403, vec![])].into_iter();
+    let stream_bytes = frames(&mut publisher_of(&table_with_services(3)).open(0)).concat();
+    let truncated = stream_bytes[..stream_bytes.len() - 1].to_vec();
+    let mut responses = [
+        (200, truncated),
+        (200, stream_bytes),
+        (429, vec![]),
+        (403, vec![]),
+    ]
+    .into_iter();
     let (sender, requests) = mpsc::channel();
     let mut last = Instant::now();
     let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
@@ -230,6 +247,7 @@ async fn a_follower_backs_off_and_resumes_after_its_last_whole_batch() {
     });
     let client = kube::Client::new(service, "default");
     let mut follower = Follower::default();
+    // `Ok` has the batch's revision. `Err` says whether the server refuses to serve the feed.
     for expected in [Err(false), Ok(3), Err(false), Err(false), Err(true)] {
         let result = follower.next(&client).await.map(|batch| batch.revision);
         assert_eq!(result.map_err(|error| error.is_refusal()), expected);
@@ -250,17 +268,17 @@ async fn a_follower_backs_off_and_resumes_after_its_last_whole_batch() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_reconnects_at_once_only_after_a_stream_that_lasted() {
-    let whole = frames(&mut started(&filled(3)).open(0)).concat();
+async fn a_follower_reconnects_at_once_only_after_a_long_lived_stream() {
+    let stream_bytes = frames(&mut publisher_of(&table_with_services(3)).open(0)).concat();
     let service = tower::service_fn(move |_: http::Request<kube::client::Body>| {
-        let body = kube::client::Body::from(whole.clone());
+        let body = kube::client::Body::from(stream_bytes.clone());
         std::future::ready(Ok::<_, Infallible>(http::Response::new(body)))
     });
     let client = kube::Client::new(service, "default");
     let mut follower = Follower::default();
     follower.next(&client).await.unwrap();
-    for (lasted, is_immediate) in [(frame::HEARTBEAT, true), (frame::HEARTBEAT / 2, false)] {
-        tokio::time::sleep(lasted).await;
+    for (stream_age, is_immediate) in [(frame::HEARTBEAT, true), (frame::HEARTBEAT / 2, false)] {
+        tokio::time::sleep(stream_age).await;
         let closed = Instant::now();
         assert!(follower.next(&client).await.is_err());
         follower.next(&client).await.unwrap();
