@@ -1,7 +1,8 @@
-//! Runs file access and CPU-heavy work in place, while another thread takes over the async worker's tasks.
+//! Runs file access and CPU-heavy work in place, while another thread takes over the async worker's
+//! tasks.
 //!
-//! Only the calling task waits, with every future that it joins or selects. On a single-threaded runtime, as in tests on paused
-//! time, the work simply runs.
+//! Only the calling task is blocked, including any other futures that it joins or selects. On a
+//! single-threaded runtime, as in tests with paused time, the work is simply called.
 
 use std::future::poll_fn;
 
@@ -26,8 +27,9 @@ pub fn blocking_if_large<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
     }
 }
 
-/// Runs each poll of `future` as [`blocking`] work. For code that mixes file access or heavy work with a few awaits: a poll costs a
-/// thread switch, and waiting holds no thread.
+/// Runs each poll of `future` as [`blocking`] work. It is meant for code that mixes file access or
+/// heavy work with a few awaits. Each poll costs a thread switch, but no thread is occupied while
+/// the future waits.
 pub fn offload<F: Future>(future: F) -> impl Future<Output = F::Output> + use<F> {
     let mut future = Box::pin(future);
     poll_fn(move |context| blocking(|| future.as_mut().poll(context)))

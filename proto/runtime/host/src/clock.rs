@@ -30,7 +30,7 @@ impl Reading {
         Self { time, at }
     }
 
-    /// What the clock would show now if nobody had set it.
+    /// The recorded time plus the time that has elapsed since, whatever the machine's clock shows.
     pub fn now(&self) -> SystemTime {
         self.time + self.at.elapsed()
     }
@@ -44,14 +44,14 @@ pub fn now() -> Timestamp {
 /// [`now`] as a `SystemTime`.
 pub fn system() -> SystemTime {
     let expected = *EXPECTED.read().unwrap_or_else(PoisonError::into_inner);
-    checked(machine(), expected.map(|reading| reading.now()))
+    trusted_time(machine(), expected.map(|reading| reading.now()))
 }
 
 /// This machine's clock, even if it is known to be wrong.
 pub fn machine() -> SystemTime {
     #[cfg(any(test, feature = "test-hooks"))]
     if let Some(seconds) = test_offset() {
-        return moved(SystemTime::now(), seconds);
+        return shifted(SystemTime::now(), seconds);
     }
     SystemTime::now()
 }
@@ -81,21 +81,22 @@ pub fn agree(one: SystemTime, other: SystemTime) -> bool {
     distance(one, other) <= TOLERANCE
 }
 
-fn checked(machine: SystemTime, expected: Option<SystemTime>) -> SystemTime {
+/// Returns the machine's time, unless it is further than [`TOLERANCE`] from the expected time.
+fn trusted_time(machine: SystemTime, expected: Option<SystemTime>) -> SystemTime {
     expected
         .filter(|expected| !agree(*expected, machine))
         .unwrap_or(machine)
 }
 
 #[cfg(any(test, feature = "test-hooks"))]
-fn moved(time: SystemTime, seconds: i64) -> SystemTime {
-    let by = Duration::from_secs(seconds.unsigned_abs());
-    let moved = if seconds < 0 {
-        time.checked_sub(by)
+fn shifted(time: SystemTime, seconds: i64) -> SystemTime {
+    let offset = Duration::from_secs(seconds.unsigned_abs());
+    let result = if seconds < 0 {
+        time.checked_sub(offset)
     } else {
-        time.checked_add(by)
+        time.checked_add(offset)
     };
-    moved.unwrap_or(time)
+    result.unwrap_or(time)
 }
 
 #[cfg(any(test, feature = "test-hooks"))]
@@ -123,7 +124,7 @@ mod tests {
             (1061, Some(1000), 1000),
             (5, Some(1000), 1000),
         ] {
-            assert_eq!(checked(at(machine), expected.map(at)), at(used));
+            assert_eq!(trusted_time(at(machine), expected.map(at)), at(used));
         }
     }
 
@@ -135,9 +136,9 @@ mod tests {
                 .unwrap()
                 .as_secs()
         };
-        assert_eq!(seconds(moved(noon, 3600)), 46_800);
-        assert_eq!(seconds(moved(noon, -3600)), 39_600);
-        assert_eq!(moved(noon, 0), noon);
+        assert_eq!(seconds(shifted(noon, 3600)), 46_800);
+        assert_eq!(seconds(shifted(noon, -3600)), 39_600);
+        assert_eq!(shifted(noon, 0), noon);
         assert!(now() > "2024-01-01T00:00:00Z".parse().unwrap());
     }
 }

@@ -34,7 +34,8 @@ impl<K: Ord + Clone> FairSemaphore<K> {
         })))
     }
 
-    /// Waits for at most one request of each other holder, and for the holder's own earlier ones.
+    /// Waits for a permit. The request waits behind its holder's earlier requests, and each other
+    /// holder is served at most once per request of this holder.
     pub async fn acquire(&self, holder: &K) -> FairPermit<K> {
         let granted = {
             let mut state = lock(&self.0);
@@ -55,7 +56,8 @@ impl<K: Ord + Clone> FairSemaphore<K> {
 }
 
 impl<K: Ord + Clone> State<K> {
-    /// The waiter that gets a released permit. Without one, the permit becomes free.
+    /// Dequeues the waiter that gets a released permit. If none is waiting, the permit becomes
+    /// free.
     fn release(&mut self) -> Option<oneshot::Sender<FairPermit<K>>> {
         let Some(holder) = self.turns.pop_front() else {
             self.free += 1;

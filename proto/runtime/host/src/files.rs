@@ -29,7 +29,8 @@ pub fn replace(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>, mode: u32) -> io
     replacement.commit()
 }
 
-/// As [`replace`], but a power failure may leave the file old or empty. It works under the seccomp filter of a node's services.
+/// As [`replace`], but without `fsync`, so a power failure may leave the file old or empty. It
+/// works in processes whose seccomp filter forbids that call, such as the API load balancer.
 pub fn replace_unflushed(
     path: impl AsRef<Path>,
     bytes: impl AsRef<[u8]>,
@@ -88,7 +89,8 @@ impl Replacement {
         let target = path.as_ref().to_owned();
         let mut options = OpenOptions::new();
         options.read(true).write(true).create_new(true).mode(mode);
-        // A predictable name reveals leftovers without a scan of the directory.
+        // Try a predictable name first. If it exists, a crash may have left it, and only then is
+        // the directory scanned for abandoned files.
         let mut path = usual_temporary(&target);
         let file = match options.open(&path) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
@@ -162,7 +164,8 @@ fn usual_temporary(target: &Path) -> PathBuf {
     target.with_file_name(format!("{PREFIX}{name:.NAME_CHARS$}{SUFFIX}"))
 }
 
-/// Removes the temporary files that nobody has written to for an hour. Call it where a target's name is never used twice.
+/// Removes the temporary files that nobody has written to for an hour. A later replacement of the
+/// same file does this too, so call it for a directory in which no file name is written twice.
 pub fn remove_abandoned(directory: &Path) {
     let is_abandoned = |metadata: Metadata| {
         let modified = metadata.modified();

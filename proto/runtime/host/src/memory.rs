@@ -18,7 +18,8 @@ const MIN_TOTAL: usize = 512 << 20;
 
 static TOTAL: PerHost<AtomicUsize> = PerHost::new(|| AtomicUsize::new(usize::MAX));
 
-/// An update holds up to five copies of its object, and no object is decoded into more than 32 MiB.
+/// The most memory that one write needs. An update holds up to five copies of its object, and no
+/// object is decoded into more than 32 MiB.
 pub const LARGEST_WRITE: usize = 160 << 20;
 const MAX_TURNS: usize = 64;
 
@@ -55,8 +56,10 @@ pub fn set_total(bytes: usize) {
     TOTAL.store(bytes.max(MIN_TOTAL), Relaxed);
 }
 
-/// Waits for a turn with an object that is large once it is decoded (ADR 96). The caller must hold no other turn.
-pub async fn large_object_turn(part: &'static str, namespace: &str) -> Turn {
+/// Waits for a turn with an object that is large once it is decoded (ADR 96). Waiters are served
+/// round-robin by `component` and `namespace`. The caller must hold no other turn, or it could
+/// deadlock.
+pub async fn large_object_turn(component: &'static str, namespace: &str) -> Turn {
     let count = (DECODING.bytes() / LARGEST_WRITE).clamp(1, MAX_TURNS);
     let semaphore = {
         let mut turns = TURNS.lock().unwrap_or_else(PoisonError::into_inner);
@@ -65,7 +68,7 @@ pub async fn large_object_turn(part: &'static str, namespace: &str) -> Turn {
         }
         turns.1.clone()
     };
-    semaphore.acquire(&(part, namespace.to_owned())).await
+    semaphore.acquire(&(component, namespace.to_owned())).await
 }
 
 impl Budget {

@@ -1,4 +1,5 @@
-//! Opens outgoing TCP connections. A simulated host never reaches the real network.
+//! Opens outgoing TCP connections. They fail in a simulation, which runs a whole cluster in one
+//! thread and must never reach the real network.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,7 +21,7 @@ pub async fn connect_socket(socket: TcpSocket, address: SocketAddr) -> io::Resul
     socket.connect(address).await
 }
 
-/// For a thread outside the async runtime.
+/// Connects from a thread outside the async runtime.
 pub fn connect_blocking(address: SocketAddr, timeout: Duration) -> io::Result<std::net::TcpStream> {
     require_network()?;
     std::net::TcpStream::connect_timeout(&address, timeout)

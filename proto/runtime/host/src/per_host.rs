@@ -1,4 +1,5 @@
-//! Process-wide state that simulated hosts do not share.
+//! Statics that are separate for each *simulated host*. A simulation runs many daemons in one
+//! thread, each as its own host, and they must not share process-wide state.
 
 use std::ops::Deref;
 use std::sync::OnceLock;
@@ -6,7 +7,7 @@ use std::sync::OnceLock;
 #[cfg(any(test, feature = "test-hooks"))]
 use crate::simulation::Host;
 
-/// Whether this thread has entered a simulated host. It is always false in a release.
+/// Whether this thread is currently running a simulated host. It is always false in a release.
 #[inline]
 pub fn is_simulated() -> bool {
     #[cfg(any(test, feature = "test-hooks"))]
@@ -15,7 +16,8 @@ pub fn is_simulated() -> bool {
     false
 }
 
-/// A `LazyLock` for a `static`, of which each simulated host has its own value. Prefer a field of the value's owner.
+/// Like a `LazyLock` in a `static`, but each simulated host has its own value. Where possible, keep
+/// state in a struct field instead.
 pub struct PerHost<T> {
     value: OnceLock<T>,
     init: fn() -> T,

@@ -1,6 +1,8 @@
 //! Random values from a cryptographic generator, which is fit for keys and tokens.
 //!
-//! The kernel seeds one for each thread, and again in the child of a `fork`. A simulated host uses its seed instead.
+//! The kernel seeds a generator for each thread, and again in the child of a `fork`. In a
+//! simulation, each simulated daemon (*host*) has a generator with a fixed seed instead, so that
+//! runs can be repeated.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -106,8 +108,8 @@ mod tests {
             libc::waitpid(child, std::ptr::null_mut(), 0);
         }
         drop(writer);
-        let mut of_child = [0; 32];
-        reader.read_exact(&mut of_child).unwrap();
-        assert_ne!(of_child, value::<[u8; 32]>());
+        let mut child_bytes = [0; 32];
+        reader.read_exact(&mut child_bytes).unwrap();
+        assert_ne!(child_bytes, value::<[u8; 32]>());
     }
 }

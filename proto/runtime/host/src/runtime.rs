@@ -1,4 +1,5 @@
-//! Builds Tokio runtimes, all with the same stack size and with the watchdog's hooks.
+//! Builds Tokio runtimes, all with the same stack size. In tests, they also have the hooks of the
+//! *watchdog*, which reports tasks that use too much CPU time in one poll.
 
 use std::io;
 use std::num::NonZeroUsize;
@@ -10,6 +11,7 @@ use crate::per_host::is_simulated;
 #[cfg(any(test, feature = "test-hooks"))]
 use crate::watchdog;
 
+/// The CPU count in a simulation of a cluster, which must not depend on the real machine.
 const SIMULATED_CORES: usize = 2;
 
 /// The stack size. Parsing the most deeply nested schema that a request can hold overflows the

@@ -70,13 +70,15 @@ impl<K: Ord + Clone> Pool<K> {
         })))
     }
 
-    /// Never waits. An `amount` of 0 gives a permit that can [`Permit::grow`].
+    /// Takes `amount` from the pool without waiting. An `amount` of 0 gives an empty permit, which
+    /// can [`Permit::grow`] later.
     pub fn take(&self, holder: K, amount: usize) -> Result<Permit<K>, OverShare> {
         self.take_cancelling(holder, amount, CancellationToken::new())
     }
 
-    /// As [`Pool::take_cancelling`], but a holder over its share loses its own oldest permits instead of being refused. For holders
-    /// that stand for many clients, such as an address before authentication.
+    /// As [`Pool::take_cancelling`], but where the request would be refused, the holder's own
+    /// oldest permits are revoked instead. Use it for holders that stand for many clients, such as
+    /// an address before authentication.
     pub fn take_replacing(
         &self,
         holder: K,

@@ -1,7 +1,9 @@
-//! Simulated hosts, which take turns in one thread (ADR 82).
+//! Simulated hosts. Each is the environment of one daemon, so that a test can run a whole cluster
+//! deterministically in one thread (ADR 82).
 //!
-//! While a host is entered, `PerHost` values and random numbers are its own, blocking work runs inline, files are not flushed, and
-//! no thread or connection is created. Tasks do not remember their host: enter it around each turn of its runtime, and its drop.
+//! While a host is *entered* ([`Host::enter`]), `PerHost` statics and random numbers are its own,
+//! blocking work runs inline, files are not flushed, and no thread or connection is created. Tasks
+//! do not remember their host. So enter the host whenever its Tokio runtime is run or dropped.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -85,7 +87,7 @@ mod tests {
     use super::*;
     use crate::{DedicatedThread, PerHost, clock, net, random};
 
-    fn on<T>(host: &Host, work: impl FnOnce() -> T) -> T {
+    fn on_host<T>(host: &Host, work: impl FnOnce() -> T) -> T {
         let _entered = host.enter();
         work()
     }
@@ -100,24 +102,24 @@ mod tests {
             *count
         };
         let [one, other] = [1, 1].map(Host::new);
-        let counts = on(&one, || [count(), on(&other, count), count()]);
+        let counts = on_host(&one, || [count(), on_host(&other, count), count()]);
         assert_eq!(counts, [11, 11, 12]);
-        assert_eq!([count(), on(&one.clone(), count)], [11, 13]);
+        assert_eq!([count(), on_host(&one.clone(), count)], [11, 13]);
     }
 
     #[test]
     fn a_corrected_clock_belongs_to_one_host() {
         let [one, other] = [1, 2].map(Host::new);
-        on(&one, || clock::expect(SystemTime::UNIX_EPOCH));
+        on_host(&one, || clock::expect(SystemTime::UNIX_EPOCH));
         let year = || clock::now().strftime("%Y").to_string();
-        assert_eq!(on(&one, year), "1970");
-        assert_ne!(on(&other, year), "1970");
+        assert_eq!(on_host(&one, year), "1970");
+        assert_ne!(on_host(&other, year), "1970");
     }
 
     #[test]
     fn random_values_depend_only_on_the_seed() {
         let hosts = [1, 2, 1].map(Host::new);
-        let draw = || hosts.each_ref().map(|host| on(host, random::uuid));
+        let draw = || hosts.each_ref().map(|host| on_host(host, random::uuid));
         let [one, other, replay] = draw();
         assert_eq!(one, replay);
         assert_ne!(one, other);

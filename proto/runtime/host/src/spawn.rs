@@ -1,4 +1,7 @@
-//! Starts tasks, threads and blocking work. A simulated host runs everything in the simulation's one thread.
+//! Starts tasks, threads and blocking work.
+//!
+//! A *simulated host* is a daemon in a deterministic simulation, in which a random seed decides the
+//! whole run. It runs everything in the simulation's one thread.
 
 use std::{io, thread};
 
@@ -8,7 +11,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::per_host::is_simulated;
 
-/// Starts a task on the current runtime. A daemon's long-running loop is a component of its supervisor instead.
+/// Starts a task on the current runtime. Run a daemon's long-running loop under its supervisor
+/// instead, which notices when the loop fails.
 #[track_caller]
 pub fn spawn<F>(work: F) -> JoinHandle<F::Output>
 where
@@ -17,7 +21,8 @@ where
     tokio::spawn(work)
 }
 
-/// Starts a thread. This fails on a simulated host, where a thread would make a seed unrepeatable: see [`spawn_detached`].
+/// Starts a thread. This fails on a simulated host, because thread scheduling would make the run
+/// unrepeatable. [`spawn_detached`] works there.
 pub fn spawn_thread<T: Send + 'static>(
     name: impl Into<String>,
     work: impl FnOnce() -> T + Send + 'static,
@@ -38,10 +43,11 @@ pub fn spawn_detached(name: &str, work: impl FnOnce() + Send + 'static) -> io::R
     spawn_thread(name, work).map(drop)
 }
 
-/// A thread with its own scheduler, timers and sockets, which runs on when every other worker is busy or blocked. Tasks and
-/// connections that its tasks create belong to it too. Dropping it cancels them all.
+/// A thread with its own scheduler, timers and sockets, which keeps running when every other worker
+/// is busy or blocked. Tasks and connections that its tasks create belong to it too. Dropping it
+/// cancels them all.
 ///
-/// On a simulated host it stands for the current runtime, and its tasks end with that.
+/// On a simulated host it uses the current runtime instead, and its tasks stop with that runtime.
 pub struct DedicatedThread {
     handle: Handle,
     runtime: Option<Runtime>,
@@ -55,7 +61,8 @@ impl DedicatedThread {
                 runtime: None,
             });
         }
-        // Multi-threaded with one worker, so that `blocking` can hand the worker over.
+        // The runtime has one worker but is multi-threaded, because only then can `block_in_place`
+        // move the worker's tasks to another thread.
         let runtime = crate::runtime(name, 1)?;
         Ok(Self {
             handle: runtime.handle().clone(),
@@ -67,20 +74,22 @@ impl DedicatedThread {
         &self.handle
     }
 
-    /// Starts `work` at once. Dropping the returned future cancels it, and its panic is the caller's.
+    /// Starts `work` at once. Dropping the returned future cancels it. A panic is resumed in the
+    /// caller.
     pub fn run<F>(&self, work: F) -> impl Future<Output = F::Output> + use<F>
     where
         F: Future<Output: Send> + Send + 'static,
     {
         let task = AbortOnDropHandle::new(self.handle.spawn(work));
-        async move { joined(task.await).await }
+        async move { resume_if_panicked(task.await).await }
     }
 }
 
 impl Drop for DedicatedThread {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            // A plain drop would wait, which async code must not.
+            // Dropping a runtime blocks until its tasks have stopped, which is not allowed in async
+            // code.
             runtime.shutdown_background();
         }
     }
@@ -91,7 +100,7 @@ pub async fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send +
     if is_simulated() {
         return work();
     }
-    joined(tokio::task::spawn_blocking(work).await).await
+    resume_if_panicked(tokio::task::spawn_blocking(work).await).await
 }
 
 /// As [`spawn_blocking`], but `work` starts at once, and its panic is an error for the caller to handle.
@@ -104,7 +113,7 @@ pub fn try_spawn_blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work)
 }
 
-async fn joined<T>(result: Result<T, JoinError>) -> T {
+async fn resume_if_panicked<T>(result: Result<T, JoinError>) -> T {
     match result.map_err(JoinError::try_into_panic) {
         Ok(value) => value,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),

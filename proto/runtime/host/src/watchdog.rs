@@ -1,7 +1,10 @@
-//! Reports each poll of an async task that uses more than 25 ms of CPU, with its stack. For debug builds in tests.
+//! Reports each poll of an async task that uses more than 25 ms of CPU, with its stack. It is for
+//! debug builds in tests.
 //!
-//! Tokio's poll hooks are unstable, so this samples instead: a timer on each thread's CPU clock raises SIGPROF every 10 ms. Waiting
-//! for a core therefore counts for nothing. `tests/slow-polls` turns the reports into function names.
+//! Tokio's poll hooks are unstable, so this samples instead: a timer on each thread's CPU clock
+//! raises SIGPROF every 10 ms. Time that a thread waits for a core is therefore not counted. Two
+//! samples belong to the same poll if they find the same task, and its cooperative budget has
+//! fallen in between. `tests/slow-polls` turns the reports into function names.
 #![allow(unsafe_code)]
 
 mod poll;
@@ -33,7 +36,8 @@ thread_local! {
     static POLL: Cell<Option<Poll>> = const { Cell::new(None) };
 }
 
-/// In a debug build, and if `CARAVEL_SLOW_POLLS` names a file: watches the workers of the runtimes that are built later.
+/// Watches the workers of all runtimes that are built later, if this is a debug build and
+/// `CARAVEL_SLOW_POLLS` names a file.
 pub fn start_from_environment() -> io::Result<()> {
     match std::env::var_os(VARIABLE) {
         Some(path) if cfg!(debug_assertions) && !path.is_empty() => start(Path::new(&path)),
@@ -90,8 +94,9 @@ pub(crate) fn watch_thread() {
     }
 }
 
-/// The kernel checks CPU timers only at a clock tick. A worker that runs in short bursts between ticks, as Raft's does, can use a lot
-/// of CPU between two samples, which must not then pass for samples of one poll.
+/// Forgets the current poll when a worker parks. The kernel checks CPU timers only at a clock tick,
+/// so a worker that runs in short bursts between ticks, as Raft's does, can use a lot of CPU
+/// between two samples. Those samples must not be mistaken for one long poll.
 pub(crate) fn end_poll() {
     POLL.set(None);
 }
@@ -124,8 +129,8 @@ fn cpu_time() -> Duration {
         + Duration::from_nanos(time.tv_nsec.unsigned_abs())
 }
 
-/// One line in one write, since several processes share the file: milliseconds, then return addresses in the program's file, the
-/// innermost first.
+/// Appends a line with the milliseconds used, and then the return addresses as offsets in the
+/// executable, innermost first. It uses a single write, because several processes share the file.
 fn report(used: Duration) -> io::Result<()> {
     let mut frames = [0; FRAMES];
     let mut line = Cursor::new([0_u8; 20 * (FRAMES + 2)]);
@@ -158,7 +163,8 @@ mod tests {
         }
     }
 
-    /// Short polls that no clock tick falls into, between two samples of which the second finds less budget.
+    /// Imitates short polls that all fall between clock ticks, by blocking the signal. The sample
+    /// after them finds less budget than the one before, as if both were in one long poll.
     async fn unsampled_polls() {
         let mask = |how| {
             // SAFETY: all zeros are a valid `sigset_t`, and the pointers are to that local.

@@ -1,11 +1,11 @@
-//! Replacing files, with links, leftovers and other writers in the way.
+//! Tests atomic file replacement with symlinks, abandoned temporary files and concurrent writers.
 
 use std::os::unix::fs::symlink;
 use std::time::UNIX_EPOCH;
 
 use super::*;
 
-fn existing() -> (tempfile::TempDir, PathBuf) {
+fn existing_file() -> (tempfile::TempDir, PathBuf) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("file");
     fs::write(&path, "old").unwrap();
@@ -16,7 +16,7 @@ fn read(path: &Path) -> String {
     fs::read_to_string(path).unwrap()
 }
 
-fn temporaries(path: &Path) -> usize {
+fn count_temporary_files(path: &Path) -> usize {
     let entries = fs::read_dir(path.parent().unwrap()).unwrap();
     let names = entries.map(|entry| entry.unwrap().file_name());
     names.filter(|name| is_temporary(name)).count()
@@ -30,28 +30,31 @@ fn begin(path: &Path, text: &str) -> Replacement {
 
 #[test]
 fn content_and_mode_are_replaced_under_any_name() {
-    let (_directory, path) = existing();
+    let (_directory, path) = existing_file();
     for path in [path.with_file_name("\u{1f600}".repeat(63)), path] {
         replace(&path, "new", 0o600).unwrap();
         assert_eq!(read(&path), "new");
         assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);
-        assert_eq!(temporaries(&path), 0);
+        assert_eq!(count_temporary_files(&path), 0);
     }
 }
 
 #[test]
 fn a_dropped_or_failed_replacement_leaves_nothing() {
-    let (_directory, path) = existing();
+    let (_directory, path) = existing_file();
     drop(begin(&path, "new"));
     let directory = path.with_file_name("directory");
     fs::create_dir(&directory).unwrap();
     assert!(replace(&directory, "new", 0o600).is_err());
-    assert_eq!((read(&path).as_str(), temporaries(&path)), ("old", 0));
+    assert_eq!(
+        (read(&path).as_str(), count_temporary_files(&path)),
+        ("old", 0)
+    );
 }
 
 #[test]
 fn links_are_not_followed() {
-    let (_directory, other) = existing();
+    let (_directory, other) = existing_file();
     let path = other.with_file_name("link");
     symlink(&other, &path).unwrap();
     symlink(&other, usual_temporary(&path)).unwrap();
@@ -61,9 +64,12 @@ fn links_are_not_followed() {
 
 #[test]
 fn concurrent_writers_do_not_mix() {
-    let (_directory, path) = existing();
+    let (_directory, path) = existing_file();
     let writers = ["first", "2nd", "3"].map(|text| (text, begin(&path, text)));
-    assert_eq!((read(&path).as_str(), temporaries(&path)), ("old", 3));
+    assert_eq!(
+        (read(&path).as_str(), count_temporary_files(&path)),
+        ("old", 3)
+    );
     for (text, writer) in writers {
         writer.commit_unflushed().unwrap();
         assert_eq!(read(&path), text);
@@ -72,7 +78,7 @@ fn concurrent_writers_do_not_mix() {
 
 #[test]
 fn abandoned_files_are_removed_and_cannot_be_committed() {
-    let (_directory, path) = existing();
+    let (_directory, path) = existing_file();
     let paused = [begin(&path, "a"), begin(&path, "b")];
     let neighbour = path.with_extension("part");
     let unrelated = File::create(&neighbour).unwrap();
@@ -80,7 +86,10 @@ fn abandoned_files_are_removed_and_cannot_be_committed() {
         file.set_modified(UNIX_EPOCH).unwrap();
     }
     replace_unflushed(&path, "new", 0o600).unwrap();
-    assert_eq!((temporaries(&path), neighbour.exists()), (0, true));
+    assert_eq!(
+        (count_temporary_files(&path), neighbour.exists()),
+        (0, true)
+    );
 
     let unfinished = begin(&path, "newest");
     for writer in paused {
@@ -92,9 +101,9 @@ fn abandoned_files_are_removed_and_cannot_be_committed() {
 
 #[test]
 fn removal_includes_an_interrupted_replacement() {
-    let (_directory, path) = existing();
+    let (_directory, path) = existing_file();
     let _interrupted = begin(&path, "secret");
     assert!(is_unfinished(&path));
     remove(&path).unwrap();
-    assert_eq!((temporaries(&path), path.exists()), (0, false));
+    assert_eq!((count_temporary_files(&path), path.exists()), (0, false));
 }

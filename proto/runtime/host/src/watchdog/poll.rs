@@ -1,14 +1,18 @@
-//! Tells from samples of a thread whether it is still in the same poll.
+//! Decides from periodic samples of a thread whether it is still in the same poll of an async task,
+//! so that tests can report slow polls.
 //!
-//! Tokio gives each poll a fresh cooperative budget, which only falls during the poll, and none to blocking work. Each sample takes
-//! one unit of it. So a budget that has not fallen since the last sample belongs to a later poll.
+//! Tokio gives each poll a fresh cooperative budget, which only falls during the poll. Blocking
+//! work has no budget. Each sample consumes one unit, so if the budget has not fallen since the
+//! last sample, a new poll has begun.
 
 use std::task::{self, Context, Waker};
 use std::time::Duration;
 
 use tokio::task::coop::{has_budget_remaining, poll_proceed};
 
-/// A quarter of the limit that `tests/slow-polls` enforces, so that a poll shows before a slower machine fails on it.
+/// The CPU time at which a poll is first reported. It is a quarter of the limit that
+/// `tests/slow-polls` enforces, so that a slow poll is noticed before it fails that test on a
+/// slower machine.
 const FIRST_REPORT: Duration = Duration::from_millis(25);
 
 #[derive(Clone, Copy)]
@@ -20,7 +24,7 @@ pub(super) struct Sample {
 }
 
 impl Sample {
-    /// `None` outside a poll, and in blocking work.
+    /// Samples the current thread. Returns `None` outside a poll, and in blocking work.
     pub fn take(at: Duration) -> Option<Self> {
         let budget = remaining_budget()?;
         consume_budget();
@@ -29,7 +33,8 @@ impl Sample {
     }
 }
 
-/// Counts the units by consuming them, then restores them. `None` if they do not run out.
+/// Counts the units of budget by consuming them, and then restores them. Returns `None` if the
+/// budget is unlimited.
 fn remaining_budget() -> Option<u8> {
     if !has_budget_remaining() {
         return Some(0);
@@ -38,7 +43,9 @@ fn remaining_budget() -> Option<u8> {
     (1..=u8::MAX).find(|_| !consume_budget())
 }
 
-/// Returns whether there was a unit. Without one, `poll_proceed` would queue its waker, which allocates.
+/// Consumes one unit of budget, and returns whether there was one. The budget is checked first,
+/// because `poll_proceed` would otherwise queue its waker. That allocates, and this runs in a
+/// signal handler.
 fn consume_budget() -> bool {
     let has_budget = has_budget_remaining();
     if has_budget
@@ -51,13 +58,14 @@ fn consume_budget() -> bool {
 
 #[derive(Clone, Copy)]
 pub(super) struct Poll {
+    /// The thread's CPU time at the poll's first sample.
     first: Duration,
     last: Sample,
     report_above: Duration,
 }
 
 impl Poll {
-    /// The poll that `sample` was taken in.
+    /// Returns the poll that `sample` was taken in: either `previous`, continued, or a new one.
     pub fn after(previous: Option<Self>, sample: Sample) -> Self {
         let is_same = |poll: &Self| {
             poll.last.task == sample.task && sample.budget <= poll.last.budget.saturating_sub(1)
@@ -75,7 +83,8 @@ impl Poll {
         }
     }
 
-    /// The CPU time used, once it exceeds `FIRST_REPORT`, and again at each doubling of that.
+    /// Returns the poll's CPU time if a report is due: above `FIRST_REPORT`, and again each time
+    /// that this threshold has doubled.
     pub fn overrun(&mut self) -> Option<Duration> {
         let used = self.last.at.saturating_sub(self.first);
         if used <= self.report_above {
