@@ -31,7 +31,8 @@ pub enum Route {
     Direct,
 }
 
-/// A connection to `host:port` on which `handshake` has succeeded. A proxy that accepts the tunnel may still break or inspect it.
+/// Connects to `host:port` and runs `handshake`. A route only counts as working once the handshake
+/// has succeeded, because a proxy may accept the tunnel and then break or intercept it.
 ///
 /// # Errors
 /// The proxy's failure, if there is a proxy and neither route works.
@@ -56,10 +57,11 @@ where
     Ok(stream)
 }
 
-/// The first success. `direct` starts only when `proxied` has failed or used up its head start.
+/// Returns the result of the route that succeeds first. `direct` starts only when `proxied` has
+/// failed, or has run for `PROXY_HEAD_START`.
 ///
 /// # Errors
-/// That of `proxied`, if both fail.
+/// The error of `proxied`, if both fail.
 pub async fn proxy_or_direct<T, E>(
     proxied: impl Future<Output = Result<T, E>>,
     direct: impl Future<Output = Result<T, E>>,
@@ -88,7 +90,7 @@ fn connector() -> HttpConnector {
     connector
 }
 
-/// A connection to `host:port` that passes no proxy.
+/// A connection to `host:port` that bypasses the proxy.
 ///
 /// # Errors
 /// A name that does not resolve, or no address that accepts.
@@ -142,6 +144,7 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(milliseconds)).await;
             result
         };
+        // Each route has its duration in milliseconds, and its result.
         for (proxied, direct, expected) in [
             ((900, Ok(())), (0, Ok(())), Ok(Route::Proxy)),
             ((0, Err("proxy")), (0, Ok(())), Ok(Route::Direct)),

@@ -1,7 +1,7 @@
 //! The outgoing HTTP client, for registries, S3, OIDC providers, webhooks and Prometheus. See docs/operate/cluster.md.
 //!
 //! Certificates are verified, proxies chosen and requests retried here and nowhere else, by the rules of Go's standard library.
-//! Connections among the cluster's own machines do not use it: they trust only the cluster's CA, and never pass a proxy.
+//! Connections among the cluster's own machines do not use it: they trust only the cluster's CA, and never use a proxy.
 //! [`probe`] is a separate client for a node's own pods.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
@@ -19,13 +19,15 @@ pub use proxy::{Proxies, VARIABLES as PROXY_VARIABLES, is_supported as is_suppor
 pub use retry::{Retry, is_transient, retry_after, send};
 pub use tls::{Roots, Tls, TlsError};
 
-/// For name resolution, TCP and TLS together. A silent nameserver alone costs 5 s.
+/// The timeout for name resolution, TCP and TLS together. One unresponsive nameserver alone takes 5
+/// s.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest wait for a response's head, or for the next bytes of its body.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A client with the program's TLS, proxy and time-out rules. No limit applies to a whole transfer unless the caller sets one.
-/// Use [`send`] to follow every redirect.
+/// A client with the program's TLS, proxy and timeout rules. No limit applies to a whole transfer
+/// unless the caller sets one. The client stops at a redirect that would leak credentials to
+/// another origin; [`send`] follows those too, without the credentials.
 ///
 /// # Errors
 /// A CA bundle or client certificate that cannot be used.

@@ -1,6 +1,8 @@
-//! The HTTP client of probes, hooks and scrapes: one request on a new connection to a pod.
+//! The HTTP client of probes, lifecycle hooks and scrapes: one request on a new connection to a
+//! pod.
 //!
-//! It has no connection pool, since a probe must test a new connection each time. Errors are the messages of events, in Go's words.
+//! It has no connection pool, since a probe must test a new connection each time. Its errors appear
+//! in events, so they are worded like those of the kubelet, which come from Go.
 
 use std::io;
 use std::pin::pin;
@@ -60,7 +62,8 @@ pub async fn exchange<T, E: From<ClientError>, F: Future<Output = Result<T, E>>>
     let stream = TokioIo::new(request_first::RequestFirst::new(stream));
     match protocol {
         Protocol::Http1 => {
-            // Servers are tested with Go's client, which capitalizes names and tolerates all of this.
+            // Applications are tested against the kubelet's Go client, which capitalizes header
+            // names and accepts the malformed responses below.
             let handshake = http1::Builder::new()
                 .title_case_headers(true)
                 .allow_spaces_after_header_name_in_responses(true)

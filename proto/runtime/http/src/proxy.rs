@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use ipnet::IpNet;
 use url::{Host, Url};
 
-/// The upper-case spelling wins over the lower-case one.
+/// The proxy variables. Each may also be set in lower case, but upper case takes precedence.
 pub const VARIABLES: [&str; 4] = ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY"];
 
 #[derive(Debug)]
@@ -28,9 +28,10 @@ struct Exemption {
 enum Hosts {
     All,
     Network(IpNet),
-    /// `*.corp`
+    /// An entry such as `*.corp`, which matches only subdomains.
     Subdomains(String),
-    /// `corp` and `.corp`: the name and its subdomains. Go exempts only subdomains of `.corp`; curl and earlier releases both.
+    /// An entry such as `corp` or `.corp`, which matches the name and its subdomains. In Go,
+    /// `.corp` matches only subdomains. This follows curl and earlier releases of Caravel instead.
     Domain(String),
 }
 
@@ -49,7 +50,7 @@ impl Proxies {
                 .flatten()
                 .find(|value| !value.trim().is_empty())
         });
-        // ALL_PROXY counts only where another is missing.
+        // ALL_PROXY is only used, and so only checked, if HTTP_PROXY or HTTPS_PROXY is unset.
         let fallback = all.as_ref().filter(|_| http.is_none() || https.is_none());
         let given = VARIABLES
             .into_iter()
@@ -73,12 +74,12 @@ impl Proxies {
         }
     }
 
-    /// The variables that name no proxy, or a kind that is not supported.
+    /// The variables whose value is not a URL, or has an unsupported scheme.
     pub fn unusable(&self) -> &[&'static str] {
         &self.unusable
     }
 
-    /// `None` for a direct connection.
+    /// Returns the proxy for `url`, or `None` for a direct connection.
     pub fn select(&self, url: &Url) -> Option<&Url> {
         let proxy = match url.scheme() {
             "https" => self.https.as_ref()?,

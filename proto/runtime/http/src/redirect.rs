@@ -1,7 +1,8 @@
 //! Follows redirects, and sends credentials only to the origin of the first URL.
 //!
-//! reqwest drops them only for the hop that changes the origin, and restores them for a further hop within the new one. The policy
-//! stops before such a hop, and [`follow`] continues without them.
+//! reqwest drops credentials only for the redirect that changes the origin. In `a/1 -> b/1 -> b/2`,
+//! it would send them to `b/2` again. So [`policy`] stops before that last redirect, and [`follow`]
+//! continues without the credentials.
 
 use http::{Method, header};
 use reqwest::redirect::Policy;

@@ -26,7 +26,8 @@ impl Retry {
         self.failures = 0;
     }
 
-    /// Counts a failure and waits before the next attempt. Returns false at once if there should be none.
+    /// Counts a failure and waits before the next attempt. Returns false at once if the
+    /// caller should give up.
     pub async fn wait(&mut self, retry_after: Option<Duration>) -> bool {
         let Some(delay) = self.next_delay(retry_after) else {
             return false;
@@ -62,11 +63,12 @@ pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     }
 }
 
-/// Sends a request that is safe to repeat, again after a transient status or a broken connection. Returns the last response,
-/// whatever its status.
+/// Sends an idempotent request, and retries it after a transient status or a broken connection.
+/// Returns the last response, whatever its status.
 ///
 /// # Errors
-/// A server that cannot be reached or stays silent fails at once, so that the caller can try its next mirror.
+/// If the server cannot be reached or times out, there is no retry, so that the caller can try
+/// another server, such as the next registry mirror.
 pub async fn send(request: impl Fn() -> RequestBuilder) -> reqwest::Result<Response> {
     let mut retry = Retry::new();
     loop {

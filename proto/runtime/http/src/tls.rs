@@ -18,7 +18,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 pub use provider::provider;
 use verifier::{Pool, Verifier};
 
-/// Bundles are PEM. Text between their blocks, and blocks that are not certificates, are skipped.
+/// The CAs to trust. The bytes are PEM bundles, in which anything but certificates is skipped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Roots {
     /// The machine's CAs, which may be none. `SSL_CERT_FILE` and `SSL_CERT_DIR` replace them.
@@ -79,7 +79,8 @@ impl Tls {
     }
 }
 
-/// The certificate is not parsed: rustls would refuse X.509 version 1, which `openssl x509 -req` writes.
+/// Loads the client certificate and its key. The certificate is not parsed, because rustls would
+/// reject X.509 version 1, which `openssl x509 -req` writes.
 fn identity(pem: &[u8]) -> Result<SingleCertAndKey, TlsError> {
     let chain = certificates(pem);
     if chain.is_empty() {

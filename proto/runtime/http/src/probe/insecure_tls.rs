@@ -1,7 +1,8 @@
-//! TLS for HTTPS probes and hooks, which verify no certificate, like the kubelet's.
+//! TLS for HTTPS probes and lifecycle hooks. Like the kubelet, it verifies no certificate, so never
+//! use it for anything else.
 //!
-//! Never use it for anything else: connections to the API server verify. It offers the defaults of
-//! Go's client, which exceed rustls's by P-521 and the CBC cipher suites of TLS 1.2.
+//! It offers the same algorithms as Go's client by default. Those are the defaults of rustls, plus
+//! P-521 and the CBC cipher suites of TLS 1.2.
 
 use std::sync::{Arc, LazyLock};
 

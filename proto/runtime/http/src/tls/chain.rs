@@ -1,7 +1,9 @@
-//! Certificate chains by the rules of Go's crypto/x509 (verify.go), for those that webpki refuses.
+//! Verifies a certificate chain by the rules of Go's crypto/x509 (verify.go). It is the fallback
+//! for chains that webpki rejects.
 //!
-//! Go also accepts a leaf that is itself trusted or is marked as a CA, `anyExtendedKeyUsage`, critical policies, and wildcards such as
-//! `*.local`. A CA with name or policy constraints never passes here: only webpki evaluates those.
+//! Unlike webpki, Go accepts a leaf that is itself trusted or is marked as a CA,
+//! `anyExtendedKeyUsage`, critical policies, and wildcards such as `*.local`. A CA with name or
+//! policy constraints is always rejected here, because only webpki evaluates those.
 
 use std::net::IpAddr;
 
@@ -109,7 +111,7 @@ fn may_issue(issuer: &X509Certificate<'_>, is_root: bool, depth: u32) -> bool {
     is_ca
 }
 
-/// What every certificate of a chain must satisfy.
+/// Checks the validity period and the extensions, as is required of every certificate in a chain.
 fn check_usable(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<(), CertificateError> {
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     if now < certificate.validity().not_before.timestamp() {
@@ -176,7 +178,8 @@ pub(super) fn public_key(
     Ok(parse(der)?.public_key().raw.to_vec().into())
 }
 
-/// Algorithms for another kind of key are skipped without any arithmetic.
+/// Whether any of `algorithms` verifies the signature. Trying them all is cheap, because webpki
+/// rejects those for another key type without computing anything.
 pub(super) fn is_signed_by(
     key: &SubjectPublicKeyInfoDer<'_>,
     algorithms: &[&dyn SignatureVerificationAlgorithm],

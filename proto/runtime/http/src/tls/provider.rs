@@ -29,7 +29,8 @@ enum Hash {
 #[derive(Debug)]
 struct Ecdsa(Curve, Hash);
 
-/// TLS 1.3 accepts only a scheme's first algorithm; TLS 1.2 accepts its hash on any curve.
+/// The algorithms of the scheme `ECDSA_NISTP521_SHA512`. P-521 must come first, because in TLS 1.3
+/// rustls uses only the first. TLS 1.2 allows the scheme's hash with any curve.
 const SHA512: &[&dyn SignatureVerificationAlgorithm] = &[
     &Ecdsa(Curve::P521, Hash::Sha512),
     &Ecdsa(Curve::P384, Hash::Sha512),

@@ -17,7 +17,7 @@ struct Exchange {
 impl SupportedKxGroup for Group {
     fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, Error> {
         let mut bytes: [u8; 66] = caravel_host::random::value();
-        // 521 bits.
+        // 66 bytes have 528 bits. Keep the low 521.
         bytes[0] &= 1;
         let secret = SecretKey::from_slice(&bytes).map_err(|_| Error::FailedToGetRandomBytes)?;
         let public = secret.public_key().to_sec1_point(false);

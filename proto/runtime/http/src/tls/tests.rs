@@ -1,4 +1,5 @@
-//! Handshakes with `openssl s_server`, whose certificates are made as the usual guides make them.
+//! Tests certificate verification in handshakes with `openssl s_server`. The certificates are
+//! created with the `openssl` commands that common tutorials use.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpStream;
@@ -9,11 +10,15 @@ use super::*;
 
 const P256: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256";
 const P521: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-521";
-const NAME: &str = "-addext subjectAltName=DNS:host.test";
-const LEAF: &str = "-addext basicConstraints=CA:FALSE";
+const SAN: &str = "-addext subjectAltName=DNS:host.test";
+const NOT_A_CA: &str = "-addext basicConstraints=CA:FALSE";
 
-/// Each entry has the options of `openssl req -x509` for one certificate, which the previous one signs. The first is trusted.
-/// Without `basicConstraints`, openssl marks a certificate as a CA.
+/// Creates a chain of certificates, and connects to a server that presents the last one.
+///
+/// Each entry of `chain` has the options of `openssl req -x509` for one certificate, which the
+/// previous one signs. Without `basicConstraints`, openssl marks a certificate as a CA. The client
+/// trusts the first certificate, unless `trusted` has the options for an unrelated one with the
+/// same subject, which it then trusts instead.
 fn handshake(chain: &[&str], server_options: &str, trusted: Option<&str>) -> Result<(), String> {
     let dir = tempfile::tempdir().unwrap();
     let read = |name: &str| std::fs::read(dir.path().join(name)).unwrap();
@@ -90,17 +95,17 @@ fn issue(dir: &Path, name: &str, options: &str) {
 
 #[test]
 fn what_go_accepts_is_accepted() {
-    let leaf = &format!("{NAME} {LEAF}");
+    let leaf = &format!("{SAN} {NOT_A_CA}");
     for (chain, server_options) in [
-        (&[NAME][..], ""),
+        (&[SAN][..], ""),
         (&["", leaf], ""),
-        (&["", "", NAME], "-tls1_2"),
-        (&["-newkey ed25519", NAME], ""),
+        (&["", "", SAN], "-tls1_2"),
+        (&["-newkey ed25519", SAN], ""),
         (&[P521, leaf], ""),
-        (&[P521, &format!("{NAME} -sha384")], ""),
+        (&[P521, &format!("{SAN} -sha384")], ""),
         (&["", &format!("{leaf} -sha512")], ""),
-        (&[&format!("{NAME} {P521}")], ""),
-        (&[&format!("{NAME} {P521}")], "-tls1_2"),
+        (&[&format!("{SAN} {P521}")], ""),
+        (&[&format!("{SAN} {P521}")], "-tls1_2"),
         (&["", "-addext subjectAltName=DNS:*.TEST"], ""),
         (
             &[
@@ -129,8 +134,8 @@ fn what_go_accepts_is_accepted() {
 #[test]
 fn what_go_refuses_is_refused() {
     for (chain, trusted, expected) in [
-        (&[NAME][..], Some(NAME), "UnknownIssuer"),
-        (&["", NAME], Some(""), "UnknownIssuer"),
+        (&[SAN][..], Some(SAN), "UnknownIssuer"),
+        (&["", SAN], Some(""), "UnknownIssuer"),
         (
             &["-addext subjectAltName=DNS:other.test"],
             None,
@@ -142,36 +147,40 @@ fn what_go_refuses_is_refused() {
             "NotValidForName",
         ),
         (&["-subj /CN=host.test"], None, "NotValidForName"),
-        (&["", LEAF, NAME], None, "UnknownIssuer"),
-        (&[LEAF, NAME], None, "UnknownIssuer"),
-        (&[LEAF, &format!("{NAME} {LEAF}")], None, "UnknownIssuer"),
+        (&["", NOT_A_CA, SAN], None, "UnknownIssuer"),
+        (&[NOT_A_CA, SAN], None, "UnknownIssuer"),
         (
-            &["", "-addext keyUsage=digitalSignature", NAME],
+            &[NOT_A_CA, &format!("{SAN} {NOT_A_CA}")],
             None,
             "UnknownIssuer",
         ),
         (
-            &["-addext basicConstraints=CA:TRUE,pathlen:0", "", NAME],
+            &["", "-addext keyUsage=digitalSignature", SAN],
             None,
             "UnknownIssuer",
         ),
         (
-            &["-addext nameConstraints=permitted;DNS:corp", NAME],
+            &["-addext basicConstraints=CA:TRUE,pathlen:0", "", SAN],
             None,
             "UnknownIssuer",
         ),
         (
-            &["", "-addext extendedKeyUsage=clientAuth", NAME],
+            &["-addext nameConstraints=permitted;DNS:corp", SAN],
             None,
             "UnknownIssuer",
         ),
         (
-            &[&format!("{NAME} -addext extendedKeyUsage=clientAuth")],
+            &["", "-addext extendedKeyUsage=clientAuth", SAN],
+            None,
+            "UnknownIssuer",
+        ),
+        (
+            &[&format!("{SAN} -addext extendedKeyUsage=clientAuth")],
             None,
             "InvalidPurpose",
         ),
         (
-            &[&format!("{NAME} -addext 1.2.3.4=critical,DER:0500")],
+            &[&format!("{SAN} -addext 1.2.3.4=critical,DER:0500")],
             None,
             "UnhandledCriticalExtension",
         ),
@@ -184,7 +193,7 @@ fn what_go_refuses_is_refused() {
 #[test]
 fn a_trusted_leaf_expires_and_bundles_are_read_leniently() {
     let dir = tempfile::tempdir().unwrap();
-    issue(dir.path(), "own", &format!("-subj /CN=own {NAME}"));
+    issue(dir.path(), "own", &format!("-subj /CN=own {SAN}"));
     let pem = std::fs::read_to_string(dir.path().join("own.crt")).unwrap();
     let joined = format!("\u{feff}{}{}\n# end", pem.trim(), pem.replace('\n', "\r\n"));
     let found = certificates(joined.as_bytes());

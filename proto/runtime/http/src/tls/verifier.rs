@@ -32,7 +32,8 @@ pub(super) struct Pool {
 
 impl Pool {
     pub(super) fn new(certificates: Vec<CertificateDer<'static>>) -> Self {
-        // webpki lets any anchor sign, so a pinned server certificate could vouch for other hosts.
+        // Only CAs become trust anchors. webpki lets any anchor sign, so a trusted server
+        // certificate could otherwise issue certificates for other hosts.
         let mut anchors = RootCertStore::empty();
         anchors.add_parsable_certificates(
             certificates

@@ -22,26 +22,26 @@ use rustls::{
     CipherSuite, ConnectionTrafficSecrets, Error, SupportedCipherSuite, Tls12CipherSuite,
 };
 
-const BLOCK: usize = 16;
-const MAC: usize = 20;
+const BLOCK_LEN: usize = 16;
+const MAC_LEN: usize = 20;
 
 /// Key exchange, signatures and PRF are those of the GCM suite with the same kind of certificate.
 static SUITES: LazyLock<Vec<Tls12CipherSuite>> = LazyLock::new(|| {
-    let short: &dyn Tls12AeadAlgorithm = &Cbc::<Aes128>(PhantomData);
-    let long: &dyn Tls12AeadAlgorithm = &Cbc::<Aes256>(PhantomData);
+    let aes128: &dyn Tls12AeadAlgorithm = &Cbc::<Aes128>(PhantomData);
+    let aes256: &dyn Tls12AeadAlgorithm = &Cbc::<Aes256>(PhantomData);
     let table = [
         (
             CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA,
             ECDSA,
-            short,
+            aes128,
         ),
-        (CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA, RSA, short),
+        (CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA, RSA, aes128),
         (
             CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA,
             ECDSA,
-            long,
+            aes256,
         ),
-        (CipherSuite::TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA, RSA, long),
+        (CipherSuite::TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA, RSA, aes256),
     ];
     let suites = table.into_iter().filter_map(|(suite, base, aead_alg)| {
         let SupportedCipherSuite::Tls12(base) = base else {
@@ -85,7 +85,9 @@ struct Keys<C> {
     cipher: C,
 }
 
-/// The key block holds both MAC keys, then both cipher keys: rustls hands out the first as the "key" and the second as the "IV".
+/// rustls only knows AEAD ciphers, so this poses as one. A CBC key block holds both MAC keys and
+/// then both cipher keys, where an AEAD's holds keys and then IVs. So rustls passes the MAC key as
+/// the "key", and the cipher key as the "IV".
 impl<C: Aes> Tls12AeadAlgorithm for Cbc<C> {
     fn encrypter(&self, mac: AeadKey, key: &[u8], _: &[u8]) -> Box<dyn MessageEncrypter> {
         Box::new(Keys::<C>::new(&mac, key))
@@ -97,7 +99,7 @@ impl<C: Aes> Tls12AeadAlgorithm for Cbc<C> {
 
     fn key_block_shape(&self) -> KeyBlockShape {
         KeyBlockShape {
-            enc_key_len: MAC,
+            enc_key_len: MAC_LEN,
             fixed_iv_len: C::key_size(),
             explicit_nonce_len: 0,
         }
@@ -124,7 +126,7 @@ impl<C: Aes> Keys<C> {
 
 /// The block before `start`, and the block that begins there.
 fn blocks_at(record: &mut [u8], start: usize) -> (&Block, &mut Block) {
-    let (blocks, _) = Block::slice_as_chunks_mut(&mut record[start - BLOCK..]);
+    let (blocks, _) = Block::slice_as_chunks_mut(&mut record[start - BLOCK_LEN..]);
     let (previous, rest) = blocks.split_at_mut(1);
     (&previous[0], &mut rest[0])
 }
@@ -143,14 +145,14 @@ impl<C: Aes> MessageEncrypter for Keys<C> {
         let header = make_tls12_aad(sequence, message.typ, message.version, content.len());
         let tag = hmac::sign(&self.mac, &[&header[..], &content].concat());
         let mut record = [
-            &caravel_host::random::value::<[u8; BLOCK]>()[..],
+            &caravel_host::random::value::<[u8; BLOCK_LEN]>()[..],
             &content,
             tag.as_ref(),
         ]
         .concat();
-        let padding = BLOCK - record.len() % BLOCK;
+        let padding = BLOCK_LEN - record.len() % BLOCK_LEN;
         record.resize(record.len() + padding, (padding - 1) as u8);
-        for start in (BLOCK..record.len()).step_by(BLOCK) {
+        for start in (BLOCK_LEN..record.len()).step_by(BLOCK_LEN) {
             let (previous, block) = blocks_at(&mut record, start);
             xor(block, previous);
             self.cipher.encrypt_block(block);
@@ -164,7 +166,7 @@ impl<C: Aes> MessageEncrypter for Keys<C> {
     }
 
     fn encrypted_payload_len(&self, length: usize) -> usize {
-        BLOCK + (length + MAC + 1).next_multiple_of(BLOCK)
+        BLOCK_LEN + (length + MAC_LEN + 1).next_multiple_of(BLOCK_LEN)
     }
 }
 
@@ -175,21 +177,23 @@ impl<C: Aes> MessageDecrypter for Keys<C> {
         sequence: u64,
     ) -> Result<InboundPlainMessage<'a>, Error> {
         let record = &mut message.payload[..];
-        if record.len() < 3 * BLOCK || !record.len().is_multiple_of(BLOCK) {
+        if record.len() < 3 * BLOCK_LEN || !record.len().is_multiple_of(BLOCK_LEN) {
             return Err(Error::DecryptError);
         }
-        for start in (BLOCK..record.len()).step_by(BLOCK).rev() {
+        for start in (BLOCK_LEN..record.len()).step_by(BLOCK_LEN).rev() {
             let (previous, block) = blocks_at(record, start);
             self.cipher.decrypt_block(block);
             xor(block, previous);
         }
         let padding = usize::from(record[record.len() - 1]) + 1;
-        let end = record.len().checked_sub(padding + MAC);
-        let end = end.filter(|end| *end >= BLOCK).ok_or(Error::DecryptError)?;
-        let header = make_tls12_aad(sequence, message.typ, message.version, end - BLOCK);
-        let signed = [&header[..], &record[BLOCK..end]].concat();
-        hmac::verify(&self.mac, &signed, &record[end..end + MAC])
+        let end = record.len().checked_sub(padding + MAC_LEN);
+        let end = end
+            .filter(|end| *end >= BLOCK_LEN)
+            .ok_or(Error::DecryptError)?;
+        let header = make_tls12_aad(sequence, message.typ, message.version, end - BLOCK_LEN);
+        let signed = [&header[..], &record[BLOCK_LEN..end]].concat();
+        hmac::verify(&self.mac, &signed, &record[end..end + MAC_LEN])
             .map_err(|_| Error::DecryptError)?;
-        Ok(message.into_plain_message_range(BLOCK..end))
+        Ok(message.into_plain_message_range(BLOCK_LEN..end))
     }
 }
