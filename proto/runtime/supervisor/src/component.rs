@@ -1,4 +1,5 @@
-//! Declares a component: its name, how it starts, and what happens when it exits.
+//! Declares a *component*, which is a named, long-running loop of a daemon: how it starts, and what
+//! the supervisor does when it exits.
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -69,8 +70,9 @@ impl Component {
         component
     }
 
-    /// As [`Self::restarting`], but it runs only while `leadership` holds an epoch, and restarts
-    /// with each new one.
+    /// As [`Self::restarting`], but it runs only while this server is the leader. `leadership` then
+    /// holds an *epoch*, which identifies the leader's term. The component restarts with each new
+    /// epoch.
     pub fn while_leader<E, I, F>(
         name: &'static str,
         leadership: watch::Receiver<Option<E>>,
@@ -117,7 +119,8 @@ impl Component {
         self
     }
 
-    /// Lets a single poll take any time without counting as a stall, as when unpacking an archive.
+    /// Lets a single poll take any time, as when unpacking an archive. Normally a very long poll
+    /// marks the component as stalled.
     pub fn may_block(mut self) -> Self {
         self.monitor.may_block = true;
         self

@@ -1,4 +1,4 @@
-//! The ways in which a component can exit.
+//! The ways in which a component, one of a daemon's supervised loops, can exit.
 
 use std::any::Any;
 use std::convert::Infallible;
@@ -10,7 +10,7 @@ use tokio::task::JoinError;
 
 pub type BoxError = Box<dyn Error + Send + Sync>;
 
-/// A panic's message may quote an object of any size.
+/// The size limit of a summary, in bytes. A panic's message may quote an object of any size.
 const MAX_TEXT: usize = 512;
 
 #[derive(Debug, thiserror::Error)]

@@ -1,7 +1,9 @@
-//! Makes a component panic or stall, for tests. The released program does not include it.
+//! Makes a component, one of a daemon's supervised loops, panic or stall in tests. The released
+//! program does not include this.
 //!
-//! `CARAVEL_TEST_FAULTS` names a directory. A file `NAME.panic` in it makes the component NAME panic once, and is removed. While a file
-//! `NAME.stall` exists, the component is held in a round with a limit of one second.
+//! `CARAVEL_TEST_FAULTS` names a directory. A file `NAME.panic` in it makes the component NAME
+//! panic once, and is removed. While a file `NAME.stall` exists, the component is not polled, and
+//! after one second it is reported as stalled.
 
 use std::path::PathBuf;
 use std::pin::pin;
@@ -12,7 +14,7 @@ use tokio::time::sleep;
 use crate::monitor::{Monitor, busy_for};
 use crate::statuses::Statuses;
 
-const POLL: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Statuses {
     /// Makes a component panic as soon as it runs. Returns whether there is one of this name.
@@ -29,21 +31,22 @@ pub(crate) async fn with_faults<T>(monitor: &Monitor, work: impl Future<Output =
     let file = directory.map(|directory| directory.join(monitor.name));
     let mut work = pin!(work);
     loop {
-        // The files come first, so that they also reach a component that finishes at once.
+        // Check the files before polling, so that they also affect a component that finishes at
+        // once.
         if let Some(file) = &file {
             if std::fs::remove_file(file.with_extension("panic")).is_ok() {
                 monitor.injected_panic.notify_one();
             }
-            let _round = busy_for(Duration::from_secs(1));
+            let _stall_deadline = busy_for(Duration::from_secs(1));
             while file.with_extension("stall").exists() {
-                sleep(POLL).await;
+                sleep(CHECK_INTERVAL).await;
             }
         }
         tokio::select! {
             biased;
             () = monitor.injected_panic.notified() => panic!("injected by a test"),
             result = &mut work => return result,
-            () = sleep(POLL), if file.is_some() => {}
+            () = sleep(CHECK_INTERVAL), if file.is_some() => {}
         }
     }
 }

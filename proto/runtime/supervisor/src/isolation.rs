@@ -1,5 +1,6 @@
-//! Isolates tasks that each serve one object, such as a pod. A panic in one is counted for its
-//! component, but fails neither the component nor the other tasks.
+//! Isolates tasks that each serve one object, such as a pod. They belong to a *component*, one of a
+//! daemon's supervised loops. A panic in such a task is counted for its component, but fails
+//! neither the component nor the other tasks.
 
 use std::panic::AssertUnwindSafe;
 
@@ -9,8 +10,11 @@ use crate::failure::Failure;
 use crate::monitor::Monitor;
 use crate::supervise::RESTART;
 
-/// Runs `work`, and yields `None` if it panics. Its explicit rounds count towards the calling
-/// component's health. Its polls do not, since a tenant can prolong them.
+/// Runs `work`, and yields `None` if it panics.
+///
+/// If `work` holds a `busy` guard past its deadline (an overdue *round*), the calling component is
+/// reported as stalled. A slow poll of `work` does not have that effect, because a tenant's object
+/// could cause one.
 pub fn isolated<F: Future>(work: F) -> impl Future<Output = Option<F::Output>> + use<F> {
     let (monitor, work) = (Monitor::current().unwrap_or_default(), Box::pin(work));
     async move {

@@ -1,4 +1,5 @@
-//! Exports each component's health and restarts to Prometheus.
+//! Exports the health and restarts of each of a daemon's supervised loops (*components*) to
+//! Prometheus.
 
 use caravel_exporter::Families;
 use caravel_exporter::prometheus::core::{Collector, Desc};

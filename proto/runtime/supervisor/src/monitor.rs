@@ -1,4 +1,8 @@
-//! Records one component's failures and progress. Health is computed when it is read, so it depends on no other task.
+//! Records the failures and progress of one *component*, a supervised loop of a daemon.
+//!
+//! A *round* is one unit of its work with a deadline: a poll of its future, or the lifetime of a
+//! [`busy`] guard. The component is *stalled* while a round is overdue. That is computed when the
+//! status is read, so it depends on no other task.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -25,8 +29,11 @@ tokio::task_local! {
 #[derive(Debug, Default)]
 pub(crate) struct Monitor {
     pub name: &'static str,
+    /// The daemon stops if this component exits.
     pub is_essential: bool,
+    /// The component does not affect the node's readiness.
     pub is_auxiliary: bool,
+    /// The component's polls are not timed as rounds.
     pub may_block: bool,
     record: Mutex<Record>,
     #[cfg(any(test, feature = "test-hooks"))]

@@ -1,4 +1,5 @@
-//! A component's health, as health checks, metrics and `caravel doctor` read it.
+//! The health of a *component*, one of a daemon's supervised loops, as health checks, metrics and
+//! `caravel doctor` read it.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +10,7 @@ pub enum State {
     #[default]
     Waiting,
     Running,
-    /// A round of its work has exceeded its time limit.
+    /// One unit of its work has exceeded its time limit.
     Stalled,
     /// It has failed, and waits for its back-off.
     Restarting,
@@ -31,7 +32,8 @@ pub struct Status {
     pub restarts: u64,
     /// How many of the restarts followed a panic.
     pub panics: u64,
-    /// The panics that restarted only one object's task.
+    /// The panics in tasks that serve a single object, such as a pod. They do not restart the
+    /// component.
     pub task_panics: u64,
     /// It has failed three times in a row, and has not run for a minute since.
     pub crash_looping: bool,

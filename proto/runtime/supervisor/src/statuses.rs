@@ -1,4 +1,4 @@
-//! The health of all components of a daemon.
+//! The health of all *components* of a daemon, which are its named, supervised loops.
 
 use std::sync::{Arc, OnceLock};
 
@@ -16,7 +16,7 @@ pub struct Statuses {
 }
 
 impl Statuses {
-    /// The components that are supervised now, in the order of their lists.
+    /// The components that are supervised now, in the order in which they were registered.
     pub fn list(&self) -> Vec<Status> {
         self.monitors
             .lock()

@@ -1,4 +1,9 @@
-//! Runs each component as a task, restarts it or stops the daemon when it ends, and stops them all at shutdown.
+//! Runs each *component*, a named loop of a daemon, as a task.
+//!
+//! A component that exits is restarted with back-off, unless it is *essential*, which stops the
+//! daemon, or *finite*, which may return. At shutdown, *graceful* components get time to finish,
+//! and the others are dropped. A component starts once all its *gates*, which are watched flags,
+//! are true.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Runs several tasks as one component, which fails when any of them exits.
+//! Runs several tasks as one *component*, a supervised loop of a daemon, which fails when any of
+//! them exits.
 
 use tokio::task::JoinSet;
 
@@ -24,7 +25,7 @@ impl Outcome for TaskEnded {
 }
 
 impl Tasks {
-    /// The task's progress counts as that of the calling component.
+    /// Starts a task. If it stalls, the calling component is reported as stalled.
     pub fn spawn(
         &mut self,
         name: &'static str,
@@ -37,7 +38,7 @@ impl Tasks {
         });
     }
 
-    /// Never returns if there is no task.
+    /// Waits until a task exits. It never returns if there is no task.
     pub async fn first_end(&mut self) -> TaskEnded {
         match self.0.join_next().await {
             Some(Ok(ended)) => ended,

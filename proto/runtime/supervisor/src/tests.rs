@@ -1,4 +1,9 @@
-//! The supervisor on a paused clock.
+//! Tests the supervisor, which runs a daemon's named loops (*components*), on a paused clock.
+//!
+//! A *round* is a unit of work with a deadline of three minutes: one poll, or the lifetime of a
+//! `busy` guard. A component is *stalled* while a round is overdue. An *essential* component stops
+//! the daemon when it exits, an *auxiliary* one does not affect readiness, and a *finite* one may
+//! return. A *gate* is a flag that must be true before a component starts.
 
 use std::future::pending;
 use std::io;
@@ -12,14 +17,15 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{Component, State, Statuses, Tasks, busy, supervise};
 
-async fn seconds(count: f64) {
+async fn sleep_seconds(count: f64) {
     tokio::time::sleep(Duration::from_secs_f64(count)).await;
 }
 
-async fn with(components: Vec<Component>, test: impl AsyncFnOnce(&Statuses)) {
+/// Runs `test` while the components are supervised, and then stops them.
+async fn with_supervisor(components: Vec<Component>, test: impl AsyncFnOnce(&Statuses)) {
     let (statuses, stop) = (Statuses::default(), CancellationToken::new());
     let (result, ()) = tokio::join!(supervise(components, &statuses, stop.clone()), async {
-        seconds(0.5).await;
+        sleep_seconds(0.5).await;
         test(&statuses).await;
         stop.cancel();
     });
@@ -40,7 +46,7 @@ async fn panics() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_kind_of_end_is_reported_with_its_cause() {
+async fn every_kind_of_exit_is_reported_with_its_cause() {
     let nested = |()| async {
         let mut tasks = Tasks::default();
         tasks.spawn("idle", pending::<()>());
@@ -63,7 +69,7 @@ async fn every_kind_of_end_is_reported_with_its_cause() {
             "the task inner exited: panicked: two",
         ),
     ] {
-        with(vec![component], async |statuses| {
+        with_supervisor(vec![component], async |statuses| {
             let problem = statuses.list()[0].problem().unwrap();
             assert!(
                 problem.starts_with(&format!("is restarting: {expected}")),
@@ -85,13 +91,13 @@ async fn restarts_back_off() {
     let component = Component::restarting("a", starts.clone(), move |starts| async move {
         starts.lock().push(began.elapsed().as_secs());
     });
-    with(vec![component], async |_| seconds(100.0).await).await;
+    with_supervisor(vec![component], async |_| sleep_seconds(100.0).await).await;
     assert_eq!(*starts.lock(), [0, 1, 3, 7, 15, 31, 61, 91]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_a_crash_loop_fails_readiness_and_a_stable_minute_ends_it() {
-    with(vec![idle("a"), idle("b").auxiliary()], async |statuses| {
+    with_supervisor(vec![idle("a"), idle("b").auxiliary()], async |statuses| {
         let down = Some("component a keeps failing: panicked: injected by a test");
         for (wait, expected) in [
             (9.0, None),
@@ -101,7 +107,7 @@ async fn only_a_crash_loop_fails_readiness_and_a_stable_minute_ends_it() {
             (9.0, None),
         ] {
             assert!(statuses.inject_panic("a") && statuses.inject_panic("b"));
-            seconds(wait).await;
+            sleep_seconds(wait).await;
             assert_eq!(statuses.unready().as_deref(), expected);
         }
         let registry = caravel_exporter::Registry::new();
@@ -119,19 +125,19 @@ async fn a_long_round_is_a_stall_and_a_long_wait_is_not() {
         let mut tasks = Tasks::default();
         tasks.spawn("inner", async {
             let round = busy();
-            seconds(200.0).await;
+            sleep_seconds(200.0).await;
             drop(round);
             pending::<()>().await;
         });
         tasks.first_end().await
     });
-    with(vec![idle("a"), slow], async |statuses| {
+    with_supervisor(vec![idle("a"), slow], async |statuses| {
         for (wait, expected) in [
             (179.0, None),
             (1.0, Some("component slow makes no progress")),
             (20.0, None),
         ] {
-            seconds(wait).await;
+            sleep_seconds(wait).await;
             assert_eq!(statuses.unready().as_deref(), expected);
         }
     })
@@ -143,7 +149,8 @@ async fn a_poll_that_does_not_return_is_a_stall() {
     for (may_block, expected) in [(false, State::Stalled), (true, State::Running)] {
         let (seen, mut state) = watch::channel(State::Unknown);
         let blocks = Component::essential("a", async move {
-            // The clock moves in the first poll of `advance`.
+            // Imitate a poll that takes 200 seconds. `advance` moves the clock in its first poll,
+            // so this task does not yield.
             futures::FutureExt::now_or_never(tokio::time::advance(Duration::from_secs(200)));
             seen.send_replace(crate::monitor::Monitor::current().unwrap().status().state);
             pending::<()>().await;
@@ -153,7 +160,7 @@ async fn a_poll_that_does_not_return_is_a_stall() {
         } else {
             blocks
         };
-        with(vec![blocks], async |_| state.changed().await.unwrap()).await;
+        with_supervisor(vec![blocks], async |_| state.changed().await.unwrap()).await;
         assert_eq!(*state.borrow(), expected);
     }
 }
@@ -166,7 +173,7 @@ async fn an_essential_component_stops_the_others_gracefully() {
         (stop.clone(), flushed.clone()),
         |(stop, flushed)| async move {
             stop.cancelled().await;
-            seconds(5.0).await;
+            sleep_seconds(5.0).await;
             flushed.cancel();
         },
     );
@@ -186,10 +193,10 @@ async fn a_gate_delays_the_start() {
     let once = Component::essential("once", async {})
         .finite()
         .after(gate.clone());
-    with(vec![once, idle("a").after(gate)], async |statuses| {
+    with_supervisor(vec![once, idle("a").after(gate)], async |statuses| {
         assert_eq!(states(statuses), [State::Waiting; 2]);
         open.send_replace(true);
-        seconds(1.0).await;
+        sleep_seconds(1.0).await;
         assert_eq!(states(statuses), [State::Finished, State::Running]);
     })
     .await;
@@ -197,6 +204,7 @@ async fn a_gate_delays_the_start() {
 
 #[tokio::test(start_paused = true)]
 async fn a_leaders_component_runs_once_for_each_epoch() {
+    // The value is the *epoch*, which identifies a leader's term. It is `None` on a follower.
     let (elect, leadership) = watch::channel(None);
     let runs = Arc::new(Mutex::new(Vec::new()));
     let component = Component::while_leader(
@@ -204,15 +212,16 @@ async fn a_leaders_component_runs_once_for_each_epoch() {
         leadership,
         runs.clone(),
         |runs, epoch: u8| async move {
+            // The weak reference shows whether this run is still alive.
             let epoch = Arc::new(epoch);
             runs.lock().push(Arc::downgrade(&epoch));
             pending::<()>().await;
         },
     );
-    with(vec![component], async |statuses| {
+    with_supervisor(vec![component], async |statuses| {
         for epoch in [None, Some(1), Some(2), None] {
             elect.send_replace(epoch);
-            seconds(1.0).await;
+            sleep_seconds(1.0).await;
             let running: Vec<u8> = runs
                 .lock()
                 .iter()
@@ -250,7 +259,7 @@ async fn the_panic_of_a_worker_is_remembered_after_its_supervisor_has_stopped() 
     });
     let mut stopped = Statuses::default();
     assert_eq!(stopped.panicked(), None);
-    with(vec![component.auxiliary()], async |statuses| {
+    with_supervisor(vec![component.auxiliary()], async |statuses| {
         assert_eq!(statuses.panicked().as_deref(), Some("a"));
         stopped = statuses.clone();
     })
@@ -266,8 +275,8 @@ async fn a_round_in_another_task_stalls_its_component() {
             pending::<()>().await;
         }))
     });
-    with(vec![component], async |statuses| {
-        seconds(180.0).await;
+    with_supervisor(vec![component], async |statuses| {
+        sleep_seconds(180.0).await;
         assert_eq!(states(statuses), [State::Stalled]);
     })
     .await;
