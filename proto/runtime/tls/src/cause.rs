@@ -16,7 +16,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrapped_error_is_found_and_its_text_is_not() {
+    fn a_wrapped_error_is_found_by_its_type_and_not_by_its_text() {
         let cause = rustls::Error::DecryptError;
         let wrapped = io::Error::other(io::Error::other(cause.clone()));
         assert_eq!(tls_cause(&wrapped), Some(&cause));

@@ -1,5 +1,5 @@
-//! The client side of TLS inside the cluster: to servers, nodes and pods. Requests that leave the cluster use `caravel-http`.
-//! It also chooses the cryptography for both.
+//! TLS for connections inside the cluster: to servers, nodes and pods. Requests that leave the
+//! cluster use `caravel-http`, which builds on the crypto provider of this crate.
 
 mod cause;
 pub mod pake;
@@ -29,7 +29,9 @@ pub type Stream = tokio_rustls::client::TlsStream<TcpStream>;
 #[allow(deprecated)] // ring has no post-quantum key exchange: docs/status.md.
 pub fn provider() -> CryptoProvider {
     CryptoProvider {
-        // rustls prefers P-384, which takes most of a handshake's CPU time. After a restart, every node connects at once.
+        // Prefer the cheaper curves, as Go does. rustls prefers P-384, which takes most of a
+        // handshake's CPU time. That matters after a server's restart, when all nodes connect at
+        // once.
         kx_groups: vec![X25519, SECP256R1, SECP384R1],
         ..rustls::crypto::ring::default_provider()
     }

@@ -1,13 +1,19 @@
-//! Lets both ends of a TLS connection prove that they know a possibly weak secret, without revealing it (ADR 100).
+//! Lets both ends of a TLS connection prove that they know a possibly weak secret, without
+//! revealing it (ADR 100).
 //!
-//! The exchange is SPAKE2. Its transcript includes a value that only the two ends of this connection can compute, so
-//! it fails through a proxy that terminates TLS. An impostor at either end can test one guess for each offer.
+//! The exchange is SPAKE2. An *offer* is the server's SPAKE2 message, a *share* is the client's,
+//! and a *proof* is an HMAC under the key that results from the two.
 //!
 //! ```text
-//! server   an offer for each of its secrets       Session::offer
-//! client   a share and a proof for each offer     reply
-//! server   its own proof, if one of them holds    Session::verify, then Verifier::accepts on the client
+//! server   an offer for each of its secrets          Session::offer
+//! client   a share and a proof for each offer        reply
+//! server   its own proof, if one of those is valid   Session::verify
+//! client   checks the server's proof                 Verifier::accepts
 //! ```
+//!
+//! The transcript includes a value that only the two ends of this connection can compute, so the
+//! exchange fails through a proxy that terminates TLS. An impostor at either end can test one guess
+//! of the secret for each offer.
 
 use ring::hmac;
 use rustls::{ConnectionCommon, ProtocolVersion};
@@ -27,7 +33,8 @@ type Exchange = Spake2<Ed25519Group>;
 pub struct Binding([u8; 32]);
 
 impl Binding {
-    /// `None` before TLS 1.3, where a proxy can give two connections the same value.
+    /// Returns `None` for versions before TLS 1.3, in which a proxy can give two connections the
+    /// same value.
     #[must_use]
     pub fn of<Data>(connection: &ConnectionCommon<Data>) -> Option<Self> {
         if connection.protocol_version() != Some(ProtocolVersion::TLSv1_3) {
@@ -52,7 +59,7 @@ pub struct Reply {
 /// The server's side of a connection's only exchange.
 pub struct Session {
     binding: Binding,
-    /// `None` before the offers, and empty after their verification.
+    /// The exchanges in progress. It is `None` until offers are made, and empty after verification.
     offered: Mutex<Option<Vec<Exchange>>>,
 }
 
@@ -75,10 +82,11 @@ impl Session {
         self.offered.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns an offer for each secret, or `None` if this connection has had its offers.
+    /// Returns an offer for each secret, or `None` if offers were already made on this connection.
     ///
-    /// List the least privileged secret first. Verification stops at the first proof that holds, so whoever knows that
-    /// secret cannot use a successful exchange to test a guess of the other.
+    /// List the least privileged secret first. Verification stops at the first valid proof. A
+    /// client that knows this secret then cannot use the same, successful exchange to test a guess
+    /// of the more privileged one.
     pub fn offer(&self, secrets: &[&str]) -> Option<Vec<Vec<u8>>> {
         let mut offered = self.offered();
         if offered.is_some() {

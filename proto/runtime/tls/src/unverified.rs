@@ -1,5 +1,6 @@
-//! Accepts any server certificate and verifies no signature. Only for probes, hooks and scrapes of pods, and for
-//! connections that [`crate::pake`] authenticates.
+//! Accepts any server certificate and verifies no signature. Use it only for probes, hooks and
+//! scrapes of pods, and for connections that are then authenticated by a shared secret
+//! ([`crate::pake`]).
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
