@@ -1,6 +1,12 @@
-//! Opens TLS connections from a server to a node's API, and decides which nodes need a tunnel for that.
+//! Opens TLS connections from a server to a node's API, and decides which nodes need a tunnel for
+//! that.
 //!
-//! Private addresses repeat, so an address does not identify a node: the certificate must not be another node's.
+//! A *tunnel* is a connection that a node opens to a server, and through which the server can
+//! connect back. Each node periodically *offers* one. The server accepts only if it cannot reach
+//! the node directly, which it *probes* by connecting to it.
+//!
+//! Machines in different networks can have the same private address, so an address does not
+//! identify a node. A connection is therefore rejected if its certificate names another node.
 
 use crate::protocol::Offer;
 use crate::tunnels::{self, Reservation, Tunnels};
@@ -18,9 +24,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-const PROBE: Duration = Duration::from_secs(3);
-/// After an error in a tunnel, the time to wait for it to be marked as failed.
-const SETTLE: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long to wait after an error in a tunnel. If the tunnel is marked as failed in that time,
+/// [`Dialer::connect`] waits for its replacement instead of returning the error.
+const TUNNEL_FAILURE_DELAY: Duration = Duration::from_secs(1);
 
 pub type Stream = Box<dyn Io>;
 
@@ -35,13 +42,14 @@ pub struct Node {
 pub struct Connection {
     pub stream: Stream,
     pub is_tunnelled: bool,
-    /// Whether the certificate's subject is the node. A server's certificate has no node as its subject.
+    /// Whether the certificate's subject is the node. It is false if the peer has a server's
+    /// certificate, whose subject names no node.
     pub names_node: bool,
-    /// The start and the end of the node's certificate, in Unix time.
+    /// The `notBefore` and `notAfter` of the node's certificate, in Unix time.
     pub validity: (i64, i64),
 }
 
-/// Clones share their tunnels.
+/// Connects to nodes. Clones share their tunnels.
 #[derive(Clone)]
 pub struct Dialer {
     tls: TlsConnector,
@@ -70,7 +78,8 @@ impl Dialer {
     pub fn with_verifier(&self, verifier: Arc<dyn ServerCertVerifier>) -> Self {
         let mut config = rustls::ClientConfig::clone(self.tls.config());
         config.dangerous().set_certificate_verifier(verifier);
-        // A verified connection must not resume one of these sessions.
+        // Disable resumption. The session cache is shared with the original dialer, which must not
+        // resume a session that only `verifier` has checked.
         config.resumption = rustls::client::Resumption::disabled();
         Self {
             tls: Arc::new(config).into(),
@@ -86,7 +95,8 @@ impl Dialer {
         self
     }
 
-    /// Uses the node's tunnel if it has one, or gets one meanwhile. The caller sets the deadline.
+    /// Connects through the node's tunnel if it has one, and directly otherwise. It starts over if
+    /// a tunnel opens or fails during the attempt. The caller sets the deadline.
     ///
     /// # Errors
     /// A node that cannot be reached, or a failed handshake.
@@ -96,8 +106,9 @@ impl Dialer {
             let changed = (self.tunnels).changed(&node.name, tunnels::version(entry.as_ref()));
             let attempt = Box::pin(async {
                 match entry.map(|entry| entry.sender) {
-                    None => self.directly(node).await,
-                    Some(Some(sender)) => self.through(sender, node).await,
+                    None => self.connect_directly(node).await,
+                    Some(Some(sender)) => self.connect_through_tunnel(sender, node).await,
+                    // The tunnel has failed, and the node is expected to open a new one.
                     Some(None) => std::future::pending().await,
                 }
             });
@@ -109,7 +120,7 @@ impl Dialer {
         }
     }
 
-    async fn directly(&self, node: &Node) -> io::Result<Connection> {
+    async fn connect_directly(&self, node: &Node) -> io::Result<Connection> {
         #[cfg(feature = "test-hooks")]
         if let Some(nodes) = &self.fake {
             return Ok(Connection {
@@ -121,32 +132,38 @@ impl Dialer {
         }
         let stream = connect(&node.host, node.port).await?;
         let name = ServerName::try_from(node.host.clone()).map_err(io::Error::other)?;
-        self.secure(Box::new(stream), name, node, false).await
+        self.handshake(Box::new(stream), name, node, false).await
     }
 
-    async fn through(&self, sender: multiplex::Sender, node: &Node) -> io::Result<Connection> {
+    async fn connect_through_tunnel(
+        &self,
+        sender: multiplex::Sender,
+        node: &Node,
+    ) -> io::Result<Connection> {
         let attempt = async {
-            // The certificate lacks an address that another machine has too. Some node names, such as `1`, are not host names.
+            // Verify the node's name, because its certificate omits an address that another machine
+            // also has. Fall back to the address for a name such as `1`, which is not a valid DNS
+            // name.
             let name = ServerName::try_from(node.name.clone())
                 .ok()
                 .filter(|name| matches!(name, ServerName::DnsName(_)));
             let name = name.map_or_else(|| ServerName::try_from(node.host.clone()), Ok);
             let name = name.map_err(io::Error::other)?;
             let stream = multiplex::open(sender).await?;
-            self.secure(Box::new(stream), name, node, true).await
+            self.handshake(Box::new(stream), name, node, true).await
         };
         let error = match attempt.await {
             Ok(connection) => return Ok(connection),
             Err(error) => error,
         };
         if error.kind() != io::ErrorKind::ConnectionRefused {
-            sleep(SETTLE).await;
+            sleep(TUNNEL_FAILURE_DELAY).await;
         }
         let message = format!("through the tunnel of node {}: {error}", node.name);
         Err(io::Error::new(error.kind(), message))
     }
 
-    async fn secure(
+    async fn handshake(
         &self,
         io: Box<dyn Io>,
         name: ServerName<'static>,
@@ -181,8 +198,9 @@ impl Dialer {
     /// Decides whether to accept a tunnel offer that came from `source` and is repeated every
     /// `period`. Returns `None` if no new tunnel is needed.
     ///
-    /// Only the offer's own source is probed, so a node cannot direct the probe at another machine. The exception is an offer from
-    /// loopback, and so from this server's machine, for which the node's address is probed.
+    /// The node's address is only probed if the offer came from that address, so a node cannot
+    /// direct the probe at another machine. The exception is an offer from loopback, which comes
+    /// from this server's own machine.
     ///
     /// # Errors
     /// This server has as many tunnels as its memory allows.
@@ -197,7 +215,9 @@ impl Dialer {
         let is_direct = if source.is_loopback() || node.host.parse() == Ok(source) {
             self.probe(node, period).await
         } else {
-            // NAT, or a proxy in front of the servers. In that case the node also offers a tunnel at the server's own address.
+            // The offer passed through NAT, or through a proxy in front of the servers. With a
+            // proxy, the node also sends offers to the server's own address, so use the result of a
+            // recent probe for one of those.
             let probed = self.probed.lock();
             (probed.get(&node.name))
                 .is_some_and(|(host, until)| *host == node.host && Instant::now() < *until)
@@ -214,7 +234,7 @@ impl Dialer {
     }
 
     async fn probe(&self, node: &Node, period: Duration) -> bool {
-        let attempt = timeout(PROBE, Box::pin(self.directly(node))).await;
+        let attempt = timeout(PROBE_TIMEOUT, Box::pin(self.connect_directly(node))).await;
         let is_reached = matches!(attempt, Ok(Ok(_)));
         let mut probed = self.probed.lock();
         if is_reached {

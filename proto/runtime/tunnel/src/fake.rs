@@ -23,7 +23,8 @@ type Handler = dyn Fn(String, Request<Bytes>) -> Responding + Send + Sync;
 pub struct Nodes(Arc<Handler>);
 
 impl Nodes {
-    /// `handler` gets the node's name and the request, in a task of the calling host. Its error closes the connection.
+    /// `handler` gets the node's name and the request. It runs in a task of the simulated server
+    /// that sent the request. If it fails, the connection is closed.
     pub fn new<F>(handler: impl Fn(String, Request<Bytes>) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = io::Result<Response<Bytes>>> + Send + 'static,

@@ -1,4 +1,6 @@
-//! The HTTP/2 connection inside a tunnel. The server is its client, and the node cannot open a stream.
+//! The HTTP/2 connection inside a *tunnel*, which a node opens so that a server can reach the
+//! node's API through NAT. The roles are reversed: the Caravel server is the HTTP/2 client, and
+//! each of its `CONNECT` streams is a connection to that API. The node cannot open a stream.
 
 use crate::Io;
 use crate::spawn::Tasks;
@@ -21,9 +23,10 @@ const STREAM_WINDOW: u32 = 128 << 10;
 const CONNECTION_WINDOW: u32 = STREAM_WINDOW * (MAX_STREAMS + 1);
 const SEND_BUFFER: usize = 32 << 10;
 const MAX_HEADERS: u32 = 4 << 10;
-/// The server pings after this much silence. Replies may queue behind data on a slow link. The node
-/// relies on TCP keepalive, which its own ping would postpone.
+/// The server sends a ping after this much silence. The node sends none and relies on TCP
+/// keepalive, because its own pings would keep the keepalive timer from firing.
 const PING_AFTER: Duration = Duration::from_secs(10);
+/// The wait for a ping's reply. It is long because replies may queue behind data on a slow link.
 const PING_TIMEOUT: Duration = Duration::from_secs(15);
 /// The authority of every `CONNECT`. The node ignores it.
 const TARGET: &str = "kubelet:0";
@@ -39,7 +42,8 @@ pub(crate) async fn connect(io: impl Io, tasks: &Tasks) -> hyper::Result<Sender>
         .max_send_buf_size(SEND_BUFFER)
         .max_header_list_size(MAX_HEADERS)
         .max_concurrent_streams(0)
-        // Each stream that is abandoned with data in flight counts, for the connection's whole life.
+        // Remove the limit on resets. h2 counts every stream that is dropped with data in flight,
+        // over the connection's whole life, so it would eventually close a healthy tunnel.
         .max_local_error_reset_streams(None)
         .keep_alive_interval(PING_AFTER)
         .keep_alive_timeout(PING_TIMEOUT)

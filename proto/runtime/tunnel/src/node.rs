@@ -1,4 +1,6 @@
-//! A node's side: offers a tunnel on a connection to a server, and serves it.
+//! A node's side of a *tunnel*, through which a server that cannot reach the node directly connects
+//! to the node's API. The node *offers* the tunnel with an HTTP upgrade request, and serves it if
+//! the server accepts.
 
 use crate::protocol::{Advice, Offer, PATH};
 use crate::spawn::Tasks;
@@ -11,6 +13,7 @@ use std::io;
 use std::net::SocketAddr;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+/// The server's response to an offer. [`Advice`] says when and where to send the next offers.
 pub enum Outcome {
     Accepted(Tunnel, Advice),
     NotNeeded(Advice),
@@ -48,7 +51,7 @@ impl Tunnel {
 }
 
 /// Offers a tunnel over `io`, a TLS connection to the server `host` with the node's certificate.
-/// The tunnel leads only to `api`. The caller sets the deadline.
+/// The tunnel can only reach `api`. The caller sets the deadline.
 ///
 /// # Errors
 /// A failed connection.

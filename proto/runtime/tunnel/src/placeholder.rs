@@ -6,7 +6,9 @@ use std::net::{IpAddr, Ipv6Addr};
 /// 100::/64 is the discard prefix of RFC 6666, so no client connects to it.
 const DISCARD: u128 = 0x100 << 112;
 
-/// Tells the node that its certificate was issued for `address`, without making it valid for that address.
+/// Returns an unroutable address that is derived from `address`. When the node finds it in its
+/// certificate, it knows that the certificate was issued for its current address, although the
+/// certificate is not valid for that address.
 #[must_use]
 pub fn placeholder(address: IpAddr) -> IpAddr {
     let host = match address.to_canonical() {

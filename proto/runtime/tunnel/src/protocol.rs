@@ -1,4 +1,6 @@
-//! The request by which a node offers a tunnel, and the server's response: 101 if it accepts, and 204 if it needs none.
+//! The HTTP upgrade request by which a node *offers* a tunnel, through which a server can connect
+//! back to the node's API. The server responds with 101 if it accepts, and with 204 if it needs no
+//! new tunnel. The node repeats its offer periodically.
 
 use http::{HeaderMap, HeaderValue, header};
 use std::time::Duration;
@@ -6,29 +8,34 @@ use std::time::Duration;
 pub const PATH: &str = "/caravel/v1/tunnel";
 /// The value of `Upgrade`.
 pub const PROTOCOL: &str = "caravel-tunnel/1";
-/// On a response of the node proxy: `direct` or `tunnel`.
+/// A response header of `nodes/proxy` that says how the node was reached: `direct` or `tunnel`.
 pub const ROUTE: &str = "caravel-route";
-/// On a response of the node proxy: the start and the end of the node's certificate in Unix time, with a comma between them.
+/// A response header of `nodes/proxy` with the `notBefore` and `notAfter` of the node's
+/// certificate, in Unix time and separated by a comma.
 pub const VALIDITY: &str = "caravel-certificate-validity";
-/// On a Node whose external IPs are its own setting, and not a cloud controller's. Only those are advised as a server's URLs.
+/// An annotation of a Node whose external IPs come from its own settings, and not from a cloud
+/// controller. Only such IPs are used for the URLs in [`Advice::servers`].
 pub const SETS_EXTERNAL_IP: &str = "network.caravel.io/sets-external-ip";
 /// The most tunnels that one node has open, across all servers.
 pub const MAX_TUNNELS: usize = 32;
 
+/// The request header with the offer's ID, followed by the IDs of the open tunnels.
 const IDS: &str = "caravel-tunnels";
 const SERVERS: &str = "caravel-servers";
 const MAX_SERVERS: usize = 8;
 
 const MIN_PERIOD: Duration = Duration::from_secs(15);
 const MAX_PERIOD: Duration = Duration::from_secs(600);
-/// A large cluster sends each server 25 offers a second.
+/// The period grows by this much per node, so that each server gets about 25 offers a second in a
+/// large cluster.
 const PERIOD_PER_NODE: Duration = Duration::from_millis(40);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Offer {
     /// The ID that the tunnel gets if it is accepted.
     pub id: u64,
-    /// The node's open tunnels. Two URLs may lead to one server, which needs only one.
+    /// The IDs of the node's open tunnels. A node may reach one server under two URLs, and that
+    /// server declines the offer if it finds its own tunnel here.
     pub open: Vec<u64>,
 }
 

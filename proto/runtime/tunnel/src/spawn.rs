@@ -1,4 +1,5 @@
-//! The tasks of one tunnel: its connection and its streams. They all stop when it is closed.
+//! The tasks of one tunnel between a node and a server: its HTTP/2 connection and its streams. They
+//! all stop when `close` is cancelled.
 
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;

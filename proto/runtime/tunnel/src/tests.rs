@@ -1,4 +1,8 @@
-//! A dialer and nodes on loopback. A node's API sends its name, and then bytes without end.
+//! Tests how a server's `Dialer` connects to nodes, which listen on loopback.
+//!
+//! A node *offers* a tunnel, through which the server can connect back to it. The server accepts
+//! only if it cannot reach the node directly. Each fake node API sends the node's name, and then an
+//! endless stream of zeros.
 
 use crate::node::Tunnel;
 use crate::protocol::Offer;
@@ -12,6 +16,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
+/// The source address of an offer that has passed through NAT, and so is not the node's own.
 const NAT: [u8; 4] = [192, 0, 2, 1];
 const PERIOD: Duration = Duration::from_secs(3600);
 
@@ -38,7 +43,7 @@ impl Cluster {
         }
     }
 
-    async fn api(&self, name: &'static str) -> SocketAddr {
+    async fn start_api(&self, name: &'static str) -> SocketAddr {
         let mut params = CertificateParams::new([name.into(), "127.0.0.1".into()]).unwrap();
         (params.distinguished_name).push(DnType::CommonName, format!("system:node:{name}"));
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
@@ -61,25 +66,32 @@ impl Cluster {
         address
     }
 
-    async fn wants(&self, node: &Node, source: impl Into<IpAddr>, open: &[u64]) -> bool {
+    /// Whether the server accepts an offer from `source`, by a node whose `open` tunnels have these
+    /// IDs.
+    async fn accepts_offer(&self, node: &Node, source: impl Into<IpAddr>, open: &[u64]) -> bool {
         let open = open.to_vec();
         let offer = Offer { id: 0, open };
         let considered = self.dialer.consider(node, source.into(), &offer, PERIOD);
         considered.await.unwrap().is_some()
     }
 
-    /// The node's end of a new tunnel to `api`, and what revokes it.
-    async fn open(&self, node: &Node, id: u64, api: SocketAddr) -> (Tunnel, CancellationToken) {
+    /// Opens a tunnel to `api`. Returns the node's end, and a token that makes the server close it.
+    async fn open_tunnel(
+        &self,
+        node: &Node,
+        id: u64,
+        api: SocketAddr,
+    ) -> (Tunnel, CancellationToken) {
         let offer = Offer { id, open: vec![] };
         let considered = self.dialer.consider(node, NAT.into(), &offer, PERIOD);
         let reservation = considered.await.unwrap().unwrap();
-        let (near, far) = tokio::io::duplex(64 << 10);
+        let (server_end, node_end) = tokio::io::duplex(64 << 10);
         let revoke = CancellationToken::new();
-        tokio::spawn(reservation.run(near, revoke.clone().cancelled_owned()));
-        while self.wants(node, NAT, &[id]).await {
+        tokio::spawn(reservation.run(server_end, revoke.clone().cancelled_owned()));
+        while self.accepts_offer(node, NAT, &[id]).await {
             tokio::task::yield_now().await;
         }
-        (Tunnel::serve(far, api), revoke)
+        (Tunnel::serve(node_end, api), revoke)
     }
 
     async fn connect(&self, node: &Node) -> Connection {
@@ -98,32 +110,36 @@ fn node(name: &str, at: SocketAddr) -> Node {
     }
 }
 
-async fn read_much(connection: &mut Connection) -> std::io::Result<usize> {
+async fn read_one_mib(connection: &mut Connection) -> std::io::Result<usize> {
     connection.stream.read_exact(&mut vec![0; 1 << 20]).await
 }
 
 #[tokio::test]
 async fn nodes_with_one_address_are_told_apart() {
     let cluster = Cluster::new();
-    let shared = cluster.api("a").await;
+    let shared = cluster.start_api("a").await;
     let [a, b, c] = ["a", "b", "c"].map(|name| node(name, shared));
     let error = cluster.dialer.connect(&b).await.err().unwrap();
     assert_eq!(error.to_string(), "this is node a, not b");
-    let _b = cluster.open(&b, 1, cluster.api("b").await).await;
+    let _b = cluster
+        .open_tunnel(&b, 1, cluster.start_api("b").await)
+        .await;
     assert!(cluster.connect(&b).await.is_tunnelled);
     assert!(!cluster.connect(&a).await.is_tunnelled);
-    // A tunnel that leads to another node's API is of no use either.
-    let _c = cluster.open(&c, 2, shared).await;
+    // A tunnel to another node's API is rejected too.
+    let _c = cluster.open_tunnel(&c, 2, shared).await;
     assert!(cluster.dialer.connect(&c).await.is_err());
 }
 
 #[tokio::test]
-async fn an_offer_from_elsewhere_makes_the_server_dial_nothing() {
+async fn the_server_does_not_probe_an_address_that_the_offer_did_not_come_from() {
     let cluster = Cluster::new();
     let bystander = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     bystander.set_nonblocking(true).unwrap();
     let a = node("a", bystander.local_addr().unwrap());
-    let _a = cluster.open(&a, 1, cluster.api("a").await).await;
+    let _a = cluster
+        .open_tunnel(&a, 1, cluster.start_api("a").await)
+        .await;
     cluster.connect(&a).await;
     assert!(bystander.accept().is_err());
 }
@@ -131,15 +147,15 @@ async fn an_offer_from_elsewhere_makes_the_server_dial_nothing() {
 #[tokio::test]
 async fn a_node_that_is_reached_directly_loses_its_tunnel_after_the_last_stream() {
     let cluster = Cluster::new();
-    let api = cluster.api("a").await;
+    let api = cluster.start_api("a").await;
     let a = node("a", api);
-    let (tunnel, _) = cluster.open(&a, 1, api).await;
+    let (tunnel, _) = cluster.open_tunnel(&a, 1, api).await;
     let mut session = cluster.connect(&a).await;
     // A probe can time out on a busy machine.
-    while cluster.wants(&a, api.ip(), &[]).await {}
-    assert!(!cluster.wants(&a, NAT, &[]).await);
+    while cluster.accepts_offer(&a, api.ip(), &[]).await {}
+    assert!(!cluster.accepts_offer(&a, NAT, &[]).await);
     assert!(!cluster.connect(&a).await.is_tunnelled);
-    read_much(&mut session).await.unwrap();
+    read_one_mib(&mut session).await.unwrap();
     drop(session);
     tunnel.closed().cancelled().await;
 }
@@ -147,40 +163,40 @@ async fn a_node_that_is_reached_directly_loses_its_tunnel_after_the_last_stream(
 #[tokio::test]
 async fn unread_streams_block_no_other() {
     let cluster = Cluster::new();
-    let api = cluster.api("a").await;
+    let api = cluster.start_api("a").await;
     let a = node("a", api);
-    let _a = cluster.open(&a, 1, api).await;
+    let _a = cluster.open_tunnel(&a, 1, api).await;
     let mut unread = Vec::new();
     for _ in 0..20 {
         unread.push(cluster.connect(&a).await);
     }
     let mut reader = cluster.connect(&a).await;
     for _ in 0..8 {
-        read_much(&mut reader).await.unwrap();
+        read_one_mib(&mut reader).await.unwrap();
     }
-    read_much(&mut unread[0]).await.unwrap();
+    read_one_mib(&mut unread[0]).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_node_has_one_tunnel_and_a_revoked_one_ends_its_streams() {
     let cluster = Cluster::new();
-    let api = cluster.api("a").await;
+    let api = cluster.start_api("a").await;
     let a = node("a", api);
-    let (first, _) = cluster.open(&a, 1, api).await;
-    let (second, revoke) = cluster.open(&a, 2, api).await;
+    let (first, _) = cluster.open_tunnel(&a, 1, api).await;
+    let (second, revoke) = cluster.open_tunnel(&a, 2, api).await;
     first.closed().cancelled().await;
     let mut session = cluster.connect(&a).await;
     revoke.cancel();
     second.closed().cancelled().await;
-    assert!(read_much(&mut session).await.is_err());
+    assert!(read_one_mib(&mut session).await.is_err());
 }
 
 #[tokio::test]
 async fn a_connection_waits_for_a_node_that_reconnects() {
     let cluster = Cluster::new();
-    let api = cluster.api("a").await;
+    let api = cluster.start_api("a").await;
     let a = node("a", api);
-    drop(cluster.open(&a, 1, api).await);
-    let (connection, _a) = tokio::join!(cluster.connect(&a), cluster.open(&a, 2, api));
+    drop(cluster.open_tunnel(&a, 1, api).await);
+    let (connection, _a) = tokio::join!(cluster.connect(&a), cluster.open_tunnel(&a, 2, api));
     assert!(connection.is_tunnelled);
 }

@@ -1,4 +1,5 @@
-//! A server's tunnels, by node.
+//! A server's tunnels, by node. A *tunnel* is an HTTP/2 connection that a node has opened, and
+//! through which the server connects to that node's API if it cannot reach it directly.
 
 use crate::Io;
 use crate::multiplex::{self, Sender};
@@ -10,20 +11,21 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// The bytes of memory that a tunnel uses with its two streams for metrics.
-const TUNNEL: usize = 256 << 10;
+/// The memory of one tunnel, including the two streams on which the node's metrics are scraped.
+const TUNNEL_BYTES: usize = 256 << 10;
 /// After a tunnel has failed, connections wait this long for the next one before they are tried directly.
-const RECONNECT: Duration = Duration::from_secs(15);
+const RECONNECT_WAIT: Duration = Duration::from_secs(15);
 
 #[derive(Clone)]
 pub(crate) struct Entry {
     pub id: u64,
-    /// `None` while the node is expected to reconnect.
+    /// Opens streams in the tunnel. It is `None` after a failure, while the node is expected to
+    /// reconnect.
     pub sender: Option<Sender>,
     close: CancellationToken,
 }
 
-/// Identifies an entry's state.
+/// The tunnel's ID and whether it is open, for detecting that an entry has changed.
 pub(crate) fn version(entry: Option<&Entry>) -> Option<(u64, bool)> {
     entry.map(|entry| (entry.id, entry.sender.is_some()))
 }
@@ -38,7 +40,7 @@ impl Tunnels {
     pub fn new() -> Self {
         Self {
             entries: watch::Sender::default(),
-            pool: Pool::sized_by(|| memory::CONNECTIONS.bytes() / TUNNEL),
+            pool: Pool::sized_by(|| memory::CONNECTIONS.bytes() / TUNNEL_BYTES),
         }
     }
 
@@ -70,7 +72,8 @@ impl Tunnels {
         })
     }
 
-    /// Changes or removes the node's entry, unless a newer tunnel has replaced it.
+    /// Applies `keeps` to the node's entry, and removes the entry if that returns false. Returns
+    /// false and does nothing if the entry is not that of tunnel `id`.
     fn update(&self, node: &str, id: u64, keeps: impl FnOnce(&mut Entry) -> bool) -> bool {
         self.entries.send_if_modified(|all| {
             let Some(entry) = all.get_mut(node).filter(|entry| entry.id == id) else {
@@ -119,18 +122,18 @@ impl Reservation {
             }
         });
         tracing::info!(node, "the node is reached through its tunnel");
-        let may_return = tokio::select! {
+        let may_reconnect = tokio::select! {
             () = tasks.finished() => true,
             () = revoked => false,
         };
         drop((close, permit));
         let is_current = tunnels.update(&node, id, |entry| {
             entry.sender = None;
-            may_return
+            may_reconnect
         });
         if is_current {
             tracing::info!(node, "the node's tunnel has closed");
-            tokio::time::sleep(RECONNECT).await;
+            tokio::time::sleep(RECONNECT_WAIT).await;
             tunnels.update(&node, id, |entry| entry.sender.is_some());
         }
     }
