@@ -7,8 +7,9 @@ use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// Must be called before this process starts a child of its own.
+/// Lists this process's children. It must be called before the process starts a child of its own.
 pub fn inherited() -> Vec<Pid> {
+    // `waitid` fails if there is no child, which saves the scan of /proc. These flags reap nothing.
     let peek = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
     let (Ok(_), Ok(processes)) = (waitid(Id::All, peek), std::fs::read_dir("/proc")) else {
         return Vec::new();

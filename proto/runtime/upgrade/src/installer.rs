@@ -1,4 +1,10 @@
-//! Serves the calls of an upgrade in a daemon. The caller has checked that they come from an administrator.
+//! Serves the calls of `caravel upgrade apply` in a daemon. The caller has checked that they come
+//! from an administrator.
+//!
+//! The new binary is uploaded to a *staging* directory and verified. `Start` then records an
+//! *order*, the instructions for a *trial*, and shuts the daemon down. During the trial, the new
+//! binary runs as a child of the old one, its *supervisor*. It is installed if `Confirm` arrives in
+//! time. Otherwise the old binary runs again.
 
 mod preflight;
 #[cfg(test)]
@@ -19,18 +25,20 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// The variable that overrides the install path in a test lab, where all hosts start from one file.
+/// The environment variable that overrides the install path. Test clusters on one machine need it,
+/// because all their daemons start from the same file.
 pub const INSTALL_PATH: &str = "CARAVEL_INSTALL_PATH";
 
 static INSTALLER: PerHost<OnceLock<Installer>> = PerHost::new(OnceLock::new);
 
 pub struct Settings {
-    /// `server`, `node` or `up`.
+    /// The subcommand that this daemon runs: `server`, `node` or `up`.
     pub daemon: &'static str,
     /// The path of the binary that the machine starts.
     pub installed: PathBuf,
     pub disabled: bool,
-    /// The highest datastore level that this program reads.
+    /// The highest version of the Raft log format (the datastore's *level*) that this program
+    /// reads.
     pub level: u32,
 }
 
@@ -38,6 +46,7 @@ pub struct Installer {
     settings: Settings,
     staging: Staging,
     instance: String,
+    /// The checksum of the running binary.
     running: OnceLock<Checksum>,
     upload: Mutex<Option<Upload>>,
     order: OnceLock<Order>,
@@ -128,7 +137,7 @@ impl Installer {
                     *upload = None;
                     *upload = Some(self.begin(checksum, *size).await?);
                 }
-                let upload = of_program(upload.as_mut(), checksum)?;
+                let upload = upload_with_checksum(upload.as_mut(), checksum)?;
                 if *offset > upload.bytes {
                     let why = format!("the upload has only {} bytes", upload.bytes);
                     return Err(CallError::Refused(why));
@@ -138,7 +147,8 @@ impl Installer {
                 upload.bytes = offset + body.len() as u64;
             }
             Call::Verify(checksum) => {
-                let verified = self.verify(of_program(upload.as_mut(), checksum)?, checksum);
+                let verified =
+                    self.verify(upload_with_checksum(upload.as_mut(), checksum)?, checksum);
                 if let Err(error) = verified.await {
                     *upload = None;
                     _ = blocking(|| self.staging.clear());
@@ -170,24 +180,24 @@ impl Installer {
     }
 
     async fn obstacle(&self) -> Option<Obstacle> {
-        let found = |intended, message| Some(Obstacle { intended, message });
+        let obstacle = |intended, message| Some(Obstacle { intended, message });
         let installed = &self.staging.installed;
         if self.settings.disabled {
-            return found(true, "disable-remote-upgrade is set".to_owned());
+            return obstacle(true, "disable-remote-upgrade is set".to_owned());
         }
         match packages::owner(installed).await {
             Ok(None) => {}
             Ok(Some(owner)) => {
                 let why = format!("{} belongs to a package of {owner}", installed.display());
-                return found(true, why);
+                return obstacle(true, why);
             }
-            Err(manager) => return found(false, format!("{manager} does not respond")),
+            Err(manager) => return obstacle(false, format!("{manager} does not respond")),
         }
         let parent = self.staging.parent();
         let error = nix::unistd::access(parent, AccessFlags::W_OK).err()?;
         let remedy = "under systemd, add it to the unit's ReadWritePaths=";
         let why = format!("{}: {}; {remedy}", parent.display(), error.desc());
-        found(false, why)
+        obstacle(false, why)
     }
 
     async fn begin(&self, checksum: &Checksum, size: u64) -> Result<Upload, CallError> {
@@ -232,6 +242,8 @@ impl Installer {
         Ok(())
     }
 
+    /// Whether this is a server on trial that has not been the leader yet. Its controllers are then
+    /// untested, so it cannot be confirmed.
     fn must_lead(&self) -> bool {
         Trial::current().is_some() && readiness::must_lead(self.settings.daemon)
     }
@@ -243,8 +255,8 @@ impl Installer {
             ));
         }
         if self.must_lead() {
-            // The client of release 0.4.0 repeats the call after a success, but would stop at an
-            // error.
+            // Report success without confirming. The client of release 0.4.0 repeats the call for
+            // as long as the trial lasts, but would give up after an error.
             return Ok(());
         }
         let Some(trial) = Trial::current() else {
@@ -256,7 +268,7 @@ impl Installer {
     }
 }
 
-fn of_program<'a>(
+fn upload_with_checksum<'a>(
     upload: Option<&'a mut Upload>,
     checksum: &Checksum,
 ) -> Result<&'a mut Upload, CallError> {

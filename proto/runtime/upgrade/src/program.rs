@@ -70,8 +70,9 @@ pub enum UnsupportedFile {
 /// The architecture of a file that starts with `head`, as [`std::env::consts::ARCH`] names it.
 ///
 /// # Errors
-/// What the file is instead, and what to do.
+/// The file is not a supported binary. The message is meant to follow the file's name.
 pub fn architecture(head: &[u8]) -> Result<&'static str, UnsupportedFile> {
+    // The field `e_machine` of the ELF header.
     const MACHINE: std::ops::Range<usize> = 18..20;
     if head.starts_with(b"\x7fELF") {
         return match head.get(MACHINE) {
@@ -81,6 +82,7 @@ pub fn architecture(head: &[u8]) -> Result<&'static str, UnsupportedFile> {
         };
     }
     Err(match head {
+        // The magic numbers of .deb and .rpm files.
         [b'!', b'<', b'a', b'r', b'c', b'h', ..] | [0xed, 0xab, 0xee, 0xdb, ..] => {
             UnsupportedFile::Package
         }

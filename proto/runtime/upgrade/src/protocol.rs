@@ -1,14 +1,18 @@
-//! The requests of an upgrade and their responses. The two ends run different releases, so fields
-//! are only ever added.
+//! The requests by which `caravel upgrade apply` replaces a daemon's binary, and their responses.
+//! The two ends run different releases, so fields are only ever added.
+//!
+//! The new binary is uploaded, verified, and started on *trial*. It is only installed if the trial
+//! is confirmed in time. Otherwise the old binary runs again.
 
 use crate::program::Checksum;
 use http::Method;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// On a server, followed by `servers/ID/CALL` or `nodes/NAME/CALL`.
+/// The path prefix on a server. It is followed by `servers/ID/CALL` or `nodes/NAME/CALL`.
 pub const PATH: &str = "/caravel/upgrade/";
-/// Names the administrator for whom a server calls a node. `nodes/proxy` removes this header in every release.
+/// The header that names the administrator for whom a server calls a node. A user cannot forge it
+/// through `nodes/proxy`, which removes this header in every release.
 pub const ON_BEHALF_OF: &str = "impersonate-user";
 /// The largest body of an upload.
 pub const CHUNK: usize = 1 << 20;
@@ -20,7 +24,7 @@ pub const MAX_TRIAL: Duration = Duration::from_secs(3600);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Call {
     Status,
-    /// Also looks for an [`Obstacle`].
+    /// Like `Status`, but also checks for an [`Obstacle`].
     Inspect,
     /// The body is the part of the program at `offset`.
     Upload {
@@ -38,16 +42,19 @@ pub enum Call {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Status {
-    /// Random for each start of the daemon. The server and the node of `caravel up` have the same.
+    /// A random ID that changes with each start of the daemon. The server and the node of
+    /// `caravel up` share it.
     pub instance: String,
     pub version: String,
     pub architecture: String,
     /// The checksum of the running binary.
     pub sha256: String,
     pub on_trial: bool,
-    /// This process has run a container, replaced the node's services and reported its node Ready.
+    /// Whether this process has run a container, replaced the node's helper processes such as the
+    /// DNS server, and reported its node Ready.
     pub node_ready: bool,
-    /// A server on trial that has yet to work as the leader. It ignores [`Call::Confirm`].
+    /// Whether this is a server on trial that has not been the leader yet. It ignores
+    /// [`Call::Confirm`] until it has.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub must_lead: bool,
     pub upload: Option<Upload>,
@@ -168,7 +175,7 @@ impl Call {
 mod tests {
     use super::*;
 
-    /// Released daemons parse these, so a line may never change.
+    /// Released daemons parse the recorded calls, so none of their lines may ever change.
     #[test]
     fn the_recorded_calls_and_status_are_read_and_written() {
         let recorded = include_str!("../../../../tests/upgrade/formats/upgrade-calls.txt");

@@ -1,5 +1,6 @@
-//! Records the evidence that this process works, which a trial needs before it is confirmed. The
-//! Node's Ready condition outlives a daemon, so it proves nothing about a new one.
+//! Records the evidence that this process works. In an upgrade, a new binary runs on *trial*, and
+//! is only installed once that evidence confirms it. The Node's Ready condition is not enough,
+//! because it may still be the one that the old binary reported.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +28,8 @@ pub(crate) fn must_lead(daemon: &str) -> bool {
     daemon != "node" && !HAS_LED.load(Ordering::Relaxed)
 }
 
-/// A trial is not confirmed if `find` returns the name of a component that has panicked.
+/// Registers `find`, which returns the name of a component (a supervised loop of the daemon) that
+/// has panicked. If it finds one, the trial is not confirmed.
 pub fn watch_panics(find: impl Fn() -> Option<String> + Send + Sync + 'static) {
     FIND_PANIC.get_or_init(|| Box::new(find));
 }
@@ -51,8 +53,9 @@ pub fn reported_ready(ready: bool) {
     REPORTED_READY.store(ready, Ordering::Relaxed);
 }
 
-/// Records whether a node service (DNS, the Ingress proxy or the API load balancer) runs from this
-/// binary or is not needed. The Node stays Ready while the old binary's process still serves.
+/// Records whether a helper process (DNS, the Ingress proxy or the API load balancer) runs from
+/// this binary or is not needed. The Node's condition cannot tell: it stays Ready while the old
+/// binary's helper still serves.
 pub fn service_runs(name: &'static str, runs: bool) {
     let mut starting = STARTING.lock().unwrap_or_else(PoisonError::into_inner);
     if runs {

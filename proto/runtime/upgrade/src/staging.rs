@@ -1,4 +1,5 @@
-//! The directory that receives a new program. It is beside the installed one, so that installing is one rename.
+//! The directory that receives the new binary in an upgrade. It is beside the installed binary, so
+//! that installing is one rename.
 
 use crate::program::Checksum;
 use crate::protocol::{CHUNK, CallError};
@@ -18,7 +19,7 @@ pub(crate) struct Staging {
 }
 
 impl Staging {
-    /// A server and a node that share a program have a directory each.
+    /// The directory is named after `daemon`, because a server and a node may share one binary.
     pub fn new(installed: PathBuf, daemon: &str) -> Self {
         let directory = installed.with_file_name(format!(".caravel-upgrade-{daemon}"));
         Self {
@@ -35,7 +36,7 @@ impl Staging {
         self.directory.join("caravel")
     }
 
-    /// Where a program on trial writes why it exits.
+    /// The file in which the new binary writes why it exits, if it fails before it is installed.
     pub fn error_file(&self) -> PathBuf {
         self.directory.join("error")
     }
@@ -76,7 +77,7 @@ impl Staging {
         let file = File::options().write(true).open(self.program());
         let written = file.and_then(|file| {
             file.write_all_at(chunk, offset)?;
-            // Flush each chunk, because one large flush would delay Raft's on the same disk.
+            // Flush each chunk, because one large flush would delay Raft's writes to the same disk.
             file.sync_data()
         });
         written.map_err(self.failed("write"))
@@ -97,7 +98,7 @@ impl Staging {
         prepared.map_err(self.failed("prepare"))
     }
 
-    /// The commit point of an upgrade.
+    /// Moves the new binary over the installed one. This is the commit point of an upgrade.
     pub fn install(&self) -> io::Result<()> {
         caravel_host::files::rename(self.program(), &self.installed)?;
         if let Err(error) = caravel_host::files::flush_directory(self.parent()) {

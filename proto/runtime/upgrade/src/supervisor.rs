@@ -1,7 +1,10 @@
-//! Runs a new program on trial, as a child of the old one. The installed file changes only after a confirmation, so a crash, a kill
-//! or a power failure before that leaves the old program.
+//! Runs the new binary of an upgrade on *trial*: as a child of the old binary, which acts as its
+//! *supervisor*. The child sends a signal when the upgrade command *confirms* that it works. Only
+//! then is the installed file replaced, so a crash, a kill or a power failure before that leaves
+//! the old binary.
 //!
-//! The daemon's process becomes the supervisor, and then the new or the old daemon. The init system sees one process throughout.
+//! By `exec`, the daemon's process becomes the supervisor, and afterwards the new or the old
+//! daemon. The init system sees one process throughout.
 
 use crate::program::RUNNING;
 use crate::staging::Staging;
@@ -19,7 +22,8 @@ use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
 
 const ORDER: &str = "CARAVEL_UPGRADE_ORDER";
-/// Why the process that has this variable runs the old program again.
+/// The environment variable that holds the reason for a rollback, in the old binary that runs
+/// again.
 pub(crate) const ROLLBACK: &str = "CARAVEL_UPGRADE_ROLLBACK";
 /// How long a daemon may take to exit after SIGTERM.
 const GRACE: Duration = Duration::from_secs(20);
@@ -30,6 +34,7 @@ const MAX_ERROR: u64 = 1024;
 pub struct Order {
     pub(crate) staging: Staging,
     pub(crate) timeout: Duration,
+    /// The highest version of the Raft log format that the old binary reads.
     pub(crate) level: u32,
 }
 
@@ -46,7 +51,8 @@ impl Order {
         serde_json::from_str(&std::env::var(ORDER).ok()?).ok()
     }
 
-    /// Replaces this process with the supervisor, which releases the daemon's ports, locks and memory.
+    /// Replaces this process with the supervisor. That releases the daemon's ports, locks and
+    /// memory.
     pub fn execute(&self) -> io::Error {
         match serde_json::to_string(self) {
             Ok(order) => daemon(RUNNING.as_ref()).env(ORDER, order).exec(),
@@ -54,7 +60,8 @@ impl Order {
         }
     }
 
-    /// Returns only if the daemon was terminated.
+    /// Runs the trial, and then executes the new or the old binary. It only returns `Ok` if the
+    /// init system has stopped the daemon.
     ///
     /// # Errors
     /// Not even the old program can be executed.
@@ -96,7 +103,8 @@ impl Order {
         let outcome = tokio::select! {
             biased;
             received = terminated() => {
-                // The init system sets the deadline: a node may be stopping its pods.
+                // Wait without a timeout, because a node may be stopping its pods. The init system
+                // enforces its own deadline.
                 send(&child, received);
                 child.wait().await?;
                 return Ok(Outcome::Terminated);
@@ -144,7 +152,7 @@ impl Order {
     }
 }
 
-/// `program` with this process's command line.
+/// Returns a command that runs `program` with this process's arguments.
 fn daemon(program: &Path) -> Command {
     let mut arguments = std::env::args_os();
     let mut command = Command::new(program);

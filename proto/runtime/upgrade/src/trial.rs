@@ -1,4 +1,6 @@
-//! What a program on trial knows of its supervisor. The supervisor is of an earlier release, so fields are only ever added.
+//! In an upgrade, the new binary first runs on *trial*, as a child of the old binary, its
+//! *supervisor*. This is the information that the supervisor passes to it in an environment
+//! variable. The two are of different releases, so fields are only ever added.
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::getppid;
@@ -6,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
 pub(crate) const VARIABLE: &str = "CARAVEL_UPGRADE_TRIAL";
-/// Tells the supervisor to install the program.
+/// The signal that tells the supervisor to install the new binary.
 pub(crate) const CONFIRMED: Signal = Signal::SIGUSR1;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -14,7 +16,8 @@ pub(crate) const CONFIRMED: Signal = Signal::SIGUSR1;
 pub struct Trial {
     /// The supervisor's process ID.
     pub(crate) supervisor: i32,
-    /// The highest datastore level that the old program reads. A server must not offer more while it can be rolled back.
+    /// The highest version of the Raft log format that the old binary reads. A server on trial must
+    /// not announce a higher one, or the old binary could not read the log after a rollback.
     pub level: u32,
     pub(crate) error_file: PathBuf,
 }

@@ -1,5 +1,5 @@
-//! Runs the new binary on this daemon's flags and configuration before anything is stopped. This
-//! also shows that it can run on this machine.
+//! Before an upgrade stops anything, this lets the new binary check the daemon's flags and
+//! configuration. That also shows that the binary can run on this machine.
 
 use crate::protocol::CallError;
 use std::path::Path;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::process::Command;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Characters that are kept of its output.
+/// The most characters that are kept of the binary's output.
 const MAX_TEXT: usize = 1000;
 
 /// Returns the program's version.

@@ -1,9 +1,11 @@
-//! Uploads to an installer whose program is a file in a temporary directory.
+//! Tests how a daemon receives, verifies and starts a new binary in an upgrade. The binaries are
+//! shell scripts in a temporary directory.
 
 use super::*;
 use std::fs;
 
-const WORKS: &[u8] = b"#!/bin/sh\necho 9.9.9\n";
+/// A binary that passes verification, in which it must print its version.
+const GOOD_BINARY: &[u8] = b"#!/bin/sh\necho 9.9.9\n";
 
 struct Machine {
     directory: tempfile::TempDir,
@@ -11,6 +13,7 @@ struct Machine {
 }
 
 impl Machine {
+    /// `disabled` is the setting `disable-remote-upgrade`.
     fn new(disabled: bool) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let installer = Installer::new(Settings {
@@ -44,6 +47,7 @@ impl Machine {
         self.call(call, &[]).await
     }
 
+    /// Whether no restart has been ordered, and no file is left.
     fn is_untouched(&self) -> bool {
         self.installer.order().is_none() && fs::read_dir(&self.directory).unwrap().count() == 0
     }
@@ -64,29 +68,50 @@ fn assert_refused(result: Result<Status, String>, expected: &str) {
 #[tokio::test]
 async fn starting_the_running_program_again_does_nothing() {
     let machine = Machine::new(false);
-    machine.installer.running.get_or_init(|| checksum(WORKS));
-    machine.start(WORKS).await.unwrap();
+    machine
+        .installer
+        .running
+        .get_or_init(|| checksum(GOOD_BINARY));
+    machine.start(GOOD_BINARY).await.unwrap();
     assert!(machine.is_untouched());
 }
 
 #[tokio::test]
 async fn only_a_whole_and_verified_program_is_started() {
     let machine = Machine::new(false);
-    machine.upload(WORKS, 0, &WORKS[..5]).await.unwrap();
-    assert_refused(machine.upload(WORKS, 6, &WORKS[6..]).await, "only 5 bytes");
-    assert_refused(machine.upload(WORKS, 5, WORKS).await, "past the end");
+    machine
+        .upload(GOOD_BINARY, 0, &GOOD_BINARY[..5])
+        .await
+        .unwrap();
+    assert_refused(
+        machine.upload(GOOD_BINARY, 6, &GOOD_BINARY[6..]).await,
+        "only 5 bytes",
+    );
+    assert_refused(
+        machine.upload(GOOD_BINARY, 5, GOOD_BINARY).await,
+        "past the end",
+    );
     assert_refused(machine.upload(b"other", 2, b"her").await, "another upgrade");
     for _ in 0..2 {
-        machine.upload(WORKS, 5, &WORKS[5..]).await.unwrap();
-        assert_refused(machine.start(WORKS).await, "not uploaded and verified");
-        let status = machine.call(Call::Verify(checksum(WORKS)), &[]).await;
+        machine
+            .upload(GOOD_BINARY, 5, &GOOD_BINARY[5..])
+            .await
+            .unwrap();
+        assert_refused(
+            machine.start(GOOD_BINARY).await,
+            "not uploaded and verified",
+        );
+        let status = machine.call(Call::Verify(checksum(GOOD_BINARY)), &[]).await;
         let version = status.unwrap().upload.unwrap().version;
         assert_eq!(version.as_deref(), Some("9.9.9"));
     }
     assert_refused(machine.start(b"other").await, "not uploaded");
-    machine.start(WORKS).await.unwrap();
+    machine.start(GOOD_BINARY).await.unwrap();
     assert!(machine.installer.restart.is_cancelled());
-    assert_refused(machine.upload(WORKS, 0, WORKS).await, "in progress");
+    assert_refused(
+        machine.upload(GOOD_BINARY, 0, GOOD_BINARY).await,
+        "in progress",
+    );
     assert!(!machine.installer.staging.installed.exists());
 }
 
@@ -94,7 +119,7 @@ async fn only_a_whole_and_verified_program_is_started() {
 async fn a_bad_program_is_deleted() {
     let fails = b"#!/bin/sh\necho unknown key >&2; exit 1\n";
     for (program, sent, expected) in [
-        (WORKS, &WORKS[..9], "has the SHA-256"),
+        (GOOD_BINARY, &GOOD_BINARY[..9], "has the SHA-256"),
         (fails, fails, "(exit status: 1): unknown key"),
         (b"#!/absent\n", b"#!/absent\n", "run the new binary"),
     ] {
@@ -112,7 +137,13 @@ async fn a_machine_that_opted_out_stores_nothing() {
     let machine = Machine::new(true);
     let status = machine.call(Call::Inspect, &[]).await.unwrap();
     assert!(status.obstacle.unwrap().intended);
-    assert_refused(machine.upload(WORKS, 0, WORKS).await, "disable-remote");
-    assert_refused(machine.upload(WORKS, 1, &WORKS[1..]).await, "interrupted");
+    assert_refused(
+        machine.upload(GOOD_BINARY, 0, GOOD_BINARY).await,
+        "disable-remote",
+    );
+    assert_refused(
+        machine.upload(GOOD_BINARY, 1, &GOOD_BINARY[1..]).await,
+        "interrupted",
+    );
     assert!(machine.is_untouched());
 }
