@@ -1,5 +1,7 @@
-//! The only deserializer that the Kubernetes types are compiled for. Its generic methods stay
-//! small, since each type gets its own copy of them.
+//! A serde deserializer that reads the JSON tokens of any [`Source`].
+//!
+//! It is the only deserializer that the Kubernetes types are compiled for, which saves compile time
+//! and code size. Its generic methods stay small, since each type gets its own copy of them.
 
 use std::borrow::Cow;
 
@@ -13,15 +15,15 @@ use crate::source::{Peeked, Source, Token};
 
 pub(crate) struct Deserializer<'s, 'de> {
     source: &'s mut dyn Source<'de>,
-    /// Whether the last thing read was the end of an object.
-    has_closed: bool,
+    /// Whether the last attempt to read a key found the end of the object instead.
+    has_object_ended: bool,
 }
 
 impl<'s, 'de> Deserializer<'s, 'de> {
     pub(crate) fn new(source: &'s mut dyn Source<'de>) -> Self {
         Self {
             source,
-            has_closed: false,
+            has_object_ended: false,
         }
     }
 
@@ -84,8 +86,11 @@ impl<'de> de::Deserializer<'de> for &mut Deserializer<'_, 'de> {
             Token::List => visitor.visit_seq(self),
             Token::Object => {
                 let value = visitor.visit_map(&mut *self)?;
-                // The visitor of `Value` stops after the key that marks a raw value.
-                if !self.has_closed && self.source.key()?.is_some() {
+                // A visitor may return before the object ends. That of `serde_json::Value` does so
+                // after the special key `$serde_json::private::RawValue`. Consume the closing brace
+                // here, and if more members follow, fail with the message that serde_json gives in
+                // this case.
+                if !self.has_object_ended && self.source.key()?.is_some() {
                     return Err(Error::custom("trailing comma"));
                 }
                 Ok(value)
@@ -169,7 +174,7 @@ impl<'de> MapAccess<'de> for &mut Deserializer<'_, 'de> {
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>> {
         let key = self.source.key()?;
-        self.has_closed = key.is_none();
+        self.has_object_ended = key.is_none();
         match key {
             Some(key) => seed.deserialize(StrDeserializer::new(&key)).map(Some),
             None => Ok(None),
@@ -192,7 +197,11 @@ impl<'de> SeqAccess<'de> for &mut Deserializer<'_, 'de> {
     }
 }
 
-/// A struct's fields as a list, or `None` once that is closed. A derived visitor requests each field, however long the list is.
+/// Reads a struct whose fields are given as a JSON list, in the order of their declaration.
+///
+/// The deserializer is replaced by `None` at the end of the list. If the list is shorter than the
+/// struct, a derived visitor still requests the remaining fields, and those requests must not read
+/// past the list.
 struct Positional<'d, 's, 'de>(Option<&'d mut Deserializer<'s, 'de>>);
 
 impl Positional<'_, '_, '_> {

@@ -1,5 +1,7 @@
-//! The public decoding and encoding functions. They are generic only to select a type's precompiled
-//! functions.
+//! The public functions that decode and encode Kubernetes types. Each only calls a function that
+//! this crate has already compiled for the type, so that callers do not compile serde's code again.
+//!
+//! `passes::count` lets tests count how often an operation traverses a whole object.
 
 use serde_json::{Error, Value};
 
@@ -69,7 +71,8 @@ pub fn to_value<T: Codec>(object: &T) -> Value {
     (T::COMPILED.to_value)(object).expect(ENCODABLE)
 }
 
-/// `Clone::clone`, for generic code: a derived `clone` is inlined, and so compiled again by each caller.
+/// Clones an object with code that is compiled only once. A derived `clone` is inlined, so calling
+/// that from generic code would compile it again in each crate.
 pub fn clone<T: Codec>(object: &T) -> T {
     passes::count(Pass::Clone);
     (T::COMPILED.clone)(object)

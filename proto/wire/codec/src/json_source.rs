@@ -23,9 +23,9 @@ pub struct JsonSource<'a> {
     json: &'a [u8],
     /// The same bytes, or empty if they are not UTF-8.
     text: &'a str,
-    at: usize,
+    offset: usize,
     depth: usize,
-    /// Whether a container was just opened, so that no comma is due.
+    /// Whether an object or a list was just opened, so that no comma is expected.
     is_first: bool,
     is_malformed: bool,
 }
@@ -52,9 +52,10 @@ impl<'a> JsonSource<'a> {
         if error.line() > 0 {
             return error;
         }
-        let mut lines = self.json[..self.at].rsplit(|byte| *byte == b'\n');
+        let mut lines = self.json[..self.offset].rsplit(|byte| *byte == b'\n');
         let column = lines.next().map_or(0, <[u8]>::len);
-        // serde_json takes the position from the message.
+        // `Error::custom` parses a trailing "at line L column C" and stores it as the error's
+        // position.
         Error::custom(format_args!(
             "{error} at line {} column {column}",
             lines.count() + 1
@@ -69,14 +70,15 @@ impl<'a> JsonSource<'a> {
 
     /// Skips white space, and returns the remaining input.
     fn rest(&mut self) -> &'a [u8] {
-        let rest = trim(&self.json[self.at..]);
-        self.at = self.json.len() - rest.len();
+        let rest = trim(&self.json[self.offset..]);
+        self.offset = self.json.len() - rest.len();
         rest
     }
 
+    /// Consumes `byte` if it is next, and returns whether it was.
     fn eat(&mut self, byte: u8) -> bool {
         let is_next = matches!(self.rest(), [next, ..] if *next == byte);
-        self.at += usize::from(is_next);
+        self.offset += usize::from(is_next);
         is_next
     }
 
@@ -88,6 +90,8 @@ impl<'a> JsonSource<'a> {
         }
     }
 
+    /// Consumes either the `closing` bracket, and returns false, or the comma before the next
+    /// element.
     fn has_more(&mut self, closing: u8) -> Result<bool> {
         let is_first = std::mem::take(&mut self.is_first);
         if self.eat(closing) {
@@ -106,25 +110,25 @@ impl<'a> JsonSource<'a> {
         let Some(Ok(value)) = values.next() else {
             return Err(self.malformed());
         };
-        self.at += values.byte_offset();
+        self.offset += values.byte_offset();
         Ok(value)
     }
 
     fn string(&mut self) -> Result<Cow<'a, str>> {
         self.require(b'"')?;
-        let scanned = &self.json[..self.json.len().min(self.at + SHORT_STRING)];
-        let mut rest = &scanned[self.at..];
+        let scanned = &self.json[..self.json.len().min(self.offset + SHORT_STRING)];
+        let mut rest = &scanned[self.offset..];
         while let [byte, tail @ ..] = rest
             && !matches!(byte, b'"' | b'\\' | ..b' ')
         {
             rest = tail;
         }
         let end = scanned.len() - rest.len();
-        if let ([b'"', ..], Some(text)) = (rest, self.text.get(self.at..end)) {
-            self.at = end + 1;
+        if let ([b'"', ..], Some(text)) = (rest, self.text.get(self.offset..end)) {
+            self.offset = end + 1;
             return Ok(Cow::Borrowed(text));
         }
-        self.at -= 1;
+        self.offset -= 1;
         self.delegate().map(Cow::Owned)
     }
 
@@ -138,7 +142,7 @@ impl<'a> JsonSource<'a> {
         if let (digits @ ([b'0'] | [b'1'..=b'9', ..]), [b',' | b'}' | b']', ..]) =
             rest.split_at(length)
         {
-            self.at += length;
+            self.offset += length;
             return Ok(Token::Unsigned(
                 digits
                     .iter()
@@ -156,7 +160,7 @@ impl<'a> JsonSource<'a> {
     }
 }
 
-/// `trim_ascii_start` would also accept a form feed.
+/// Skips JSON white space. `trim_ascii_start` would also skip a form feed, which JSON forbids.
 fn trim(mut json: &[u8]) -> &[u8] {
     while let [b' ' | b'\n' | b'\t' | b'\r', rest @ ..] = json {
         json = rest;
@@ -195,7 +199,7 @@ impl<'a> Source<'a> for JsonSource<'a> {
             rest if rest.starts_with(b"null") => (Token::Null, 4),
             _ => return Err(self.malformed()),
         };
-        self.at += length;
+        self.offset += length;
         Ok(token)
     }
 

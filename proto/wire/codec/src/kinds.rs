@@ -1,4 +1,6 @@
-//! The types that have a codec: every kind, and the parts of objects that are encoded on their own.
+//! Compiles the JSON codec of every kind, and of the parts of objects that are encoded on their
+//! own. It is compiled only here, so that other crates do not each instantiate serde's generic
+//! code.
 
 use crate::deserializer::Deserializer;
 use crate::json::{Codec, Compiled};
@@ -11,7 +13,8 @@ macro_rules! codecs {
             $( codecs!(@one module::$Type); )+
         };
     )*};
-    // `inline(never)` keeps rustc from offering such small functions to other crates for inlining.
+    // Without `inline(never)`, rustc would let other crates inline these small functions, and those
+    // crates would compile the serde code again.
     (@one $Type:ty) => {
         const _: () = {
             #[inline(never)]

@@ -1,7 +1,7 @@
 //! The JSON codec of every Kubernetes type, compiled once.
 //!
 //! serde is generic: each crate that calls `serde_json` on a Pod compiles its own decoder for the 200 types inside it, and another
-//! one for each input (bytes, text, `Value`). The functions here have the same names and reach one non-generic copy.
+//! one for each input (bytes, text, `Value`). The functions here have the same names and call one non-generic copy.
 //! `tests/tidy` fails when another crate has a copy. See `docs/adr/017-*`.
 
 mod deserializer;

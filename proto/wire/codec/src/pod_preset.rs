@@ -15,8 +15,8 @@ pub struct PodPreset {
     pub spec: PodPresetSpec,
 }
 
-/// What is added to the new pods that `selector` chooses.
-/// The order of the fields must stay, because earlier releases accepted them as a list.
+/// The settings that are added to new pods that match `selector`. Do not reorder the fields: a spec
+/// may be a JSON list of them, which earlier releases accepted.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PodPresetSpec {
@@ -27,7 +27,8 @@ pub struct PodPresetSpec {
     pub volume_mounts: Vec<VolumeMount>,
 }
 
-/// The keys are sorted, as in every generated type, because field ownership relies on that.
+/// Writes the keys in sorted order, as every generated type does, because the code that computes
+/// `managedFields` relies on that.
 impl Serialize for PodPresetSpec {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut fields = serializer.serialize_struct("PodPresetSpec", 5)?;

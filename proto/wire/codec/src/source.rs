@@ -1,5 +1,6 @@
-//! The token stream that typed objects are decoded from. A new format or check implements
-//! [`Source`], so that no second decoder is compiled.
+//! The stream of JSON tokens that Kubernetes types are decoded from. To add an input format or a
+//! check, implement [`Source`]. A new serde deserializer would compile the decoder of every type
+//! again.
 
 use std::borrow::Cow;
 

@@ -1,7 +1,8 @@
 //! Finds or removes a member of a JSON object without decoding it.
 //!
-//! Made for JSON that this program wrote: keys are compared as they are spelled. Other input is returned unchanged or fails to
-//! parse later; it never panics.
+//! It is meant for JSON that this program wrote, so keys are compared without unescaping them.
+//! Malformed input never causes a panic: it is returned unchanged, or the result fails to parse
+//! later.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -43,7 +44,8 @@ pub fn span(json: &[u8], path: &[&str]) -> Option<Range<usize>> {
     })
 }
 
-/// In the object at `start`: the offsets of the `{` or `,` before the member, and of its value.
+/// Finds `key` in the object at `start`. Returns the offset of the `{` or `,` before the member,
+/// and the offset of its value.
 fn member(json: &[u8], start: usize, key: &[u8]) -> Option<(usize, usize)> {
     let (mut before, mut expected) = (start, b'{');
     while *json.get(before)? == expected {
@@ -108,6 +110,7 @@ mod tests {
 
     #[test]
     fn only_the_named_member_is_removed() {
+        // Each case removes `a.b`. An empty `expected` means that the JSON is unchanged.
         for (json, expected) in [
             (r#"{"a":{"b":[1,{"c":"]"}],"d":2}}"#, r#"{"a":{"d":2}}"#),
             (r#"{"a":{"d":2,"b":"\"}"},"b":1}"#, r#"{"a":{"d":2},"b":1}"#),

@@ -1,9 +1,14 @@
 //! A *tape* is a flat index over compact JSON, for walking and comparing values without building a
-//! tree. It has one token for each value, in document order, and each token knows where its
-//! descendants end:
+//! tree. It has one token for each value, in document order. Each token has the index of the `next`
+//! token after its descendants. These are the tokens of `{"a":[1,2],"b":3}`:
 //!
 //! ```text
-//! {"a":[1,2],"b":3}   tokens: 0 {...}, 1 "a":[...], 2 1, 3 2, 4 "b":3   token 1 has next = 4
+//! index  value      next
+//! 0      {...}      5
+//! 1      "a":[...]  4
+//! 2      1          3
+//! 3      2          4
+//! 4      "b":3      5
 //! ```
 //!
 //! It is meant for JSON that this program wrote. It is not a validator, but it never panics.
@@ -136,7 +141,7 @@ impl<'a> Node<'a> {
         &self.tape.json[start as usize..end as usize]
     }
 
-    /// Empty for the root and for the items of an array.
+    /// The member's key. It is empty for the root and for the items of an array.
     #[inline]
     pub fn key(self) -> &'a str {
         let Token { key, start, .. } = self.token();

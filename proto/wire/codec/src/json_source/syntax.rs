@@ -1,5 +1,7 @@
-//! Checks syntax with serde_json, only to get its error message. A `Value` would take memory, and
-//! `IgnoredAny` checks neither depth nor strings.
+//! Lets serde_json parse malformed JSON, only to get its error message.
+//!
+//! It parses into a type that stores nothing. A `Value` would allocate the whole document, and
+//! `IgnoredAny` would miss excessive nesting and invalid strings.
 
 use std::fmt;
 

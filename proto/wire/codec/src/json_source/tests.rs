@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 
 use crate::Codec;
 
+/// The bytes that an edit inserts at each position, in place of 0, 1 or 3 bytes.
 const INSERTED: &[&[u8]] = &[
     b"",
     b" ",
@@ -39,7 +40,8 @@ const INSERTED: &[&[u8]] = &[
     b"99999999999999999999",
 ];
 
-/// The one intended difference: the codec reads a time before year 0 as that year's start.
+/// Hides the one intended difference: the codec clamps a time before year 0 to the start of year 0.
+/// These are the negative years that the edits can produce.
 fn without_negative_year(json: &[u8]) -> Vec<u8> {
     let parts = json.split(|byte| *byte == b'"').map(|part| match part {
         b"-2026-01-02T03:04:05Z" | b"-026-01-02T03:04:05Z" | b"-6-01-02T03:04:05Z" => {
