@@ -14,7 +14,7 @@ use serde_json::value::RawValue;
 use crate::descriptor::{Field, Form, Message, Type, Unset};
 use crate::encode::Key;
 
-/// Whether a document of a built-in kind came from [`complete`] or needs nothing from it.
+/// Whether a document of a built-in kind is complete.
 pub fn is_complete(json: &[u8]) -> bool {
     json.starts_with(br#"{"kind":"#)
 }
@@ -47,23 +47,25 @@ pub fn zero_value(definition: &str) -> Option<Vec<u8>> {
 
 /// The fields of an OpenAPI definition that Go omits if they are `""`, 0, false or empty.
 pub fn omitted_if_zero(definition: &str) -> Vec<&'static str> {
-    fn of(message: Message) -> Vec<&'static str> {
+    fn omitted_fields(message: Message) -> Vec<&'static str> {
         let names = |field: &Field| match (field.form, field.ty, field.unset) {
-            (Form::Inline, Type::Message(inner), _) => of(inner),
+            (Form::Inline, Type::Message(inner), _) => omitted_fields(inner),
             (Form::OmitEmpty | Form::Repeated | Form::Map, _, Unset::Omitted) => vec![field.name],
             _ => Vec::new(),
         };
         message.fields().iter().flat_map(names).collect()
     }
-    Message::defined_as(definition).map_or_else(Vec::new, of)
+    Message::defined_as(definition).map_or_else(Vec::new, omitted_fields)
 }
 
 struct Output {
     json: Vec<u8>,
+    /// Whether a zero value such as `{}` or `""` was added, and not only nulls.
     added_zero: bool,
 }
 
 impl Output {
+    /// Copies the document and adds its missing keys.
     fn of(json: &[u8]) -> Option<Self> {
         let text = |name| serde_json::from_slice::<&str>(splice::find(json, &[name])?).ok();
         let api_version = text("apiVersion")?;
@@ -78,7 +80,7 @@ impl Output {
             .extend(format!(r#"{{"kind":"{kind}","apiVersion":"{api_version}""#).bytes());
         let mut reader = serde_json::Deserializer::from_str(std::str::from_utf8(json).ok()?);
         reader
-            .deserialize_any(Slot {
+            .deserialize_any(Copier {
                 output: &mut output,
                 message,
                 shape: Shape::Document,
@@ -146,12 +148,13 @@ enum Shape {
 }
 
 /// Copies the next JSON value, which holds messages of one type.
-struct Slot<'a> {
+struct Copier<'a> {
     output: &'a mut Output,
     message: Message,
     shape: Shape,
 }
 
+/// Returns the field with this JSON name, searching inline messages too.
 pub(crate) fn field(message: Message, name: &str) -> Option<&'static Field> {
     match message.member(name)? {
         Field {
@@ -163,7 +166,7 @@ pub(crate) fn field(message: Message, name: &str) -> Option<&'static Field> {
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Slot<'_> {
+impl<'de> DeserializeSeed<'de> for Copier<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
@@ -171,7 +174,7 @@ impl<'de> DeserializeSeed<'de> for Slot<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Slot<'_> {
+impl<'de> Visitor<'de> for Copier<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -184,14 +187,14 @@ impl<'de> Visitor<'de> for Slot<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
-        let Slot {
+        let Copier {
             output,
             message,
             shape,
         } = self;
         output.json.push(b'[');
         while list
-            .next_element_seed(Slot {
+            .next_element_seed(Copier {
                 output,
                 message,
                 shape,
@@ -206,7 +209,7 @@ impl<'de> Visitor<'de> for Slot<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let Slot {
+        let Copier {
             output,
             message,
             shape,
@@ -222,7 +225,7 @@ impl<'de> Visitor<'de> for Slot<'_> {
             }
             output.key(&name);
             if shape == Shape::Map {
-                map.next_value_seed(Slot {
+                map.next_value_seed(Copier {
                     output,
                     message,
                     shape: Shape::Message,
@@ -242,7 +245,7 @@ impl<'de> Visitor<'de> for Slot<'_> {
                     } else {
                         Shape::Message
                     };
-                    map.next_value_seed(Slot {
+                    map.next_value_seed(Copier {
                         output,
                         message,
                         shape,

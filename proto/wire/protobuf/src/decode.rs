@@ -10,7 +10,8 @@ use crate::Error;
 use crate::descriptor::{Field, Form, Message, Type};
 use crate::wire::{Reader, Wire};
 
-/// JSON bodies may nest 120 levels, and a level is at most one message.
+/// The nesting limit for messages. The API server allows JSON bodies 120 levels, and each level
+/// corresponds to at most one message, so no valid object exceeds this.
 const MAX_DEPTH: usize = 128;
 
 pub(crate) struct Decoder {
@@ -61,11 +62,11 @@ impl Decoder {
         // first.
         let (fields, mut reader, mut found) = (message.fields(), Reader(bytes), Vec::new());
         while let Some((number, value)) = reader.next()? {
-            if let Ok(at) = fields.binary_search_by_key(&number, |field| field.number) {
-                found.push((at, value));
+            if let Ok(index) = fields.binary_search_by_key(&number, |field| field.number) {
+                found.push((index, value));
             }
         }
-        found.sort_by_key(|(at, _)| *at);
+        found.sort_by_key(|(index, _)| *index);
         for run in found.chunk_by(|a, b| a.0 == b.0) {
             self.field(&fields[run[0].0], run.iter().map(|(_, value)| *value))?;
         }
@@ -129,8 +130,8 @@ impl Decoder {
 
     /// Writes the repeated field `number` of a wrapper message as a JSON list.
     fn wrapped_list(&mut self, ty: Type, wrapper: Wire<'_>, number: u32) -> Result<(), Error> {
-        // Errors can be ignored here, because the caller's field lookup has parsed the whole
-        // wrapper.
+        // The reader cannot fail: the caller has already parsed the whole wrapper with
+        // `Wire::field`.
         let mut reader = Reader(wrapper.bytes()?);
         let fields = std::iter::from_fn(|| reader.next().ok().flatten());
         self.list(
@@ -172,11 +173,11 @@ impl Decoder {
                 self.wrapped_list(Type::String, value, 2)
             }
             Type::SchemaOrArray | Type::SchemaOrStrings => match value.field(1)? {
-                Some(one) => self.value(schema(), one),
+                Some(single_schema) => self.value(schema(), single_schema),
                 None => self.scalar(&()),
             },
             Type::SchemaOrBool => match value.field(2)? {
-                Some(one) => self.value(schema(), one),
+                Some(single_schema) => self.value(schema(), single_schema),
                 None => self.scalar(&(value.integer_field(1)? != 0)),
             },
             Type::Message(message) => {
@@ -193,7 +194,7 @@ impl Decoder {
 pub(crate) fn is_omitted(field: &Field, value: Wire<'_>) -> bool {
     match value {
         Wire::Number(0) | Wire::Bytes([]) if field.form == Form::OmitEmpty => true,
-        // Go's zero time and an absent raw value.
+        // Go encodes its zero time, and an absent raw value, as an empty message.
         Wire::Bytes([]) => matches!(field.ty, Type::Time | Type::MicroTime | Type::Raw),
         _ => false,
     }

@@ -24,12 +24,12 @@ pub(crate) fn message(
     json: &[u8],
 ) -> Result<(), Error> {
     let json = std::str::from_utf8(json).map_err(|_| Error::Utf8)?;
-    let slot = Slot::single(out, number, Type::Message(message));
-    Ok(slot.deserialize(&mut serde_json::Deserializer::from_str(json))?)
+    let writer = FieldWriter::single(out, number, Type::Message(message));
+    Ok(writer.deserialize(&mut serde_json::Deserializer::from_str(json))?)
 }
 
-/// The protobuf field to which the next JSON value is written.
-struct Slot<'a> {
+/// Writes the next JSON value as one protobuf field.
+struct FieldWriter<'a> {
     out: &'a mut Writer,
     number: u32,
     form: Form,
@@ -39,9 +39,9 @@ struct Slot<'a> {
 #[derive(Deserialize)]
 pub(crate) struct Key<'a>(#[serde(borrow)] pub Cow<'a, str>);
 
-impl<'a> Slot<'a> {
+impl<'a> FieldWriter<'a> {
     fn single(out: &'a mut Writer, number: u32, ty: Type) -> Self {
-        Slot {
+        FieldWriter {
             out,
             number,
             form: Form::Single,
@@ -81,7 +81,7 @@ fn member<'de, A: MapAccess<'de>>(
         (Form::Inline, Type::Message(inner)) => {
             out.message(number, |out| member(out, inner, name, map))
         }
-        _ => map.next_value_seed(Slot {
+        _ => map.next_value_seed(FieldWriter {
             out,
             number,
             form,
@@ -97,13 +97,13 @@ fn items<'de, A: SeqAccess<'de>>(
     list: &mut A,
 ) -> Result<(), A::Error> {
     while list
-        .next_element_seed(Slot::single(out, number, ty))?
+        .next_element_seed(FieldWriter::single(out, number, ty))?
         .is_some()
     {}
     Ok(())
 }
 
-impl<'de> DeserializeSeed<'de> for Slot<'_> {
+impl<'de> DeserializeSeed<'de> for FieldWriter<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
@@ -120,7 +120,7 @@ impl<'de> DeserializeSeed<'de> for Slot<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Slot<'_> {
+impl<'de> Visitor<'de> for FieldWriter<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -178,6 +178,7 @@ impl<'de> Visitor<'de> for Slot<'_> {
             Type::Quantity => self
                 .out
                 .message(number, |out| out.bytes(1, value.as_bytes())),
+            // The fields are `type` (1 for a string), `intVal` and `strVal`.
             Type::IntOrString => self.out.message(number, |out| {
                 out.integer(1, 1);
                 out.bytes(3, value.as_bytes());
@@ -198,7 +199,7 @@ impl<'de> Visitor<'de> for Slot<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
-        let (inner, ty) = match (self.form, self.ty) {
+        let (list_number, ty) = match (self.form, self.ty) {
             (Form::Repeated, ty) => return items(self.out, self.number, ty, &mut list),
             (_, Type::Strings) => (1, Type::String),
             (_, Type::SchemaOrStrings) => (2, Type::String),
@@ -206,7 +207,7 @@ impl<'de> Visitor<'de> for Slot<'_> {
             _ => return Err(self.mismatch("a list")),
         };
         self.out
-            .message(self.number, |out| items(out, inner, ty, &mut list))
+            .message(self.number, |out| items(out, list_number, ty, &mut list))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
@@ -216,7 +217,7 @@ impl<'de> Visitor<'de> for Slot<'_> {
                 while let Some(Key(key)) = map.next_key()? {
                     self.out.message(number, |out| {
                         out.bytes(1, key.as_bytes());
-                        map.next_value_seed(Slot::single(out, 2, ty))
+                        map.next_value_seed(FieldWriter::single(out, 2, ty))
                     })?;
                 }
                 Ok(())

@@ -1,13 +1,14 @@
-//! Copies JSON that is already indexed, and adds the nulls that Go writes for unset fields. The
-//! result equals that of `complete_for_storage`, without parsing the JSON again.
+//! Copies JSON whose values are already indexed (as [`Node`]s), and adds the nulls that Go writes
+//! for unset fields without `omitempty`. The result equals that of `complete_for_storage`, which
+//! would have to parse the JSON again.
 
 use caravel_codec::tape::{Node, begin_member, separate};
 
 use crate::complete::field;
 use crate::descriptor::{Form, Message, Type, Unset};
 
-/// Writes the members of one message. If a missing field needs a zero value instead of a null, a
-/// method returns `None` and leaves `out` unusable.
+/// Writes the members of one message. It only adds nulls. If Go would write a missing field as a
+/// zero value such as `{}`, a method returns `None`, and the caller must discard `out`.
 #[derive(Clone, Copy)]
 pub struct NullWriter(Message);
 

@@ -20,8 +20,9 @@ use crate::wire::{Reader, Wire};
 pub(crate) struct ProtobufSource<'a> {
     /// The `apiVersion` and `kind` from the envelope, which are emitted first.
     type_meta: std::array::IntoIter<(&'static str, &'a str), 2>,
+    /// The containers that are being read, outermost first, each with its remaining bytes.
     open: Vec<(Container, Reader<'a>)>,
-    /// `None` while `raw` has the next value.
+    /// The value that is emitted next. It is `None` if that value must be read from `raw`.
     next: Option<Next<'a>>,
     /// JSON inside the message, such as `fieldsV1`.
     raw: JsonSource<'a>,
@@ -30,7 +31,9 @@ pub(crate) struct ProtobufSource<'a> {
 enum Container {
     Message {
         fields: &'static [Field],
+        /// One bit for each field that has been read, to detect a field that occurs again later.
         seen: u128,
+        /// Whether the fields are members of the enclosing JSON object.
         is_inline: bool,
     },
     List(Type),
@@ -127,15 +130,16 @@ impl<'a> ProtobufSource<'a> {
                     ref mut seen,
                     ..
                 } => {
-                    let Ok(at) = fields.binary_search_by_key(&number, |field| field.number) else {
+                    let Ok(index) = fields.binary_search_by_key(&number, |field| field.number)
+                    else {
                         continue;
                     };
-                    let bit = 1 << at.min(127);
+                    let bit = 1 << index.min(127);
                     if *seen & bit != 0 {
                         return Err(Error::WireType);
                     }
                     *seen |= bit;
-                    &fields[at]
+                    &fields[index]
                 }
             };
             match (field.form, field.ty) {

@@ -132,7 +132,8 @@ impl Writer {
         self.0.extend_from_slice(bytes);
     }
 
-    /// A nested message. One byte is reserved for its length; a longer message is moved afterwards.
+    /// Writes a nested message. One byte is reserved for its length. If the length needs more, the
+    /// message is shifted afterwards to make room.
     pub(crate) fn message<T>(&mut self, number: u32, write: impl FnOnce(&mut Self) -> T) -> T {
         self.header(number, 0);
         let start = self.0.len();

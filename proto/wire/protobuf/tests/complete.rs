@@ -1,4 +1,8 @@
-//! JSON has the keys that Go always writes. The expected documents have the key sets of kube-apiserver's responses.
+//! Tests that `complete` adds the JSON keys that Go writes even for unset fields. The expected
+//! documents have the same keys as kube-apiserver's responses.
+//!
+//! `complete_for_storage` only completes a document that lacks nothing but nulls. The column
+//! `is_stored_complete` says whether that is the case.
 
 use caravel_protobuf::{complete, complete_for_storage, is_complete};
 use serde_json::{Value, json};

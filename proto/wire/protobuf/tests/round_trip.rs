@@ -11,12 +11,13 @@ use serde_json::{Map, Value, json};
 
 const LIMIT: usize = 64 << 20;
 
-/// (the start of a path, its end). These have no field number.
+/// The fields that have no protobuf field number, and so are lost. Each is given as the prefix and
+/// the suffix of its path.
 const JSON_ONLY: [(&str, &str); 3] = [
-    // The old versions' schemas borrow types of autoscaling/v2, which has grown since.
+    // These versions reuse the schemas of autoscaling/v2, which has gained fields that they lack.
     ("autoscaling/v2beta", ".conditions.observedGeneration"),
     ("autoscaling/v2beta", ".tolerance"),
-    // Its number is not in the table yet; Caravel's nodes do not set it.
+    // The descriptors lack this field so far. Caravel's nodes do not set it.
     ("v1 Node", ".nodeInfo.runningInUserNamespace"),
 ];
 
@@ -24,14 +25,14 @@ struct Generator {
     rng: StdRng,
     /// The chance that a field is set.
     density: f64,
-    /// The structs being filled, which a recursive schema may repeat once.
+    /// The structs that are being generated. A recursive schema is nested in itself only once.
     open: Vec<*const Shape>,
 }
 
 impl Generator {
-    /// Never a zero value, which Go omits from JSON.
+    /// Generates a value of this type. It is never a zero value, which Go would omit from JSON.
     fn value(&mut self, ty: TypeRef<'static>) -> Value {
-        let is = |name| {
+        let is_meta_type = |name| {
             let definition = format!("io.k8s.apimachinery.pkg.apis.meta.v1.{name}");
             std::ptr::eq(ty.shape(), Schema::get().of(&definition).shape())
         };
@@ -40,8 +41,8 @@ impl Generator {
         let text = format!("\"é\n{}", "x".repeat(self.rng.random_range(0..200)));
         let number = self.rng.random::<i32>() | 1;
         match ty.shape() {
-            _ if is("Time") => json!(format!("{at:.0}")),
-            _ if is("MicroTime") => json!(format!("{at:.6}")),
+            _ if is_meta_type("Time") => json!(format!("{at:.0}")),
+            _ if is_meta_type("MicroTime") => json!(format!("{at:.6}")),
             Shape::Struct { fields, .. } => {
                 let depth = self
                     .open
@@ -51,7 +52,8 @@ impl Generator {
                 self.open.push(ty.shape());
                 let mut members = Map::new();
                 for name in fields.iter().map(|field| &*field.name) {
-                    // Protobuf names the kind in the envelope alone.
+                    // Protobuf has `apiVersion` and `kind` only in the envelope, so an embedded
+                    // object would lose them.
                     let type_meta =
                         ["apiVersion", "kind"].contains(&name) && ty.field("metadata").is_some();
                     if !type_meta && depth < 2 && self.rng.random_bool(self.density) {
@@ -75,11 +77,11 @@ impl Generator {
     }
 }
 
-fn differences(path: &str, sent: &Value, back: &Value, found: &mut Vec<String>) {
-    match (sent, back) {
+fn differences(path: &str, sent: &Value, received: &Value, found: &mut Vec<String>) {
+    match (sent, received) {
         (Value::Object(a), Value::Object(b)) => {
             for key in a.keys().chain(b.keys().filter(|key| !a.contains_key(*key))) {
-                differences(&format!("{path}.{key}"), &sent[key], &back[key], found);
+                differences(&format!("{path}.{key}"), &sent[key], &received[key], found);
             }
         }
         (Value::Array(a), Value::Array(b)) if a.len() == b.len() => {
@@ -88,7 +90,7 @@ fn differences(path: &str, sent: &Value, back: &Value, found: &mut Vec<String>) 
                 .for_each(|(a, b)| differences(path, a, b, found));
         }
         (Value::Number(a), Value::Number(b)) if a.as_f64() == b.as_f64() => {}
-        _ if sent == back => {}
+        _ if sent == received => {}
         _ => found.push(path.to_owned()),
     }
 }
@@ -121,8 +123,8 @@ fn every_kind_and_its_list_round_trip() {
             let json = object.to_string().into_bytes();
             let encoded =
                 from_json(&json).unwrap_or_else(|error| panic!("{name}, seed {seed}: {error}"));
-            let back = serde_json::from_slice(&to_json(&encoded, LIMIT).unwrap()).unwrap();
-            differences(&name, &object, &back, &mut lost);
+            let received = serde_json::from_slice(&to_json(&encoded, LIMIT).unwrap()).unwrap();
+            differences(&name, &object, &received, &mut lost);
 
             if resource_type.has_verb("list") && seed == 1 {
                 let (list, mut items) = (
@@ -131,11 +133,11 @@ fn every_kind_and_its_list_round_trip() {
                 );
                 (0..2).for_each(|_| list.push(&mut items, &json).unwrap());
                 let head = list.head(br#"{"continue":"c"}"#, items.len()).unwrap();
-                let back =
+                let received =
                     serde_json::from_slice(&to_json(&[head, items].concat(), LIMIT).unwrap())
                         .unwrap();
                 let sent = json!({"apiVersion": api_version, "kind": resource_type.list_kind(), "metadata": {"continue": "c"}, "items": [item, item]});
-                differences(&format!("{name}List"), &sent, &back, &mut lost);
+                differences(&format!("{name}List"), &sent, &received, &mut lost);
             }
         }
     }

@@ -3,6 +3,7 @@
 use caravel_protobuf::{Error, from_json, to_json, watch_frame};
 use serde_json::{Value, json};
 
+/// Encodes a length-delimited protobuf field whose content is `parts`.
 fn field(number: u8, parts: &[&[u8]]) -> Vec<u8> {
     let (mut out, content) = (Vec::new(), parts.concat());
     for mut value in [usize::from(number) << 3 | 2, content.len()] {
@@ -15,6 +16,7 @@ fn field(number: u8, parts: &[&[u8]]) -> Vec<u8> {
     [out, content].concat()
 }
 
+/// Wraps the fields of an object in Kubernetes' protobuf envelope.
 fn document(api_version: &str, kind: &str, object: &[&[u8]]) -> Vec<u8> {
     let type_meta = field(
         1,
@@ -50,6 +52,8 @@ fn objects_and_watch_frames_have_upstreams_bytes() {
 
 #[test]
 fn zero_values_are_omitted_as_go_omits_them() {
+    // A name (1), an empty namespace (3), an empty creationTimestamp (8), and a deletionTimestamp
+    // (9) of 0 seconds.
     let metadata = field(
         1,
         &[
@@ -59,7 +63,10 @@ fn zero_values_are_omitted_as_go_omits_them() {
             &field(9, &[b"\x08\0"]),
         ],
     );
+    // A securityContext (14) with supplementalGroups (4), first unpacked and then packed.
     let groups = field(14, &[b"\x20\x01", &field(4, &[b"\x02\x03"])]);
+    // Two containers (2), an unknown field (200), and as raw bytes a terminationGracePeriodSeconds
+    // (4) of 0 and a hostNetwork (11) of false.
     let spec = field(
         2,
         &[
@@ -104,7 +111,8 @@ fn broken_documents_are_refused() {
         api_version: api_version.into(),
         kind: kind.into(),
     };
-    let config = |object: &[u8]| document("v1", "ConfigMap", &[object]);
+    let config_map = |object: &[u8]| document("v1", "ConfigMap", &[object]);
+    // Field 28 of a schema is `not`, which holds another schema.
     let deep = (0..200).fold(Vec::new(), |inner, _| field(28, &[&inner]));
     for (document, error) in [
         (b"{}".to_vec(), Error::Magic),
@@ -113,19 +121,19 @@ fn broken_documents_are_refused() {
             document("apps.example.com/v1", "Deployment", &[]),
             unknown("apps.example.com/v1", "Deployment"),
         ),
-        (config(&[10, 200]), Error::Truncated),
-        (config(&[0xff; 11]), Error::Truncated),
-        (config(&[8, 1]), Error::WireType),
-        (config(&[0, 0]), Error::WireType),
-        (config(&field(1, &[&field(1, &[b"\xff"])])), Error::Utf8),
+        (config_map(&[10, 200]), Error::Truncated),
+        (config_map(&[0xff; 11]), Error::Truncated),
+        (config_map(&[8, 1]), Error::WireType),
+        (config_map(&[0, 0]), Error::WireType),
+        (config_map(&field(1, &[&field(1, &[b"\xff"])])), Error::Utf8),
         (
-            config(&field(
+            config_map(&field(
                 1,
                 &[&field(8, &[b"\x08\xff\xff\xff\xff\xff\xff\x7f"])],
             )),
             Error::Time,
         ),
-        (config(&field(2, &[]).repeat(200_000)), Error::TooLarge),
+        (config_map(&field(2, &[]).repeat(200_000)), Error::TooLarge),
         (
             document("apiextensions.k8s.io/v1", "JSONSchemaProps", &[&deep]),
             Error::TooDeep,
@@ -133,6 +141,7 @@ fn broken_documents_are_refused() {
     ] {
         assert_eq!(decoded(&document), Err(error));
     }
+    // The raw JSON in `data` tries to add a member to the enclosing object.
     let injected = field(2, &[&field(1, &[br#"1,"revision":2"#])]);
     let revision = document("apps/v1", "ControllerRevision", &[&injected]);
     assert!(matches!(decoded(&revision), Err(Error::Json(_))));
