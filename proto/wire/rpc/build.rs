@@ -1,4 +1,5 @@
-//! Generates the Rust side of `proto/` without `protoc`, and keeps its description for tools that ask for it.
+//! Generates the Rust side of `proto/` without `protoc`, and saves the descriptors for gRPC
+//! reflection.
 
 use protox::prost::Message as _;
 use std::path::Path;
@@ -16,11 +17,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("cargo::rerun-if-changed={file}");
     }
     let descriptors = protox::compile(files, ["proto", "standard"])?;
-    // What the peers say to each other is no business of tools.
-    let mut told = descriptors.clone();
-    told.file.retain(|file| file.package() != "caravel.peer.v1");
+    // The protocol between servers is internal, so reflection does not list it.
+    let mut public = descriptors.clone();
+    public
+        .file
+        .retain(|file| file.package() != "caravel.peer.v1");
     let out = std::env::var("OUT_DIR")?;
-    std::fs::write(Path::new(&out).join("cluster.bin"), told.encode_to_vec())?;
+    std::fs::write(Path::new(&out).join("cluster.bin"), public.encode_to_vec())?;
     tonic_prost_build::configure()
         .build_transport(false)
         .compile_fds(descriptors)?;

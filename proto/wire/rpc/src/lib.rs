@@ -1,18 +1,22 @@
 //! The gRPC interface of a Caravel server, generated from `proto/`. Types and stubs only; no behaviour.
 
-/// A header of `/readyz`'s answer: there ("true") where the server leads, so that balancers can spare it.
+/// A header of `/readyz`'s response, which is present ("true") if the server is the leader. Load
+/// balancers then prefer the other servers.
 pub const LEADS: &str = "caravel-leads";
 
-/// A header of `/readyz`'s response: the cluster's ID and generation, as `ID/GENERATION`.
+/// A header of `/readyz`'s response, as `ID/GENERATION`: the cluster's ID, and a number that each
+/// restore or reset of the cluster raises.
 pub const CLUSTER: &str = "caravel-cluster";
 
 /// A header of `/readyz`'s response: the address that the request came from, by which a node notices NAT.
 pub const SOURCE: &str = "caravel-source";
 
-/// An annotation of the default ServiceCIDR. A node whose own [`node_settings`] differ from it calls `SignNode` for the current ones.
+/// An annotation of the default ServiceCIDR, with the cluster's current network settings. If a
+/// node's own [`node_settings`] differ from it, the node calls `SignNode` to get the new ones.
 pub const NODE_SETTINGS: &str = "network.caravel.io/node-settings";
 
-/// The same signal for `ClusterConfig.network`. Nodes of earlier releases compare the whole text of [`NODE_SETTINGS`].
+/// An annotation like [`NODE_SETTINGS`], for `ClusterConfig.network`. It is separate because nodes
+/// of earlier releases compare the whole text of [`NODE_SETTINGS`], so nothing can be added there.
 pub const NODE_NETWORK: &str = "network.caravel.io/node-network";
 
 /// The value of [`NODE_SETTINGS`].
@@ -26,7 +30,7 @@ pub mod cluster {
         #![allow(clippy::all, clippy::pedantic)]
         tonic::include_proto!("caravel.cluster.v1");
 
-        /// What this package is, as a `FileDescriptorSet`.
+        /// The encoded `FileDescriptorSet` of this package, for gRPC reflection.
         pub const DESCRIPTION: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/cluster.bin"));
     }
 }
