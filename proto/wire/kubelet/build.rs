@@ -11,7 +11,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "pod_resources",
         "registration",
     ];
-    let descriptors = protox::compile(files.map(|it| format!("proto/{it}.proto")), ["proto"])?;
+    let descriptors = protox::compile(files.map(|name| format!("proto/{name}.proto")), ["proto"])?;
     tonic_prost_build::configure()
         .build_transport(false)
         .btree_map(".")
