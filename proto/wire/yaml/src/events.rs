@@ -1,5 +1,8 @@
-//! libyaml's events as safe values. go-yaml's scanner is a port of libyaml, so the two accept the same syntax, which is looser
-//! than the YAML 1.2 that other parsers enforce: `[tar, -f, -]`, or a quoted string that continues without indentation.
+//! A safe wrapper around libyaml's event parser.
+//!
+//! Kubernetes uses go-yaml, whose scanner is a port of libyaml, so the two accept the same syntax.
+//! It is looser than the YAML 1.2 that other parsers enforce: it allows `[tar, -f, -]`, and a
+//! quoted string that continues without indentation.
 #![allow(unsafe_code)]
 
 use std::ffi::CStr;
@@ -9,8 +12,8 @@ use libyaml_rs as sys;
 
 use crate::error::{Error, Position};
 
-/// The size limit of all `%TAG` directives. libyaml compares each with all others, and copies its
-/// prefix for every use.
+/// The limit on the total bytes of `%TAG` directives. libyaml compares each directive with all
+/// others and copies its prefix for every use, so more would cost quadratic time and memory.
 const MAX_DIRECTIVES: usize = 1024;
 
 pub(crate) enum Event {
@@ -23,7 +26,9 @@ pub(crate) enum Event {
         tag: Option<String>,
         anchor: Option<String>,
     },
+    /// The start of a sequence, with its anchor, if any.
     SequenceStart(Option<String>),
+    /// The start of a mapping, with its anchor, if any.
     MappingStart(Option<String>),
     /// The end of a sequence or a mapping.
     End,

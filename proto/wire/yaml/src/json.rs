@@ -1,7 +1,8 @@
-//! Manifests: YAML to JSON, as `sigs.k8s.io/yaml` converts it.
+//! Converts a YAML manifest to JSON, as `sigs.k8s.io/yaml` does.
 //!
-//! One difference: where the schema expects a string, `no` or `0123` is that string. Kubernetes refuses such a manifest,
-//! but earlier releases accepted it.
+//! There is one difference: where the schema expects a string, an unquoted `no` or `0123` stays a
+//! string. Kubernetes reads those as a boolean and a number and rejects the manifest, but earlier
+//! releases of Caravel accepted it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -124,7 +125,8 @@ impl<'a> Writer<'a, '_> {
     }
 }
 
-/// A key that is not a string becomes one: `8080`, `true` for `yes`, `8` for `010`.
+/// Returns the JSON key for a YAML key, which is resolved first: `8080` becomes "8080", `yes`
+/// becomes "true", and `010` becomes "8".
 pub(crate) fn key<'a>(tree: &'a Tree<'_>, node: Node) -> Cow<'a, str> {
     match tree.value(node) {
         Some(Scalar::Bool(value)) => value.to_string().into(),
@@ -134,7 +136,8 @@ pub(crate) fn key<'a>(tree: &'a Tree<'_>, node: Node) -> Cow<'a, str> {
     }
 }
 
-/// Go's `%g` with the fewest digits: an exponent from a million up and below 0.0001.
+/// Formats a float like Go's `%g` with the fewest digits. An exponent is used from a million up,
+/// and below 0.0001.
 fn float_key(value: f32) -> String {
     let scientific = format!("{value:e}");
     let parts = scientific.split_once('e');

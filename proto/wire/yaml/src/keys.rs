@@ -1,4 +1,5 @@
-//! Finds the keys of a manifest that do not reach JSON as they were written. Syntax errors are left to [`crate::to_json`].
+//! Finds the keys of a YAML manifest that the conversion to JSON changes or drops. Syntax errors
+//! are left to [`crate::to_json`].
 
 use std::collections::BTreeSet;
 
@@ -36,30 +37,31 @@ fn check(yaml: &[u8], documents: usize) -> Option<KeyWarnings> {
     let text = decode(yaml).ok()?;
     let mut tree = Tree::new(&text).ok()?;
     let roots = std::iter::from_fn(|| tree.next_document().ok()?);
-    let mut open = Vec::from_iter(roots.take(documents));
+    let mut pending = Vec::from_iter(roots.take(documents));
     let mut duplicate = BTreeSet::new();
     let mut converted = BTreeSet::new();
-    while let Some(node) = open.pop() {
+    while let Some(node) = pending.pop() {
         if node.kind != Kind::Mapping {
-            open.extend(tree.children(node));
+            pending.extend(tree.children(node));
             continue;
         }
         let mut seen = BTreeSet::new();
         for &[name, value] in tree.children(node).as_chunks::<2>().0 {
             let line = name.position.line;
             let written = tree.text(name).unwrap_or_default();
-            let read = key(&tree, name);
-            if read != written && converted.len() < MAX_WARNINGS {
+            let json_key = key(&tree, name);
+            if json_key != written && converted.len() < MAX_WARNINGS {
                 converted.insert((
                     line,
-                    format!("{written:.256} is read as {read:?}; quote it to keep it"),
+                    format!("{written:.256} is read as {json_key:?}; quote it to keep it"),
                 ));
             }
-            if read != "<<" && !seen.insert(read.clone()) && duplicate.len() < MAX_WARNINGS {
-                let read = String::from_iter(read.chars().take(256));
-                duplicate.insert((line, format!("{read:?} already set in map")));
+            if json_key != "<<" && !seen.insert(json_key.clone()) && duplicate.len() < MAX_WARNINGS
+            {
+                let json_key = String::from_iter(json_key.chars().take(256));
+                duplicate.insert((line, format!("{json_key:?} already set in map")));
             }
-            open.push(value);
+            pending.push(value);
         }
     }
     let [duplicate, converted] = [duplicate, converted].map(|found| {

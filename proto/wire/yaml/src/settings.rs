@@ -14,7 +14,8 @@ pub struct Setting {
     pub value: Value,
 }
 
-/// The top-level entries in order. A repeated key is listed each time, unless a merge (`<<`) overrides it.
+/// Returns the top-level entries in order. A repeated key is listed each time, unless the file uses
+/// a merge key (`<<`). In that case, only the last entry of each key is listed.
 pub fn settings(text: &str) -> Result<Vec<Setting>, Error> {
     let mut tree = Tree::new(text)?;
     let Some(root) = tree.next_document()? else {
@@ -36,18 +37,18 @@ pub fn settings(text: &str) -> Result<Vec<Setting>, Error> {
     let settings = entries.into_iter().map(|[key, value]| Setting {
         key: tree.text(key).unwrap_or_default().to_owned(),
         line: key.position.line,
-        value: as_typed(&tree, value),
+        value: as_written(&tree, value),
     });
     Ok(settings.collect())
 }
 
-fn as_typed(tree: &Tree<'_>, node: Node) -> Value {
+fn as_written(tree: &Tree<'_>, node: Node) -> Value {
     match node.kind {
         Kind::Mapping => Value::Object(serde_json::Map::new()),
         Kind::Sequence => tree
             .children(node)
             .iter()
-            .map(|item| as_typed(tree, *item))
+            .map(|item| as_written(tree, *item))
             .collect(),
         _ if tree.is_null(node) => Value::Null,
         Kind::Plain | Kind::String => tree.text(node).into(),

@@ -1,5 +1,5 @@
-//! Compares each input with kube-apiserver's result, checks the limits, and round-trips what is
-//! written.
+//! Tests that YAML is read as kube-apiserver reads it, that the limits hold, and that written YAML
+//! can be read back.
 
 use std::collections::BTreeMap;
 
@@ -80,17 +80,17 @@ fn byte_order_marks() {
 
 #[test]
 fn bad_input_and_limits() {
-    let laughs = (1..40).fold("- &a0 x\n".to_owned(), |text, n| {
+    let billion_laughs = (1..40).fold("- &a0 x\n".to_owned(), |text, n| {
         format!("{text}- &a{n} [*a{0}, *a{0}]\n", n - 1)
     });
-    let tower = (1..200).fold("- &a0 x\n".to_owned(), |text, n| {
+    let nested_aliases = (1..200).fold("- &a0 x\n".to_owned(), |text, n| {
         format!("{text}- &a{n} [*a{}]\n", n - 1)
     });
-    let wide = format!("- &a {}\n{}", "x".repeat(100_000), "- *a\n".repeat(40));
+    let large_aliases = format!("- &a {}\n{}", "x".repeat(100_000), "- *a\n".repeat(40));
     for (text, expected) in [
-        (&*laughs, "excessive aliasing"),
-        (&wide, "excessive aliasing"),
-        (&tower, "max depth"),
+        (&*billion_laughs, "excessive aliasing"),
+        (&large_aliases, "excessive aliasing"),
+        (&nested_aliases, "max depth"),
         (&"- ".repeat(100_000), "max depth"),
         (&"[".repeat(100_000), "max depth"),
         ("&a [*a]", "unknown anchor"),
@@ -108,14 +108,14 @@ fn bad_input_and_limits() {
         let error = read(text).unwrap_err();
         assert!(error.contains(expected), "{expected}: {error}");
     }
-    // The budget is for the stream, not for each document.
-    let one = format!("---\n- &a {}\n{}", "x".repeat(1000), "- *a\n".repeat(200));
-    assert!(documents_to_json(one.as_bytes(), &|_| false).is_ok());
-    assert!(documents_to_json(one.repeat(5).as_bytes(), &|_| false).is_err());
+    // The limit on alias expansion applies to all documents together.
+    let document = format!("---\n- &a {}\n{}", "x".repeat(1000), "- *a\n".repeat(200));
+    assert!(documents_to_json(document.as_bytes(), &|_| false).is_ok());
+    assert!(documents_to_json(document.repeat(5).as_bytes(), &|_| false).is_err());
 }
 
 #[test]
-fn a_string_field_keeps_what_earlier_releases_read_as_a_string() {
+fn ambiguous_scalars_stay_strings_in_string_fields() {
     let is_string = |path: &[Step<'_>]| path == [Step::Key("s".into()), Step::Item];
     let json = to_json(b"s: [no, 0123, 1_0, true, 12]\nt: [no, 0123]", &is_string).unwrap();
     assert_eq!(json, br#"{"s":["no","0123","1_0",true,12],"t":[false,83]}"#);

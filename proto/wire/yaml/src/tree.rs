@@ -1,5 +1,7 @@
-//! Parses documents into a compact tree. An alias shares its anchor's node and is charged for the size it expands to, so
-//! a walk over the tree is bounded in bytes and in depth before it starts.
+//! Parses YAML documents into a compact tree.
+//!
+//! An alias shares its anchor's node, but the size and depth that it expands to count against the
+//! limits. So any later walk over the tree is bounded, even for input such as the "billion laughs".
 
 use std::collections::HashMap;
 
@@ -9,9 +11,10 @@ use crate::error::{Error, Position};
 use crate::events::{Event, Events};
 use crate::scalar::{Scalar, resolve};
 
-/// Deepest nesting, aliases expanded; serde_json has the same limit.
+/// The nesting limit with aliases expanded. serde_json has the same limit.
 const MAX_DEPTH: usize = 128;
-/// Aliases may add `ALIAS_FLOOR` bytes and `ALIAS_FACTOR` times the input, but no more than a request body holds.
+/// Aliases may expand to `ALIAS_FLOOR` bytes plus `ALIAS_FACTOR` times the size of the input, up to
+/// `ALIAS_CEILING`, which is the size limit of a request body.
 const ALIAS_FLOOR: usize = 256 << 10;
 const ALIAS_FACTOR: usize = 32;
 const ALIAS_CEILING: usize = 3 << 20;
@@ -28,7 +31,8 @@ pub(crate) enum Kind {
     Mapping,
 }
 
-/// A range of [`Tree::text`] for a scalar, of [`Tree::children`] for a collection.
+/// A YAML value. `start..end` is a range of the tree's `text` for a scalar, and of its `children`
+/// for a collection.
 #[derive(Clone, Copy)]
 pub(crate) struct Node {
     pub kind: Kind,
@@ -55,7 +59,7 @@ struct Extent {
 }
 
 /// A collection that has not ended yet.
-struct Open {
+struct OpenCollection {
     node: Node,
     anchor: Option<String>,
     children: Vec<Node>,
@@ -67,6 +71,7 @@ pub(crate) struct Tree<'a> {
     text: String,
     children: Vec<Node>,
     alias_limit: usize,
+    /// The bytes that aliases have expanded to so far.
     aliased: usize,
 }
 
@@ -88,7 +93,7 @@ impl<'a> Tree<'a> {
     /// The root of the next document that is not empty.
     pub(crate) fn next_document(&mut self) -> Result<Option<Node>, Error> {
         let mut anchors: HashMap<String, (Node, Extent)> = HashMap::new();
-        let mut open: Vec<Open> = Vec::new();
+        let mut open: Vec<OpenCollection> = Vec::new();
         let mut root = None;
         loop {
             let (event, at) = self.events.next()?;
@@ -96,12 +101,12 @@ impl<'a> Tree<'a> {
                 Event::StreamEnd => break,
                 Event::DocumentEnd if root.is_some() => break,
                 Event::SequenceStart(anchor) => {
-                    open.push(Open::new(Kind::Sequence, at, anchor));
+                    open.push(OpenCollection::new(Kind::Sequence, at, anchor));
                     check_depth(open.len(), at)?;
                     continue;
                 }
                 Event::MappingStart(anchor) => {
-                    open.push(Open::new(Kind::Mapping, at, anchor));
+                    open.push(OpenCollection::new(Kind::Mapping, at, anchor));
                     check_depth(open.len(), at)?;
                     continue;
                 }
@@ -261,7 +266,7 @@ impl<'a> Tree<'a> {
     }
 }
 
-impl Open {
+impl OpenCollection {
     fn new(kind: Kind, position: Position, anchor: Option<String>) -> Self {
         Self {
             node: Node {
@@ -271,7 +276,7 @@ impl Open {
             },
             anchor,
             children: Vec::new(),
-            // A collection weighs more in memory than its brackets do in text.
+            // Count more than the two brackets, because even an empty collection costs memory.
             extent: Extent {
                 bytes: 16,
                 depth: 1,

@@ -1,7 +1,9 @@
-//! Configuration files: YAML to a Rust type, whose fields decide how a scalar is read.
+//! Deserializes a YAML configuration file into a Rust type, whose fields decide how each scalar is
+//! read.
 //!
-//! `no` is false for a boolean and "no" for a string; `0644` is 420 for a number and "0644" for a string. Where the type does
-//! not say, both stay strings, as they were in earlier releases. Null is the type's zero value. Errors name the field and the line.
+//! `no` is false for a boolean and "no" for a string. `0644` is 420 for a number and "0644" for a
+//! string. For an untyped field, such as a `serde_json::Value`, both stay strings, as in earlier
+//! releases. Null is the type's zero value. Errors name the field and the line.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -124,8 +126,8 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
         let mut entries = Vec::new();
         let merged = self.tree.entries(self.node, &mut entries)?;
         entries.reverse();
-        // A merge exists to override keys, so drop the duplicates. Without one, the type decides
-        // whether a key may repeat.
+        // A merge key (`<<`) is meant to be overridden, so keep only the last entry of each key. In
+        // a mapping without one, the Rust type decides whether a key may repeat.
         if merged {
             let mut seen = HashSet::new();
             entries.retain(|[key, _]| seen.insert(self.tree.text(*key)));
@@ -182,7 +184,7 @@ impl<'de> SeqAccess<'de> for Items<'_, '_> {
     }
 }
 
-/// A mapping and its remaining entries, the next one last.
+/// A mapping and its remaining entries, in reverse order.
 struct Members<'a, 'input>(Reader<'a, 'input>, Vec<[Node; 2]>);
 
 impl<'de> MapAccess<'de> for Members<'_, '_> {

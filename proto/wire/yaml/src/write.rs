@@ -18,13 +18,14 @@ pub fn to_string(value: &Value) -> String {
     out
 }
 
+/// Whether `value` is a collection that is written in block style, on lines of its own.
 fn is_nested(value: &Value, indent: usize) -> bool {
-    let filled = match value {
+    let is_non_empty = match value {
         Value::Array(items) => !items.is_empty(),
         Value::Object(members) => !members.is_empty(),
         _ => false,
     };
-    filled && indent <= MAX_INDENT
+    is_non_empty && indent <= MAX_INDENT
 }
 
 fn pad(out: &mut String, indent: usize) {
@@ -78,7 +79,7 @@ fn block(out: &mut String, value: &Value, indent: usize) {
     }
 }
 
-/// Returns whether the key took the explicit form.
+/// Writes a key, and returns whether it needed the explicit `? ` form.
 fn key(out: &mut String, name: &str, write: fn(&mut String, &str)) -> bool {
     let start = out.len();
     write(out, name);
@@ -133,8 +134,8 @@ fn is_literal(text: &str) -> bool {
 }
 
 fn string(out: &mut String, text: &str) {
-    // Other readers take these for timestamps, base 60 numbers, or numbers too large for this
-    // reader.
+    // Other YAML readers take these for timestamps, base 60 numbers or very large numbers, even
+    // where this crate reads a string. So they are quoted.
     let numeric = text.starts_with(|c: char| c.is_ascii_digit())
         && (text.contains(':') || text.get(4..5) == Some("-") || text.starts_with("0x"))
         || text.parse::<f64>().is_ok();
