@@ -1,4 +1,5 @@
-//! The settings of a simulated replica. The limits are small, so that a short run trims its log and sends snapshots.
+//! The store settings of a simulated Raft replica. The limits are small, so that even a short run
+//! trims its log and sends snapshots.
 
 use std::time::Duration;
 

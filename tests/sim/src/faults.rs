@@ -1,4 +1,5 @@
-//! What goes wrong, and when: a plan made of the seed before the run begins.
+//! The faults of the Raft simulation, and their schedule, which is generated from the seed before
+//! the run begins.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,46 +10,36 @@ use rand::rngs::StdRng;
 /// The longest time from one fault to the next.
 const MAX_GAP: Duration = Duration::from_millis(2_900);
 
-/// One thing that goes wrong, to machines that are chosen when it happens.
+/// A fault. The machines that it affects are chosen when it begins.
+///
+/// `down` is how long a crashed machine stays off, and `lasts` is the duration of any other fault.
+/// If `leader` is true, the fault affects the leader, and otherwise a follower.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Fault {
-    /// Power is lost, at once or within the next few writes of that disk; `leader` or any other.
+    /// A machine loses power: at once, or after `writes` more writes to its disk.
     Crash {
         leader: bool,
         writes: Option<u64>,
         down: Duration,
     },
-    /// All lose power.
-    CrashAll {
-        down: Duration,
-    },
-    /// Whoever grants the next vote loses power right after.
-    CrashVoter {
-        down: Duration,
-    },
-    /// Whoever acknowledges the next entries loses power right after.
-    CrashFollower {
-        down: Duration,
-    },
-    /// Nobody hears one machine and it hears nobody.
-    Isolate {
-        leader: bool,
-        lasts: Duration,
-    },
-    /// The leader's messages wait and then arrive, as in the socket buffers of a process that is paused.
-    Stall {
-        lasts: Duration,
-    },
-    /// One direction between two.
-    OneWay {
-        from_leader: bool,
-        lasts: Duration,
-    },
-    /// A minority with the leader, or without.
-    Split {
-        lasts: Duration,
-    },
-    /// Messages are lost, late and doubled.
+    /// All machines lose power.
+    CrashAll { down: Duration },
+    /// The leader loses power, and so does the next machine that grants a vote, right after it has
+    /// responded.
+    CrashVoter { down: Duration },
+    /// The next follower that acknowledges log entries loses power right after it has responded.
+    CrashFollower { down: Duration },
+    /// One machine is partitioned from all others.
+    Isolate { leader: bool, lasts: Duration },
+    /// The messages to and from the leader are held back and then delivered, as in the socket
+    /// buffers of a paused process.
+    Stall { lasts: Duration },
+    /// The link between the leader and one follower is cut in one direction.
+    OneWay { from_leader: bool, lasts: Duration },
+    /// The machines are partitioned into two random groups.
+    Split { lasts: Duration },
+    /// The network is unreliable. Of every thousand messages, `lost` are dropped, `doubled` are
+    /// duplicated, and `delayed` are delayed by up to `late`.
     Weather {
         lost: u32,
         doubled: u32,
@@ -56,32 +47,24 @@ pub enum Fault {
         late: Duration,
         lasts: Duration,
     },
-    /// One machine is far from the others, or all are from each other.
+    /// The links of one machine, or of all machines, have this round-trip time.
     Distance {
         round_trip: Duration,
         lasts: Duration,
     },
-    SlowDisk {
-        times: u32,
-        lasts: Duration,
-    },
+    /// The writes to one machine's disk take about `times` times as long.
+    SlowDisk { times: u32, lasts: Duration },
     /// One machine's disk completes no write.
-    HungDisk {
-        lasts: Duration,
-    },
-    /// So many bytes per second reach one follower.
-    SlowLink {
-        rate: u64,
-        lasts: Duration,
-    },
-    /// One is away for so long that it needs a snapshot.
-    Lag {
-        lasts: Duration,
-    },
+    HungDisk { lasts: Duration },
+    /// The link to one follower carries only `rate` bytes per second.
+    SlowLink { rate: u64, lasts: Duration },
+    /// A follower is partitioned for so long that it needs a snapshot to catch up.
+    Lag { lasts: Duration },
+    /// The leader transfers its leadership.
     Transfer,
-    /// A new machine takes the place of one, which is thrown away.
+    /// A new machine joins, and then an old one is removed for good.
     Replace,
-    /// A fourth and a fifth machine come, or go again.
+    /// A machine joins if there are fewer than five. Otherwise one is removed.
     Resize,
 }
 
@@ -91,29 +74,31 @@ impl fmt::Display for Fault {
     }
 }
 
-/// When each fault begins, since the start of the run.
+/// Returns the faults of a run, each with its start time relative to the start of the load.
 pub fn plan(random: &mut StdRng, seconds: u64) -> Vec<(Duration, Fault)> {
     let mut plan = Vec::new();
     let mut at = Duration::from_millis(1_500);
-    // Each run has each of these once, in some order; what comes besides is up to chance.
-    let mut must = vec![8, 9, 10, 11, 2, 3, 4, 12];
+    // Every run has these faults, in a random order: Lag, Replace, Transfer, Resize, CrashAll,
+    // CrashVoter, CrashFollower and Stall. The numbers are the kinds that `fault` matches on.
+    let mut required = vec![8, 9, 10, 11, 2, 3, 4, 12];
     while at < Duration::from_secs(seconds) {
-        let is_last_chance = at + MAX_GAP * must.len() as u32 >= Duration::from_secs(seconds);
-        let which = if !must.is_empty() && (random.random_bool(0.4) || is_last_chance) {
-            must.remove(random.random_range(0..must.len()))
+        let is_last_chance = at + MAX_GAP * required.len() as u32 >= Duration::from_secs(seconds);
+        let kind = if !required.is_empty() && (random.random_bool(0.4) || is_last_chance) {
+            required.remove(random.random_range(0..required.len()))
         } else {
             random.random_range(0..17)
         };
-        plan.push((at, fault(random, which)));
+        plan.push((at, fault(random, kind)));
         at += Duration::from_millis(random.random_range(600..MAX_GAP.as_millis() as u64));
     }
     plan
 }
 
-fn fault(random: &mut StdRng, which: u32) -> Fault {
+/// Generates a fault of the given kind, with random parameters.
+fn fault(random: &mut StdRng, kind: u32) -> Fault {
     let mut time = |from: u64, to: u64| Duration::from_millis(random.random_range(from..to));
     let (down, lasts) = (time(50, 4_000), time(300, 6_000));
-    match which {
+    match kind {
         0 => Fault::Crash {
             leader: true,
             writes: None,
@@ -180,11 +165,11 @@ mod tests {
     use rand::SeedableRng as _;
 
     #[test]
-    fn every_plan_is_full_and_has_what_it_must() {
+    fn every_plan_has_many_faults_and_the_required_kinds() {
         for seed in 0..200 {
             let plan = plan(&mut StdRng::seed_from_u64(seed), 60);
             assert!(plan.len() >= 20, "seed {seed} has {}", plan.len());
-            let has = |holds: fn(&Fault) -> bool| plan.iter().any(|(_, fault)| holds(fault));
+            let has = |is_kind: fn(&Fault) -> bool| plan.iter().any(|(_, fault)| is_kind(fault));
             assert!(has(|fault| matches!(fault, Fault::Replace | Fault::Resize)));
             assert!(has(|fault| matches!(fault, Fault::Lag { .. })));
             assert!(has(|fault| matches!(fault, Fault::Transfer)));

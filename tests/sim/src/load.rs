@@ -1,5 +1,11 @@
-//! Clients of every server: writers that compare and swap, readers that must see everything known, and loops that act
-//! only for the leader. Each value is written at most once, so that whoever sees it knows whose it is.
+//! The load of the Raft simulation: clients that read, write and compare-and-swap through random
+//! servers, and controllers that write only through the leader.
+//!
+//! Every result is checked against the *model*, a reference implementation of the store. Each value
+//! is written at most once, so a value identifies its write.
+//!
+//! A server's *life* is a number that rises at each restart. A client remembers it to notice that
+//! the server has crashed during a request.
 
 use std::future::Future;
 use std::time::Duration;
@@ -11,44 +17,47 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 
-use crate::model::marks;
+use crate::model::value_and_epoch;
 use crate::world::World;
 
-/// Clients, and keys that all of them want.
+/// The number of clients.
 pub const CLIENTS: u64 = 4;
-const SHARED: u32 = 5;
-/// Keys of one client alone.
-const OWN: u32 = 8;
+/// The number of keys on which all clients compete.
+const SHARED_KEYS: u32 = 5;
+/// The number of keys that each client has to itself.
+const OWN_KEYS: u32 = 8;
 
 pub fn key(kind: &str, name: &str) -> Key {
     Key::from(format!("/registry/core/{kind}/sim/{name}"))
 }
 
-fn object(name: &str, value: &str, reign: Option<(u64, u64)>, padding: usize) -> Encoded {
-    let reign = reign.map_or(String::new(), |(term, node)| {
-        format!(r#""reign":"{term}/{node}","#)
+/// Builds an object that holds `value`. A controller passes the `epoch` in which it decided on the
+/// write: the Raft term and the ID of its leader.
+fn object(name: &str, value: &str, epoch: Option<(u64, u64)>, padding: usize) -> Encoded {
+    let epoch = epoch.map_or(String::new(), |(term, node)| {
+        format!(r#""epoch":"{term}/{node}","#)
     });
     let json = format!(
-        r#"{{"metadata":{{"name":"{name}"}},{reign}"value":"{value}","x":"{}"}}"#,
+        r#"{{"metadata":{{"name":"{name}"}},{epoch}"value":"{value}","x":"{}"}}"#,
         "x".repeat(padding)
     );
-    Encoded::new(json).expect("made right above")
+    Encoded::new(json).expect("the JSON is valid")
 }
 
-/// What a client is told, unless its server loses power first.
-async fn answered<T>(
+/// Awaits `request`. Returns `None` if server `node` crashes before the response arrives.
+async fn unless_crashed<T>(
     world: &World,
     node: u64,
     life: u64,
-    asked: impl Future<Output = T>,
+    request: impl Future<Output = T>,
 ) -> Option<T> {
-    let mut asked = std::pin::pin!(asked);
+    let mut request = std::pin::pin!(request);
     loop {
         tokio::select! {
             biased;
-            answer = &mut asked => return world.lives(node, life).then_some(answer),
+            response = &mut request => return world.is_alive(node, life).then_some(response),
             () = sleep(Duration::from_millis(100)) => {
-                if !world.lives(node, life) {
+                if !world.is_alive(node, life) {
                     return None;
                 }
             }
@@ -75,7 +84,7 @@ impl Client {
         }
     }
 
-    /// Works until `end`, and tells what it did to shared keys.
+    /// Sends random requests until `end`. Returns the history of its operations on the shared keys.
     pub async fn work(mut self, end: Instant) -> Vec<Operation> {
         while Instant::now() < end {
             let pause = self.random.random_range(20..220);
@@ -89,11 +98,11 @@ impl Client {
                 continue;
             };
             match self.random.random_range(0..10) {
-                0..4 => self.swap(&store, node, life).await,
+                0..4 => self.compare_and_swap(&store, node, life).await,
                 4..7 => self.put(&store, node, life).await,
                 7 => self.remove(&store, node, life).await,
                 _ => {
-                    let name = self.shared();
+                    let name = self.shared_name();
                     self.read(&store, node, life, &name).await;
                 }
             }
@@ -101,31 +110,38 @@ impl Client {
         self.history
     }
 
-    /// One write through `node`.
+    /// Sends one write to server `node`.
     pub async fn write_on(mut self, node: u64) {
         if let Some((store, life)) = self.world.store(node) {
             self.put(&store, node, life).await;
         }
     }
 
-    /// One consistent read on `node`, which the model checks.
+    /// Sends one consistent read to server `node`.
     pub async fn read_on(mut self, node: u64) {
         if let Some((store, life)) = self.world.store(node) {
-            let name = self.shared();
+            let name = self.shared_name();
             self.read(&store, node, life, &name).await;
         }
     }
 
-    fn shared(&mut self) -> String {
-        format!("shared-{}", self.random.random_range(0..SHARED))
+    fn shared_name(&mut self) -> String {
+        format!("shared-{}", self.random.random_range(0..SHARED_KEYS))
     }
 
-    fn value(&mut self) -> String {
+    fn next_value(&mut self) -> String {
         self.written += 1;
         format!("c{}-{}", self.number, self.written)
     }
 
-    fn note(&mut self, node: u64, name: &str, action: Action, invoked: Duration, outcome: Outcome) {
+    fn add_to_history(
+        &mut self,
+        node: u64,
+        name: &str,
+        action: Action,
+        invoked: Duration,
+        outcome: Outcome,
+    ) {
         let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         self.history.push(Operation {
             server: node.to_string(),
@@ -137,7 +153,8 @@ impl Client {
         });
     }
 
-    /// A consistent read: the value and its revision.
+    /// Reads the shared key `name` consistently. Returns its value and revision, or `None` if the
+    /// read fails.
     async fn read(
         &mut self,
         store: &Store,
@@ -146,25 +163,26 @@ impl Client {
         name: &str,
     ) -> Option<(Option<String>, Revision)> {
         let world = self.world.clone();
-        let (invoked, floor) = (world.now(), world.model().told);
-        let read = answered(&world, node, life, store.fresh_snapshot()).await;
+        let (invoked, min_revision) = (world.now(), world.model().newest_reported);
+        let read = unless_crashed(&world, node, life, store.fresh_snapshot()).await;
         let snapshot = match read {
             Some(Ok(snapshot)) => snapshot,
             Some(Err(_)) | None => return None,
         };
-        world.step();
+        world.check_replicas();
         let key = key("configmaps", name);
         let found = snapshot.entry(&key);
-        let value = found.as_ref().map(|entry| marks(&entry.json).0);
+        let value = found.as_ref().map(|entry| value_and_epoch(&entry.json).0);
         let revision = snapshot.revision().0;
         world.trace(format_args!(
             "c{} reads {name} on {node}: {value:?} at {revision}",
             self.number
         ));
-        let seen = world
-            .model()
-            .read(node, floor, revision, &key, value.as_deref());
-        world.require(seen);
+        let verdict =
+            world
+                .model()
+                .check_read(node, min_revision, revision, &key, value.as_deref());
+        world.require(verdict);
         world.count(|totals| totals.consistent_reads += 1);
         let outcome = match &value {
             Some(value) => Outcome::Done {
@@ -173,28 +191,28 @@ impl Client {
             },
             None => Outcome::Absent,
         };
-        self.note(node, name, Action::Read, invoked, outcome);
+        self.add_to_history(node, name, Action::Read, invoked, outcome);
         Some((value, found.map_or(Revision(0), |entry| entry.revision)))
     }
 
-    /// Compare and swap of a key that others want too.
-    async fn swap(&mut self, store: &Store, node: u64, life: u64) {
-        let name = self.shared();
-        // What it compares with may be old: any replica will do.
+    /// Reads a shared key, and writes it on the condition that it has not changed since.
+    async fn compare_and_swap(&mut self, store: &Store, node: u64, life: u64) {
+        let name = self.shared_name();
+        // Half of the reads use the replica's local state, which may be stale.
         let read = if self.random.random_bool(0.5) {
             self.read(store, node, life, &name).await
         } else {
             let found = store.snapshot().entry(&key("configmaps", &name));
             Some((
-                found.as_ref().map(|entry| marks(&entry.json).0),
+                found.as_ref().map(|entry| value_and_epoch(&entry.json).0),
                 found.map_or(Revision(0), |entry| entry.revision),
             ))
         };
         let Some((expected, revision)) = read else {
             return;
         };
-        let value = self.value();
-        // Much of it stays the same, so that updates are told as what they change once the level allows.
+        let value = self.next_value();
+        // The padding is the same in every version, so that the store can log an update as a delta.
         let object = object(&name, &value, None, 200);
         let key = key("configmaps", &name);
         let (txn, action) = match expected {
@@ -213,12 +231,12 @@ impl Client {
             ),
         };
         let invoked = self.world.now();
-        let committed = answered(&self.world, node, life, store.commit(txn)).await;
-        let outcome = self.told(node, &key, &value, committed);
-        self.note(node, &name, action, invoked, outcome);
+        let committed = unless_crashed(&self.world, node, life, store.commit(txn)).await;
+        let outcome = self.record_write(node, &key, &value, committed);
+        self.add_to_history(node, &name, action, invoked, outcome);
     }
 
-    /// Writes keys of its own, several at once at times.
+    /// Writes up to three of this client's own keys in one transaction.
     async fn put(&mut self, store: &Store, node: u64, life: u64) {
         let kind = if self.random.random_bool(0.5) {
             "configmaps"
@@ -228,12 +246,16 @@ impl Client {
         let mut txn = Txn::new();
         let mut written = Vec::new();
         for _ in 0..self.random.random_range(1..4) {
-            let name = format!("own-{}-{}", self.number, self.random.random_range(0..OWN));
+            let name = format!(
+                "own-{}-{}",
+                self.number,
+                self.random.random_range(0..OWN_KEYS)
+            );
             let key = key(kind, &name);
             if written.iter().any(|(other, _)| *other == key) {
                 continue;
             }
-            let value = self.value();
+            let value = self.next_value();
             let padding = if self.random.random_bool(0.02) {
                 3_000
             } else {
@@ -246,70 +268,77 @@ impl Client {
             });
             written.push((key, value));
         }
-        let committed = answered(&self.world, node, life, store.commit(txn)).await;
+        let committed = unless_crashed(&self.world, node, life, store.commit(txn)).await;
         match committed {
             Some(Ok(committed)) => {
-                let each = written.iter().zip(&committed.revisions);
-                for ((key, value), revision) in each {
-                    let all = Committed {
+                let writes = written.iter().zip(&committed.revisions);
+                for ((key, value), revision) in writes {
+                    let single = Committed {
                         revision: *revision,
                         revisions: Vec::new(),
                     };
-                    self.told(node, key, value, Some(Ok(all)));
+                    self.record_write(node, key, value, Some(Ok(single)));
                 }
             }
             other => {
                 for (key, value) in &written {
-                    self.told(node, key, value, other.clone());
+                    self.record_write(node, key, value, other.clone());
                 }
             }
         }
     }
 
     async fn remove(&mut self, store: &Store, node: u64, life: u64) {
-        let name = format!("own-{}-{}", self.number, self.random.random_range(0..OWN));
+        let name = format!(
+            "own-{}-{}",
+            self.number,
+            self.random.random_range(0..OWN_KEYS)
+        );
         let txn = Txn::new().with(Change::Delete {
             key: key("pods", &name),
             expect: Expect::Any,
         });
-        let committed = answered(&self.world, node, life, store.commit(txn)).await;
+        let committed = unless_crashed(&self.world, node, life, store.commit(txn)).await;
         if let Some(Ok(committed)) = committed {
             let mut model = self.world.model();
-            model.told = model.told.max(committed.revision.0);
+            model.newest_reported = model.newest_reported.max(committed.revision.0);
         }
     }
 
-    /// Takes an answer at its word.
-    fn told(
+    fn record_write(
         &self,
         node: u64,
         key: &Key,
         value: &str,
-        answer: Option<Result<Committed, CommitError>>,
+        response: Option<Result<Committed, CommitError>>,
     ) -> Outcome {
-        told(&self.world, node, key, value, answer)
+        record_write(&self.world, node, key, value, response)
     }
 }
 
-fn told(
+/// Records the response to a write in the model, which fails the run if it contradicts the log.
+/// `response` is `None` if the server crashed.
+fn record_write(
     world: &World,
     node: u64,
     key: &Key,
     value: &str,
-    answer: Option<Result<Committed, CommitError>>,
+    response: Option<Result<Committed, CommitError>>,
 ) -> Outcome {
-    world.step();
-    let said = match &answer {
+    world.check_replicas();
+    let summary = match &response {
         Some(Ok(committed)) => format!("at {}", committed.revision),
         Some(Err(error)) => error.to_string(),
         None => "(power lost)".into(),
     };
-    world.trace(format_args!("{value} in {key} by {node}: {said}"));
-    match answer {
+    world.trace(format_args!("{value} in {key} by {node}: {summary}"));
+    match response {
         Some(Ok(committed)) => {
             world.count(|totals| totals.writes += 1);
-            let kept = world.model().acknowledged(committed.revision.0, key, value);
-            world.require(kept);
+            let verdict = world
+                .model()
+                .record_acknowledged(committed.revision.0, key, value);
+            world.require(verdict);
             Outcome::Done {
                 value: value.to_owned(),
                 revision: committed.revision.0,
@@ -320,8 +349,8 @@ fn told(
             Outcome::Unknown
         }
         Some(Err(error)) => {
-            let kept = world.model().denied(value);
-            world.require(kept);
+            let verdict = world.model().record_refused(value);
+            world.require(verdict);
             match error {
                 CommitError::Conflict(..) => Outcome::Conflict,
                 _ => Outcome::Refused,
@@ -330,28 +359,29 @@ fn told(
     }
 }
 
-/// A loop of the one that leads: it looks, thinks for a while, and writes under the reign in which it looked.
-pub async fn act_for_leader(world: World, number: u64, end: Instant) {
+/// Imitates a controller. It notes the leader's *epoch* (its Raft term and ID), waits, and then
+/// writes under that epoch. The store must refuse the write if another epoch has begun.
+pub async fn run_controller(world: World, number: u64, end: Instant) {
     let mut random = world.random(200 + number);
     let mut written = 0;
     while Instant::now() < end {
         sleep(Duration::from_millis(random.random_range(50..300))).await;
         let running = world.running();
-        let leads = running.into_iter().find_map(|id| {
+        let leader = running.into_iter().find_map(|id| {
             let (store, life) = world.store(id)?;
             let epoch = (*store.leadership().borrow())?;
             Some((id, store, life, epoch))
         });
-        let Some((node, store, life, epoch)) = leads else {
+        let Some((node, store, life, epoch)) = leader else {
             continue;
         };
         written += 1;
         let (name, value) = (format!("loop-{number}"), format!("l{number}-{written}"));
         let key = key("leases", &name);
-        // A plan may be held back for long, and its leader be deposed and elected again meanwhile.
-        let held = if random.random_bool(0.2) { 4_000 } else { 150 };
-        sleep(Duration::from_millis(random.random_range(0..held))).await;
-        if !world.lives(node, life) {
+        // Some delays are so long that the leader may be deposed and elected again meanwhile.
+        let max_delay = if random.random_bool(0.2) { 4_000 } else { 150 };
+        sleep(Duration::from_millis(random.random_range(0..max_delay))).await;
+        if !world.is_alive(node, life) {
             continue;
         }
         let txn = Txn::new().with(Change::Put {
@@ -359,7 +389,7 @@ pub async fn act_for_leader(world: World, number: u64, end: Instant) {
             expect: Expect::Any,
             object: object(&name, &value, Some((epoch.term, epoch.node)), 20),
         });
-        let committed = answered(&world, node, life, store.commit_under(epoch, txn)).await;
+        let committed = unless_crashed(&world, node, life, store.commit_under(epoch, txn)).await;
         match &committed {
             Some(Ok(_)) => world.count(|totals| totals.loop_writes += 1),
             Some(Err(CommitError::Deposed)) => {
@@ -367,22 +397,25 @@ pub async fn act_for_leader(world: World, number: u64, end: Instant) {
             }
             Some(Err(_)) | None => {}
         }
-        told(&world, node, &key, &value, committed);
+        record_write(&world, node, &key, &value, committed);
     }
 }
 
-/// One more write, by whoever is asked; its revision, if it was acknowledged.
-pub async fn last(world: &World, store: &Store, tries: u32) -> Option<u64> {
+/// Writes a ConfigMap and a Pod, with values that `tries` makes unique. Returns the Pod's revision,
+/// if its write was acknowledged.
+pub async fn write_markers(world: &World, store: &Store, tries: u32) -> Option<u64> {
     let (name, value) = ("last", format!("last-{tries}"));
     let mut revision = None;
-    // One of each kind, so that every watch has something to end with.
+    // Some watches cover only one of these kinds, and each needs an event to reach the end of the
+    // run.
     for kind in ["configmaps", "pods"] {
         revision = write(world, store, (kind, name), &format!("{value}-{kind}"), 0).await;
     }
     revision
 }
 
-/// Writes an object with `padding` bytes more. Returns its revision, if the write was acknowledged.
+/// Writes an object with `padding` bytes of filler. Returns its revision, if the write was
+/// acknowledged.
 pub async fn write(
     world: &World,
     store: &Store,
@@ -397,7 +430,10 @@ pub async fn write(
         object: object(name, value, None, padding),
     });
     let committed = store.commit(txn).await;
-    let revision = committed.as_ref().ok().map(|it| it.revision.0);
-    told(world, store.identity().node, &key, value, Some(committed));
+    let revision = committed
+        .as_ref()
+        .ok()
+        .map(|committed| committed.revision.0);
+    record_write(world, store.identity().node, &key, value, Some(committed));
     revision
 }

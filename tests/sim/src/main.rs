@@ -1,13 +1,15 @@
-//! The whole quorum in one process, on simulated time, disks and network: real replicas (consensus, log, state machine,
-//! watches, forwarding, barriers, snapshots, membership), and everything that can go wrong, chosen by a seed.
+//! A deterministic simulation of the datastore's Raft cluster. Real replicas run in one process, on
+//! simulated time, disks and network, under faults that a seed chooses. It covers consensus, the
+//! log, the state machine, watches, forwarded writes, consistent reads, snapshots and membership
+//! changes.
 //!
-//! Every seed is a process of its own with one thread, tokio's paused clock, and a source of entropy that is the seed
-//! (`entropy.rs`): then the same seed is the same run, to the last message. A runtime made for simulation
-//! (`openraft-rt-sim`) was not taken: it would have to replace tokio's channels and clock throughout the store, and what
-//! is proven should be the code that runs.
+//! Each seed runs in a process of its own, with one thread, Tokio's paused clock and seeded
+//! randomness (`entropy.rs`). A seed therefore replays exactly. A runtime for simulation, such as
+//! `openraft-rt-sim`, would have to replace Tokio's channels and clock throughout the store, so the
+//! tested code would differ from the released code.
 //!
-//! `caravel-sim --seed 7 --trace` plays one seed and prints all of it; `caravel-sim --seeds 500` plays many, adds up what
-//! happened, and fails if a kind of fault never did.
+//! `caravel-sim --seed 7 --trace` runs one seed and prints every event. `caravel-sim --seeds 500`
+//! runs many and adds up their counters. It also fails if some kind of fault never occurred.
 
 mod config;
 mod faults;
@@ -61,8 +63,8 @@ struct Cli {
 fn main() -> ExitCode {
     let cli = Cli::parse();
     let outcome = match cli.seed {
-        Some(seed) => one(seed, &cli),
-        None => many(&cli),
+        Some(seed) => run_seed(seed, &cli),
+        None => run_seeds(&cli),
     };
     match outcome {
         Ok(true) => ExitCode::SUCCESS,
@@ -74,36 +76,38 @@ fn main() -> ExitCode {
     }
 }
 
-fn one(seed: u64, cli: &Cli) -> anyhow::Result<bool> {
+/// Runs one seed in this process. Returns whether all invariants held.
+fn run_seed(seed: u64, cli: &Cli) -> anyhow::Result<bool> {
     let (seconds, print) = (cli.seconds, cli.trace);
     entropy::begin(seed);
-    // A thread that has asked for no randomness yet.
-    let played = std::thread::spawn(move || run::play(seed, seconds, print));
-    let report = played
+    // Random generators are cached per thread, so the run needs a thread that has not used any yet.
+    let thread = std::thread::spawn(move || run::play(seed, seconds, print));
+    let report = thread
         .join()
         .map_err(|_| anyhow::anyhow!("seed {seed} panicked"))??;
-    if let Some(broken) = &report.broken {
+    if let Some(violation) = &report.violation {
         if !print {
-            report.last.iter().for_each(|line| println!("{line}"));
+            report.last_lines.iter().for_each(|line| println!("{line}"));
         }
-        println!("seed={seed} BROKEN {broken}");
+        println!("seed={seed} BROKEN {violation}");
     }
     println!(
         "seed={} trace={:016x} lines={} {}",
         report.seed, report.hash, report.lines, report.totals
     );
-    Ok(report.broken.is_none())
+    Ok(report.violation.is_none())
 }
 
-/// What a seed's process said last.
-struct Played {
-    broken: Option<String>,
+/// The result of one seed, parsed from the output of its process.
+struct SeedResult {
+    violation: Option<String>,
+    /// The hash of the run's trace.
     trace: String,
     totals: Totals,
 }
 
-fn child(seed: u64, seconds: u64) -> anyhow::Result<Played> {
-    let program = std::env::current_exe().context("which program this is")?;
+fn run_in_child(seed: u64, seconds: u64) -> anyhow::Result<SeedResult> {
+    let program = std::env::current_exe().context("find this program")?;
     let output = Command::new(program)
         .args([
             "--seed",
@@ -114,37 +118,39 @@ fn child(seed: u64, seconds: u64) -> anyhow::Result<Played> {
         .stderr(Stdio::piped())
         .output()
         .with_context(|| format!("playing seed {seed}"))?;
-    let said = String::from_utf8_lossy(&output.stdout);
-    let last = said.lines().last().unwrap_or_default();
-    let word = |name: &str| {
-        let found = last.split(' ').find_map(|word| word.strip_prefix(name));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let summary = stdout.lines().last().unwrap_or_default();
+    let field = |name: &str| {
+        let found = summary.split(' ').find_map(|word| word.strip_prefix(name));
         found.unwrap_or_default().to_owned()
     };
-    let mut broken = said
+    let mut violation = stdout
         .lines()
         .rev()
         .find_map(|line| line.split_once(" BROKEN ").map(|(_, what)| what.to_owned()));
-    if broken.is_none() && !output.status.success() {
-        let why = String::from_utf8_lossy(&output.stderr);
-        broken = Some(format!("{}: {}", output.status, why.trim()));
+    if violation.is_none() && !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        violation = Some(format!("{}: {}", output.status, stderr.trim()));
     }
-    Ok(Played {
-        broken,
-        trace: word("trace="),
-        totals: Totals::parse(last),
+    Ok(SeedResult {
+        violation,
+        trace: field("trace="),
+        totals: Totals::parse(summary),
     })
 }
 
-fn many(cli: &Cli) -> anyhow::Result<bool> {
+/// Runs each seed in a child process, and the first `cli.twice` seeds a second time. Returns
+/// whether all passed, the repeated runs had the same trace, and every kind of event occurred.
+fn run_seeds(cli: &Cli) -> anyhow::Result<bool> {
     let (next, stop) = (AtomicU64::new(0), AtomicBool::new(false));
     let tasks = cli.seeds + cli.twice;
-    let played: Mutex<BTreeMap<u64, Vec<Played>>> = Mutex::default();
+    let results: Mutex<BTreeMap<u64, Vec<SeedResult>>> = Mutex::default();
     std::thread::scope(|scope| -> anyhow::Result<()> {
         let work = || -> anyhow::Result<()> {
             loop {
                 let task = next.fetch_add(1, Ordering::Relaxed);
-                let enough = cli.first && stop.load(Ordering::Relaxed);
-                if task >= tasks || enough {
+                let should_stop = cli.first && stop.load(Ordering::Relaxed);
+                if task >= tasks || should_stop {
                     return Ok(());
                 }
                 let seed = cli.from
@@ -153,17 +159,19 @@ fn many(cli: &Cli) -> anyhow::Result<bool> {
                     } else {
                         task - cli.seeds
                     };
-                let one = child(seed, cli.seconds)?;
-                if let Some(broken) = &one.broken {
+                let result = run_in_child(seed, cli.seconds)?;
+                if let Some(violation) = &result.violation {
                     stop.store(true, Ordering::Relaxed);
-                    println!("seed {seed}: {broken}");
+                    println!("seed {seed}: {violation}");
                     println!(
                         "  again: caravel-sim --seed {seed} --seconds {} --trace",
                         cli.seconds
                     );
                 }
-                let mut played = played.lock().unwrap_or_else(|broken| broken.into_inner());
-                played.entry(seed).or_default().push(one);
+                let mut results = results
+                    .lock()
+                    .unwrap_or_else(|poisoned| poisoned.into_inner());
+                results.entry(seed).or_default().push(result);
             }
         };
         let workers: Vec<_> = (0..cli.jobs.max(1)).map(|_| scope.spawn(work)).collect();
@@ -174,14 +182,14 @@ fn many(cli: &Cli) -> anyhow::Result<bool> {
         }
         Ok(())
     })?;
-    let played = played
+    let results = results
         .into_inner()
-        .unwrap_or_else(|broken| broken.into_inner());
+        .unwrap_or_else(|poisoned| poisoned.into_inner());
     let mut totals = Totals::default();
     let (mut failed, mut same, mut differ) = (0, 0, 0);
-    for (seed, runs) in &played {
+    for (seed, runs) in &results {
         totals.add(&runs[0].totals);
-        failed += u64::from(runs.iter().any(|run| run.broken.is_some()));
+        failed += u64::from(runs.iter().any(|run| run.violation.is_some()));
         if let [first, second] = runs.as_slice() {
             if first.trace == second.trace && !first.trace.is_empty() {
                 same += 1;
@@ -197,12 +205,12 @@ fn many(cli: &Cli) -> anyhow::Result<bool> {
     println!("{totals}");
     println!(
         "{} seeds, {failed} broken; {same} of {} played twice were the same",
-        played.len(),
+        results.len(),
         same + differ
     );
-    let zeros = totals.zeros();
-    if !zeros.is_empty() {
-        println!("never happened: {}", zeros.join(", "));
+    let never_happened = totals.never_happened();
+    if !never_happened.is_empty() {
+        println!("never happened: {}", never_happened.join(", "));
     }
-    Ok(failed == 0 && differ == 0 && zeros.is_empty())
+    Ok(failed == 0 && differ == 0 && never_happened.is_empty())
 }

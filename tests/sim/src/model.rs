@@ -1,7 +1,15 @@
-//! What the replicated log means, by the plainest program that could say it, and what must hold of every replica.
+//! The model: a simple reference implementation of the store, against which the simulation checks
+//! its Raft replicas and the responses to its clients.
 //!
-//! Fed with what replicas have in their logs and have applied, in the order in which it is seen; knows nothing of how
-//! they agree. Each `Err` is a broken promise, in a sentence.
+//! The simulation reports each log entry that a replica has stored or applied, and the model
+//! applies the same entries. It knows nothing about elections or replication. Each `Err` describes
+//! a violated invariant. Every write has a unique value, so a value identifies its write.
+//! - An *epoch* is one leader's term. A controller's write names the epoch in which it was planned,
+//!   and must have no effect in another one.
+//! - The *level* is the version of the log entry formats that may be used. A `Raise` entry
+//!   increases it.
+//! - A *splice* is an update that is logged as a delta: it keeps the head and the tail of the old
+//!   JSON, and replaces the middle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher};
@@ -10,11 +18,12 @@ use caravel_api::{Encoded, Key, KeyRange, Revision};
 use caravel_store::simulation::Payload;
 use caravel_store::{Batch, Change, Command, Expect, Level, LogId, Splice, wire};
 
-/// A term and a node.
-pub type Reign = (u64, u64);
-type EntryId = (Reign, u64);
+/// A Raft term and the ID of its leader.
+pub type EpochId = (u64, u64);
+/// The epoch and the index of a log entry.
+type EntryId = (EpochId, u64);
 
-fn place(id: &LogId) -> EntryId {
+fn entry_id(id: &LogId) -> EntryId {
     ((id.leader_id.term, id.leader_id.node_id), id.index)
 }
 
@@ -23,53 +32,59 @@ fn place(id: &LogId) -> EntryId {
 pub struct Event {
     pub key: Key,
     pub deleted: bool,
-    /// What its author wrote; of a deletion, what was deleted.
+    /// The value that was written or, for a deletion, the value that was deleted.
     pub value: String,
 }
 
+/// The state after one log entry was applied.
 struct Applied {
     id: EntryId,
     revision: u64,
     digest: u64,
 }
 
-/// What lies under a key.
-struct Held {
+struct StoredObject {
     revision: u64,
     value: String,
-    /// Of the digest.
-    share: u64,
+    /// This object's part of [`Model::digest`].
+    hash: u64,
     json: Vec<u8>,
 }
 
 #[derive(Default)]
 pub struct Model {
-    /// By index.
+    /// The applied entries, by log index.
     applied: Vec<Applied>,
-    objects: BTreeMap<Key, Held>,
+    objects: BTreeMap<Key, StoredObject>,
     level: Level,
+    /// The sum of all objects' hashes.
     digest: u64,
-    /// By revision, from 1.
+    /// All changes. The change of revision `n` is at index `n - 1`.
     events: Vec<Event>,
+    /// Each key's values, with their revisions. `None` is a deletion.
     history: BTreeMap<Key, Vec<(u64, Option<String>)>>,
+    /// Every value that was ever written.
     values: BTreeSet<String>,
-    /// Of each log entry ever seen: what it carries and which came before it.
+    /// For each log entry that any replica has had: the hash of its payload, and the preceding
+    /// entry.
     entries: BTreeMap<EntryId, (u64, Option<EntryId>)>,
-    /// Of each reign: the life of the node that had it.
-    leaders: BTreeMap<Reign, u64>,
-    /// Acknowledged writes that are not in the log yet.
-    owed: BTreeMap<u64, (Key, String)>,
-    /// Values that are never to be seen, because their authors were told so.
+    /// For each epoch: the life of its leader, a number that rises at each restart of that node.
+    leaders: BTreeMap<EpochId, u64>,
+    /// The acknowledged writes that the model has not applied yet, by revision.
+    unapplied_acks: BTreeMap<u64, (Key, String)>,
+    /// The values whose writes were refused. They must never appear in the store.
     refused: BTreeSet<String>,
-    /// The newest revision that any client was told of.
-    pub told: u64,
+    /// The newest revision that any client has seen in a response.
+    pub newest_reported: u64,
+    /// The number of applied membership changes.
     pub memberships: u64,
+    /// The number of writes that were skipped because they were planned in another epoch.
     pub deposed: u64,
     pub raises: u64,
     pub splices: u64,
 }
 
-/// A short name for some bytes.
+/// Hashes a sequence of byte strings.
 pub fn digest(parts: &[&[u8]]) -> u64 {
     let mut hash = DefaultHasher::new();
     for part in parts {
@@ -79,7 +94,7 @@ pub fn digest(parts: &[&[u8]]) -> u64 {
     hash.finish()
 }
 
-/// An object's share of the digest of a state.
+/// Hashes one object. The digest of a store's state is the sum of these hashes.
 pub fn object_digest(key: &Key, revision: u64, json: &[u8]) -> u64 {
     digest(&[key.as_bytes(), &revision.to_be_bytes(), json])
 }
@@ -97,36 +112,38 @@ fn payload_digest(payload: &Payload) -> u64 {
     }
 }
 
-/// What an object of the load says of itself: its value, and the reign under which it was planned.
-pub fn marks(json: &[u8]) -> (String, Option<Reign>) {
+/// Reads two fields of a test object: its value, and the epoch in which a controller planned the
+/// write.
+pub fn value_and_epoch(json: &[u8]) -> (String, Option<EpochId>) {
     let object: serde_json::Value = serde_json::from_slice(json).unwrap_or_default();
-    let reign = object["reign"].as_str().and_then(|reign| {
-        let (term, node) = reign.split_once('/')?;
+    let epoch = object["epoch"].as_str().and_then(|epoch| {
+        let (term, node) = epoch.split_once('/')?;
         Some((term.parse().ok()?, node.parse().ok()?))
     });
     (
         object["value"].as_str().unwrap_or_default().to_owned(),
-        reign,
+        epoch,
     )
 }
 
 impl Model {
-    /// A replica has this entry in its log, after `previous`.
-    pub fn logged(
+    /// Records that replica `node` has entry `id` after `previous`. Checks Raft's log matching
+    /// property: all replicas agree on the entry's payload and predecessor.
+    pub fn check_logged(
         &mut self,
         node: u64,
         previous: Option<&LogId>,
         id: &LogId,
         payload: &Payload,
     ) -> Result<(), String> {
-        let (carries, previous) = (payload_digest(payload), previous.map(place));
-        match self.entries.get_mut(&place(id)) {
+        let (payload_hash, previous) = (payload_digest(payload), previous.map(entry_id));
+        match self.entries.get_mut(&entry_id(id)) {
             None => {
-                self.entries.insert(place(id), (carries, previous));
+                self.entries.insert(entry_id(id), (payload_hash, previous));
                 Ok(())
             }
-            Some((known, _)) if *known != carries => Err(format!(
-                "log matching: node {node} has another entry than others at {id}"
+            Some((known, _)) if *known != payload_hash => Err(format!(
+                "log matching: node {node} has a different entry than another node at {id}"
             )),
             Some((_, before)) => {
                 if before.is_some() && previous.is_some() && *before != previous {
@@ -140,24 +157,25 @@ impl Model {
         }
     }
 
-    /// A replica leads, in the `life`th life of its node. True if that is news.
-    pub fn leads(&mut self, reign: Reign, life: u64) -> Result<bool, String> {
-        match self.leaders.insert(reign, life) {
+    /// Records the leader of `epoch`, and returns whether the epoch is new. A node that has
+    /// restarted, and so has another `life`, must not lead the same epoch again.
+    pub fn record_leader(&mut self, epoch: EpochId, life: u64) -> Result<bool, String> {
+        match self.leaders.insert(epoch, life) {
             None => Ok(true),
             Some(known) if known == life => Ok(false),
             Some(known) => Err(format!(
                 "election safety: node {} leads in term {} in its life {life}, and did in its life {known}",
-                reign.1, reign.0
+                epoch.1, epoch.0
             )),
         }
     }
 
-    pub fn reigns(&self) -> u64 {
+    pub fn elections(&self) -> u64 {
         self.leaders.len() as u64
     }
 
-    /// One past the last index that anybody is known to have applied.
-    pub fn end(&self) -> u64 {
+    /// The index of the first log entry that no replica is known to have applied.
+    pub fn next_index(&self) -> u64 {
         self.applied.len() as u64
     }
 
@@ -165,17 +183,20 @@ impl Model {
         self.events.len() as u64
     }
 
-    /// The next entry was applied by some replica, for the first time.
+    /// Applies the next log entry, when the first replica has applied it.
     pub fn apply(&mut self, id: &LogId, payload: &Payload) -> Result<(), String> {
-        if id.index != self.end() {
-            return Err(format!("entry {id} was applied before {}", self.end()));
+        if id.index != self.next_index() {
+            return Err(format!(
+                "entry {id} was applied before {}",
+                self.next_index()
+            ));
         }
-        let reign = place(id).0;
+        let entry_epoch = entry_id(id).0;
         match payload {
             Payload::Blank => {}
             Payload::Membership(_) => self.memberships += 1,
             Payload::Normal(Command::Raise(raise)) => {
-                if (raise.epoch.term, raise.epoch.node) == reign && raise.to > self.level {
+                if (raise.epoch.term, raise.epoch.node) == entry_epoch && raise.to > self.level {
                     self.level = raise.to;
                     self.raises += 1;
                 }
@@ -183,44 +204,44 @@ impl Model {
             Payload::Normal(Command::Batch(Batch(proposals))) => {
                 for proposal in proposals.iter() {
                     let planned = proposal.epoch.map(|epoch| (epoch.term, epoch.node));
-                    if planned.is_some_and(|planned| planned != reign) {
+                    if planned.is_some_and(|planned| planned != entry_epoch) {
                         self.deposed += 1;
                         continue;
                     }
-                    if self.holds(&proposal.txn.changes) {
+                    if self.preconditions_hold(&proposal.txn.changes) {
                         for change in &proposal.txn.changes {
-                            self.change(id, reign, change)?;
+                            self.apply_change(id, entry_epoch, change)?;
                         }
                     }
                 }
             }
         }
         self.applied.push(Applied {
-            id: place(id),
+            id: entry_id(id),
             revision: self.revision(),
             digest: self.digest,
         });
         Ok(())
     }
 
-    fn holds(&self, changes: &[Change]) -> bool {
+    fn preconditions_hold(&self, changes: &[Change]) -> bool {
         changes.iter().all(|change| {
-            let held = self.objects.get(change.key()).map(|held| held.revision);
+            let stored = self.objects.get(change.key()).map(|stored| stored.revision);
             match change.expect() {
                 Expect::Any => true,
-                Expect::Absent => held.is_none(),
-                Expect::At(revision) => held == Some(revision.0),
+                Expect::Absent => stored.is_none(),
+                Expect::At(revision) => stored == Some(revision.0),
             }
         })
     }
 
-    /// What an update makes of the object that is there.
-    fn spliced(&mut self, id: &LogId, key: &Key, splice: &Splice) -> Result<Encoded, String> {
+    /// Returns the object that results from applying `splice` to the object at `key`.
+    fn apply_splice(&mut self, id: &LogId, key: &Key, splice: &Splice) -> Result<Encoded, String> {
         self.splices += 1;
         if self.level < Level::SPLICES {
             return Err(format!("a splice at {id}, and the level is {}", self.level));
         }
-        let old = self.objects.get(key).map_or(&[][..], |held| &held.json);
+        let old = self.objects.get(key).map_or(&[][..], |stored| &stored.json);
         let (head, tail) = (splice.head as usize, splice.tail as usize);
         if head + tail > old.len() {
             return Err(format!("the splice of {key} at {id} fits no object"));
@@ -229,46 +250,51 @@ impl Model {
         Encoded::new(json).map_err(|error| format!("the splice of {key} at {id}: {error}"))
     }
 
-    fn change(&mut self, id: &LogId, reign: Reign, change: &Change) -> Result<(), String> {
+    fn apply_change(
+        &mut self,
+        id: &LogId,
+        entry_epoch: EpochId,
+        change: &Change,
+    ) -> Result<(), String> {
         let (key, written) = match change {
             Change::Check { .. } => return Ok(()),
             Change::Put { key, object, .. } => (key, Some(object.clone())),
             Change::Delete { key, .. } => (key, None),
-            Change::Splice { key, splice, .. } => (key, Some(self.spliced(id, key, splice)?)),
+            Change::Splice { key, splice, .. } => (key, Some(self.apply_splice(id, key, splice)?)),
         };
         let revision = self.revision() + 1;
         let before = self.objects.remove(key);
-        if let Some(held) = &before {
-            self.digest = self.digest.wrapping_sub(held.share);
+        if let Some(stored) = &before {
+            self.digest = self.digest.wrapping_sub(stored.hash);
         }
         let value = match (&written, before) {
             (None, None) => return Ok(()),
-            (None, Some(held)) => held.value,
+            (None, Some(stored)) => stored.value,
             (Some(object), _) => {
                 let json = object.at(Revision(revision));
-                let (value, planned) = marks(&json);
-                if planned.is_some_and(|planned| planned != reign) {
+                let (value, planned) = value_and_epoch(&json);
+                if planned.is_some_and(|planned| planned != entry_epoch) {
                     return Err(format!(
-                        "a loop's write planned under {planned:?} was accepted under {reign:?}: {value} at {id}"
+                        "a controller's write planned under {planned:?} was accepted under {entry_epoch:?}: {value} at {id}"
                     ));
                 }
                 if self.refused.contains(&value) {
                     return Err(format!(
-                        "{value} was written at {id}, and its author was told that nothing happened"
+                        "{value} was written at {id}, although its write was refused"
                     ));
                 }
                 if !self.values.insert(value.clone()) {
                     return Err(format!("{value} was written a second time, at {id}"));
                 }
-                let share = object_digest(key, revision, &json);
-                self.digest = self.digest.wrapping_add(share);
-                let held = Held {
+                let hash = object_digest(key, revision, &json);
+                self.digest = self.digest.wrapping_add(hash);
+                let stored = StoredObject {
                     revision,
                     value: value.clone(),
-                    share,
+                    hash,
                     json: json.to_vec(),
                 };
-                self.objects.insert(key.clone(), held);
+                self.objects.insert(key.clone(), stored);
                 value
             }
         };
@@ -277,10 +303,10 @@ impl Model {
             .entry(key.clone())
             .or_default()
             .push((revision, (!deleted).then(|| value.clone())));
-        if let Some((promised, by)) = self.owed.remove(&revision)
-            && (promised != *key || by != value)
+        if let Some((promised_key, promised_value)) = self.unapplied_acks.remove(&revision)
+            && (promised_key != *key || promised_value != value)
         {
-            return Err(lost(revision, &promised, &by));
+            return Err(lost_write(revision, &promised_key, &promised_value));
         }
         self.events.push(Event {
             key: key.clone(),
@@ -290,19 +316,25 @@ impl Model {
         Ok(())
     }
 
-    /// What the level is once everything known is applied.
+    /// The level after all entries that the model has applied.
     pub fn level(&self) -> Level {
         self.level
     }
 
-    /// A replica says that it has applied everything up to `id`, and is at `revision` with this digest.
-    pub fn state(&self, node: u64, id: &LogId, revision: u64, digest: u64) -> Result<(), String> {
+    /// Checks the revision and the digest of a replica that has applied all entries up to `id`.
+    pub fn check_state(
+        &self,
+        node: u64,
+        id: &LogId,
+        revision: u64,
+        digest: u64,
+    ) -> Result<(), String> {
         let Some(known) = self.applied.get(id.index as usize) else {
             return Err(format!(
-                "node {node} has applied {id}, and nobody has seen what"
+                "node {node} has applied {id}, which the model has not seen"
             ));
         };
-        if known.id != place(id) {
+        if known.id != entry_id(id) {
             return Err(format!(
                 "state machine safety: node {node} has applied {id} where another has applied {:?}",
                 known.id
@@ -317,13 +349,22 @@ impl Model {
         Ok(())
     }
 
-    /// A write was acknowledged.
-    pub fn acknowledged(&mut self, revision: u64, key: &Key, value: &str) -> Result<(), String> {
-        self.told = self.told.max(revision);
+    /// Records that a write was acknowledged with `revision`. If the model has not reached that
+    /// revision yet, the write is checked when it does.
+    pub fn record_acknowledged(
+        &mut self,
+        revision: u64,
+        key: &Key,
+        value: &str,
+    ) -> Result<(), String> {
+        self.newest_reported = self.newest_reported.max(revision);
         match self.events.get(revision as usize - 1) {
             Some(event) if event.key == *key && event.value == value => Ok(()),
-            Some(_) => Err(lost(revision, key, value)),
-            None => match self.owed.insert(revision, (key.clone(), value.to_owned())) {
+            Some(_) => Err(lost_write(revision, key, value)),
+            None => match self
+                .unapplied_acks
+                .insert(revision, (key.clone(), value.to_owned()))
+            {
                 None => Ok(()),
                 Some(_) => Err(format!(
                     "two writes were acknowledged as revision {revision}"
@@ -332,39 +373,40 @@ impl Model {
         }
     }
 
-    /// The author of `value` was told that nothing happened, or will.
-    pub fn denied(&mut self, value: &str) -> Result<(), String> {
+    /// Records that the write of `value` was refused, so it must never take effect.
+    pub fn record_refused(&mut self, value: &str) -> Result<(), String> {
         if self.values.contains(value) {
             return Err(format!(
-                "{value} was written, and its author was told that nothing happened"
+                "{value} was written, although its write was refused"
             ));
         }
         self.refused.insert(value.to_owned());
         Ok(())
     }
 
-    /// What `key` held at a revision that has been applied.
+    /// The value of `key` at a revision that the model has applied.
     pub fn value_at(&self, key: &Key, revision: u64) -> Option<&str> {
         let history = self.history.get(key)?;
         let until = history.partition_point(|(at, _)| *at <= revision);
         history[..until].last()?.1.as_deref()
     }
 
-    /// A consistent read began when clients had been told of `floor`, and saw `value` at `revision`.
-    pub fn read(
+    /// Checks a consistent read that returned `value` at `revision`. `min_revision` is the newest
+    /// revision that any client had seen when the read began.
+    pub fn check_read(
         &mut self,
         node: u64,
-        floor: u64,
+        min_revision: u64,
         revision: u64,
         key: &Key,
         value: Option<&str>,
     ) -> Result<(), String> {
-        if revision < floor {
+        if revision < min_revision {
             return Err(format!(
-                "a consistent read on node {node} saw revision {revision}, and {floor} was known before it began"
+                "a consistent read on node {node} saw revision {revision}, and {min_revision} was known before it began"
             ));
         }
-        self.told = self.told.max(revision);
+        self.newest_reported = self.newest_reported.max(revision);
         if revision > self.revision() || self.value_at(key, revision) != value {
             return Err(format!(
                 "a read on node {node} saw {value:?} in {key} at revision {revision}, which has {:?}",
@@ -374,15 +416,17 @@ impl Model {
         Ok(())
     }
 
-    /// A watch of `range` that was at `after` saw nothing else up to `event` at `revision` (or up to `revision`).
-    pub fn watched(
+    /// Checks one step of a watch on `range`, which advanced from revision `after` to `revision`.
+    /// It must not have skipped a change. `event` is the change that it delivered, or `None` for a
+    /// progress notification.
+    pub fn check_watch(
         &self,
         range: &KeyRange,
         after: u64,
         revision: u64,
         event: Option<&Event>,
     ) -> Result<(), String> {
-        let clipped = |revision: u64| usize::try_from(revision).unwrap_or(usize::MAX);
+        let index_after = |revision: u64| usize::try_from(revision).unwrap_or(usize::MAX);
         if revision < after || (event.is_some() && revision == after) {
             return Err(format!(
                 "watch contract: an event of revision {revision} came after one of {after}"
@@ -390,10 +434,10 @@ impl Model {
         }
         if revision > self.revision() {
             return Err(format!(
-                "watch contract: revision {revision} was seen before it was there"
+                "watch contract: revision {revision} was seen before it was applied"
             ));
         }
-        let skipped = self.events[clipped(after)..clipped(revision)]
+        let skipped = self.events[index_after(after)..index_after(revision)]
             .iter()
             .zip(after + 1..)
             .find(|(past, at)| range.contains(&past.key) && !(event.is_some() && *at == revision));
@@ -403,24 +447,24 @@ impl Model {
             ));
         }
         match event {
-            Some(event) if self.events[clipped(revision) - 1] != *event => Err(format!(
+            Some(event) if self.events[index_after(revision) - 1] != *event => Err(format!(
                 "watch contract: {revision} is {:?} and was seen as {event:?}",
-                self.events[clipped(revision) - 1]
+                self.events[index_after(revision) - 1]
             )),
             _ => Ok(()),
         }
     }
 
-    /// At the end everything acknowledged is there.
-    pub fn settled(&self) -> Result<(), String> {
-        match self.owed.first_key_value() {
+    /// Checks, at the end of a run, that every acknowledged write was applied.
+    pub fn check_nothing_lost(&self) -> Result<(), String> {
+        match self.unapplied_acks.first_key_value() {
             None => Ok(()),
-            Some((revision, (key, value))) => Err(lost(*revision, key, value)),
+            Some((revision, (key, value))) => Err(lost_write(*revision, key, value)),
         }
     }
 }
 
-fn lost(revision: u64, key: &Key, value: &str) -> String {
+fn lost_write(revision: u64, key: &Key, value: &str) -> String {
     format!("lost write: {value} in {key} was acknowledged as revision {revision}")
 }
 

@@ -1,4 +1,7 @@
-//! Each promise that the model watches over, broken once.
+//! Tests of the model, the reference implementation of the store against which the simulation
+//! checks Raft replicas. Each test violates an invariant, and expects the model to report it.
+//!
+//! An *epoch* is one leader's term. A controller's write names the epoch in which it was planned.
 
 use std::sync::Arc;
 
@@ -21,21 +24,28 @@ fn key(name: &str) -> Key {
     Key::from(format!("/registry/core/configmaps/sim/{name}"))
 }
 
-fn object(value: &str, reign: &str) -> Encoded {
-    let json = format!(r#"{{"metadata":{{"name":"a"}},"value":"{value}","reign":"{reign}"}}"#);
+/// `planned_in` is an epoch as `term/node`, or is empty if the writer is not a controller.
+fn object(value: &str, planned_in: &str) -> Encoded {
+    let json = format!(r#"{{"metadata":{{"name":"a"}},"value":"{value}","epoch":"{planned_in}"}}"#);
     Encoded::new(json).unwrap()
 }
 
-fn write(name: &str, value: &str, expect: Expect, epoch: Option<Epoch>, reign: &str) -> Payload {
+fn write(
+    name: &str,
+    value: &str,
+    expect: Expect,
+    epoch: Option<Epoch>,
+    planned_in: &str,
+) -> Payload {
     let txn = Txn::new().with(Change::Put {
         key: key(name),
         expect,
-        object: object(value, reign),
+        object: object(value, planned_in),
     });
-    normal(epoch, txn)
+    batch(epoch, txn)
 }
 
-fn normal(epoch: Option<Epoch>, txn: Txn) -> Payload {
+fn batch(epoch: Option<Epoch>, txn: Txn) -> Payload {
     Payload::Normal(Command::Batch(Batch(Arc::new(vec![Proposal {
         epoch,
         txn,
@@ -46,8 +56,8 @@ fn put(name: &str, value: &str) -> Payload {
     write(name, value, Expect::Any, None, "")
 }
 
-/// Two objects, at revisions 1 and 2.
-fn begun() -> Model {
+/// A model in which `a` has the value `v1` at revision 1, and `b` has `v2` at revision 2.
+fn two_objects() -> Model {
     let mut model = Model::default();
     model.apply(&id(1, 1, 0), &Payload::Blank).unwrap();
     model.apply(&id(1, 1, 1), &put("a", "v1")).unwrap();
@@ -55,67 +65,91 @@ fn begun() -> Model {
     model
 }
 
-fn broken(result: Result<(), String>, complaint: &str) {
-    let said = result.expect_err(complaint);
-    assert!(said.contains(complaint), "{said}");
+fn assert_violation(result: Result<(), String>, expected: &str) {
+    let message = result.expect_err(expected);
+    assert!(message.contains(expected), "{message}");
 }
 
 #[test]
-fn logs_match_and_reigns_belong_to_one_life() {
+fn logs_must_match_and_a_restarted_leader_needs_a_new_term() {
     let mut model = Model::default();
-    model.logged(1, None, &id(1, 1, 5), &put("a", "x")).unwrap();
-    model.logged(2, None, &id(1, 1, 5), &put("a", "x")).unwrap();
-    broken(
-        model.logged(2, None, &id(1, 1, 5), &put("a", "y")),
+    model
+        .check_logged(1, None, &id(1, 1, 5), &put("a", "x"))
+        .unwrap();
+    model
+        .check_logged(2, None, &id(1, 1, 5), &put("a", "x"))
+        .unwrap();
+    assert_violation(
+        model.check_logged(2, None, &id(1, 1, 5), &put("a", "y")),
         "log matching",
     );
     model
-        .logged(1, Some(&id(1, 1, 5)), &id(2, 2, 6), &Payload::Blank)
+        .check_logged(1, Some(&id(1, 1, 5)), &id(2, 2, 6), &Payload::Blank)
         .unwrap();
-    broken(
-        model.logged(3, Some(&id(1, 3, 5)), &id(2, 2, 6), &Payload::Blank),
+    assert_violation(
+        model.check_logged(3, Some(&id(1, 3, 5)), &id(2, 2, 6), &Payload::Blank),
         "log matching",
     );
-    assert_eq!(model.leads((2, 2), 1), Ok(true));
-    assert_eq!(model.leads((2, 2), 1), Ok(false));
-    assert!(model.leads((2, 2), 2).unwrap_err().contains("election"));
-}
-
-#[test]
-fn replicas_are_in_the_state_that_their_log_says() {
-    let model = begun();
-    let digest = model.digest;
-    model.state(2, &id(1, 1, 2), 2, digest).unwrap();
-    broken(model.state(2, &id(1, 1, 2), 2, digest + 1), "with state");
-    broken(model.state(2, &id(1, 1, 2), 3, digest), "at revision 3");
-    broken(model.state(2, &id(2, 2, 2), 2, digest), "machine safety");
-    broken(model.state(2, &id(1, 1, 3), 2, digest), "nobody has seen");
-}
-
-#[test]
-fn what_is_acknowledged_is_there_and_what_is_refused_is_not() {
-    let mut model = begun();
-    model.acknowledged(1, &key("a"), "v1").unwrap();
-    broken(model.acknowledged(2, &key("b"), "other"), "lost write");
-    // Acknowledged before the model saw it, and then it was something else.
-    model.acknowledged(3, &key("a"), "v3").unwrap();
-    broken(model.settled(), "lost write");
-    broken(model.apply(&id(2, 2, 3), &put("a", "v4")), "lost write");
-
-    let mut model = begun();
-    broken(model.denied("v2"), "nothing happened");
-    model.denied("v5").unwrap();
-    broken(
-        model.apply(&id(1, 1, 3), &put("a", "v5")),
-        "nothing happened",
+    // The arguments are the epoch, and a number that rises when the node restarts.
+    assert_eq!(model.record_leader((2, 2), 1), Ok(true));
+    assert_eq!(model.record_leader((2, 2), 1), Ok(false));
+    assert!(
+        model
+            .record_leader((2, 2), 2)
+            .unwrap_err()
+            .contains("election")
     );
-    let mut model = begun();
-    broken(model.apply(&id(1, 1, 3), &put("b", "v1")), "a second time");
 }
 
 #[test]
-fn what_does_not_hold_or_is_of_another_reign_changes_nothing() {
-    let mut model = begun();
+fn a_replicas_state_must_follow_from_the_log() {
+    let model = two_objects();
+    let digest = model.digest;
+    // The arguments are the node, its last applied entry, its revision and the hash of its state.
+    model.check_state(2, &id(1, 1, 2), 2, digest).unwrap();
+    assert_violation(
+        model.check_state(2, &id(1, 1, 2), 2, digest + 1),
+        "with state",
+    );
+    assert_violation(
+        model.check_state(2, &id(1, 1, 2), 3, digest),
+        "at revision 3",
+    );
+    assert_violation(
+        model.check_state(2, &id(2, 2, 2), 2, digest),
+        "machine safety",
+    );
+    assert_violation(
+        model.check_state(2, &id(1, 1, 3), 2, digest),
+        "has not seen",
+    );
+}
+
+#[test]
+fn acknowledged_writes_must_be_applied_and_refused_ones_must_not() {
+    let mut model = two_objects();
+    model.record_acknowledged(1, &key("a"), "v1").unwrap();
+    assert_violation(
+        model.record_acknowledged(2, &key("b"), "other"),
+        "lost write",
+    );
+    // Revision 3 is acknowledged before the model applies it, and then turns out to be another
+    // write.
+    model.record_acknowledged(3, &key("a"), "v3").unwrap();
+    assert_violation(model.check_nothing_lost(), "lost write");
+    assert_violation(model.apply(&id(2, 2, 3), &put("a", "v4")), "lost write");
+
+    let mut model = two_objects();
+    assert_violation(model.record_refused("v2"), "was refused");
+    model.record_refused("v5").unwrap();
+    assert_violation(model.apply(&id(1, 1, 3), &put("a", "v5")), "was refused");
+    let mut model = two_objects();
+    assert_violation(model.apply(&id(1, 1, 3), &put("b", "v1")), "a second time");
+}
+
+#[test]
+fn a_write_with_a_failed_precondition_or_an_old_epoch_has_no_effect() {
+    let mut model = two_objects();
     let planned = Some(Epoch { term: 1, node: 1 });
     for (index, payload) in [
         write("a", "v3", Expect::Absent, None, ""),
@@ -128,13 +162,19 @@ fn what_does_not_hold_or_is_of_another_reign_changes_nothing() {
         model.apply(&id(2, 2, 3 + index as u64), payload).unwrap();
     }
     assert_eq!((model.revision(), model.deposed), (2, 1));
-    // The same write without its reign, as one would come that was handed on.
-    let handed_on = write("a", "v6", Expect::Any, None, "1/1");
-    broken(model.apply(&id(2, 2, 6), &handed_on), "a loop's write");
+    // The transaction has lost its epoch, as if it had been forwarded to the new leader. The object
+    // still shows that it was planned in the old epoch.
+    let forwarded = write("a", "v6", Expect::Any, None, "1/1");
+    assert_violation(
+        model.apply(&id(2, 2, 6), &forwarded),
+        "a controller's write",
+    );
 }
 
+/// A splice is an update that is logged as a delta. The log may contain one only after a `Raise`
+/// entry has raised its format version, the level, to 2.
 #[test]
-fn what_is_of_level_2_comes_after_the_raise() {
+fn a_splice_is_valid_only_after_the_level_is_raised() {
     let splice = || {
         let old = object("v1", "").at(Revision(1));
         let new = object("v3", "").json;
@@ -151,52 +191,61 @@ fn what_is_of_level_2_comes_after_the_raise() {
             at: Revision(1),
             splice,
         };
-        normal(None, Txn::new().with(change))
+        batch(None, Txn::new().with(change))
     };
-    broken(begun().apply(&id(1, 1, 3), &splice()), "the level is 1");
+    assert_violation(
+        two_objects().apply(&id(1, 1, 3), &splice()),
+        "the level is 1",
+    );
     let raise = Payload::Normal(Command::Raise(Raise {
         epoch: Epoch { term: 1, node: 1 },
         to: Level(2),
     }));
-    // Decided in another reign, it does nothing.
-    let mut model = begun();
+    // A raise that was decided in another epoch has no effect.
+    let mut model = two_objects();
     model.apply(&id(2, 2, 3), &raise).unwrap();
-    broken(model.apply(&id(2, 2, 4), &splice()), "the level is 1");
-    let mut model = begun();
+    assert_violation(model.apply(&id(2, 2, 4), &splice()), "the level is 1");
+    let mut model = two_objects();
     model.apply(&id(1, 1, 3), &raise).unwrap();
     model.apply(&id(1, 1, 4), &splice()).unwrap();
     assert_eq!((model.raises, model.revision()), (1, 3));
-    model.acknowledged(3, &key("a"), "v3").unwrap();
+    model.record_acknowledged(3, &key("a"), "v3").unwrap();
 }
 
 #[test]
-fn consistent_reads_see_everything_known() {
-    let mut model = begun();
-    model.read(2, 1, 2, &key("a"), Some("v1")).unwrap();
-    assert_eq!(model.told, 2);
-    broken(
-        model.read(2, 2, 1, &key("a"), Some("v1")),
+fn a_consistent_read_must_not_be_stale_or_wrong() {
+    let mut model = two_objects();
+    // The numbers are the node, the newest revision that clients knew before the read, and the
+    // revision that the read returned.
+    model.check_read(2, 1, 2, &key("a"), Some("v1")).unwrap();
+    assert_eq!(model.newest_reported, 2);
+    assert_violation(
+        model.check_read(2, 2, 1, &key("a"), Some("v1")),
         "was known before",
     );
-    broken(model.read(2, 2, 2, &key("b"), None), "which has");
-    model.read(2, 0, 1, &key("b"), None).unwrap();
+    assert_violation(model.check_read(2, 2, 2, &key("b"), None), "which has");
+    model.check_read(2, 0, 1, &key("b"), None).unwrap();
 }
 
 #[test]
 fn watches_see_each_change_once_and_in_order() {
-    let model = begun();
+    let model = two_objects();
     let all = KeyRange::all();
     let event = |name: &str, value: &str| Event {
         key: key(name),
         deleted: false,
         value: value.into(),
     };
-    model.watched(&all, 0, 1, Some(&event("a", "v1"))).unwrap();
-    model.watched(&all, 2, 2, None).unwrap();
     model
-        .watched(&KeyRange::one(&key("b")), 0, 2, Some(&event("b", "v2")))
+        .check_watch(&all, 0, 1, Some(&event("a", "v1")))
         .unwrap();
-    for (after, revision, seen) in [
+    model.check_watch(&all, 2, 2, None).unwrap();
+    model
+        .check_watch(&KeyRange::one(&key("b")), 0, 2, Some(&event("b", "v2")))
+        .unwrap();
+    // Each case is an invalid step of a watch: its previous revision, its new revision, and the
+    // event that it delivered (`None` for a progress notification).
+    for (after, revision, delivered) in [
         (0, 2, Some(event("b", "v2"))),
         (1, 1, Some(event("a", "v1"))),
         (2, 1, None),
@@ -204,8 +253,8 @@ fn watches_see_each_change_once_and_in_order() {
         (1, 2, Some(event("b", "v1"))),
         (2, 3, None),
     ] {
-        broken(
-            model.watched(&all, after, revision, seen.as_ref()),
+        assert_violation(
+            model.check_watch(&all, after, revision, delivered.as_ref()),
             "watch contract",
         );
     }

@@ -1,7 +1,12 @@
-//! The ways between replicas: messages are late, overtake each other, come twice or never, in one direction or both.
+//! The Raft transport of a simulated replica. Messages can be delayed, reordered, duplicated or
+//! lost, and links can be cut in one direction or both.
 //!
-//! Messages are bytes, as between real servers. What may come twice is what openraft must bear twice; a user's write
-//! comes at most once, as over TCP. A stream of appends keeps its order and breaks as a whole.
+//! Messages are encoded and decoded, as between real servers. Only the requests that Raft must
+//! tolerate twice are duplicated. A forwarded client write arrives at most once, as over TCP. A
+//! stream of appends keeps its order, and breaks as a whole.
+//!
+//! A replica's *life* is a number that rises at each restart. Messages belong to one life, so a
+//! crashed process can neither send nor respond.
 
 use std::future::{Future, pending};
 use std::sync::Arc;
@@ -34,18 +39,19 @@ pub use links::{Network, Weather};
 
 mod links;
 
-/// How long a user's write or a read may take on its way.
-const FORWARD: Duration = Duration::from_secs(3);
-/// How long it takes to learn that nobody is there.
-const REFUSED: Duration = Duration::from_millis(20);
-/// A silent stream to a dead peer breaks after this, as gRPC's does when a ping is not answered.
+/// The timeout for a write or a read that is forwarded to the leader.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long it takes to learn that a connection is refused.
+const REFUSAL_DELAY: Duration = Duration::from_millis(20);
+/// A stream to a dead peer breaks after this long without a message, as a gRPC stream does when a
+/// keepalive ping gets no response.
 const KEEPALIVE: Duration = Duration::from_secs(2);
-/// Between two tries of a stalled message.
+/// How often a held-back message checks whether its link is still stalled.
 const STALL_POLL: Duration = Duration::from_millis(20);
-/// Requests of a stream under way.
+/// The most requests that a stream has in flight.
 const PIPELINE: usize = 128;
 
-/// The time that one message takes: `delay`, and any stall.
+/// Waits for `delay`, and then for as long as the link holds its messages back.
 async fn travel(world: &World, from: u64, to: u64, delay: Duration) {
     sleep(delay).await;
     while world.network().is_stalled(from, to) {
@@ -53,7 +59,8 @@ async fn travel(world: &World, from: u64, to: u64, delay: Duration) {
     }
 }
 
-/// The time that `bytes` take on a slow link to `to`. The rest goes at once when the link recovers.
+/// Waits until `bytes` have passed the link to `to`, if its bandwidth is limited. Once the limit is
+/// lifted, the remaining bytes pass at once.
 async fn transmit(world: &World, to: u64, mut bytes: u64) {
     while bytes > 0 {
         let Some(rate) = world.network().slow.get(&to).copied() else {
@@ -65,18 +72,20 @@ async fn transmit(world: &World, to: u64, mut bytes: u64) {
     }
 }
 
-/// Whether the link is open, or opens while TCP still retransmits. If not, the sender has heard nothing for that long.
+/// Returns whether a message gets through the link. With `retransmits`, a cut link is retried for
+/// four seconds, as TCP would.
 async fn gets_through(world: &World, from: u64, to: u64, retransmits: bool) -> bool {
     for backoff in [1, 2, 4, 8, 5] {
-        if !retransmits || world.network().open(from, to) {
+        if !retransmits || world.network().is_open(from, to) {
             break;
         }
         sleep(RETRANSMIT * backoff).await;
     }
-    world.network().open(from, to)
+    world.network().is_open(from, to)
 }
 
-/// The receiving end of a stream. Each message comes at its time, and holds up those behind it.
+/// The receiving end of a stream. Each message is delivered at its arrival time, and delays the
+/// messages behind it.
 fn in_order<T: Send + 'static>(messages: mpsc::Receiver<(Instant, T)>) -> BoxStream<'static, T> {
     let arrive = |(at, message)| async move {
         sleep_until(at).await;
@@ -85,131 +94,140 @@ fn in_order<T: Send + 'static>(messages: mpsc::Receiver<(Instant, T)>) -> BoxStr
     ReceiverStream::new(messages).then(arrive).boxed()
 }
 
-/// Why there is no answer.
-enum Silence {
-    /// Nobody is there to take it: nothing happened.
+/// The reason why a request got no response.
+enum NoResponse {
+    /// The peer is down or refused the request, which therefore had no effect.
     Refused,
-    /// It may have come, or may yet.
+    /// The request may have arrived, or may still arrive.
     Unknown,
 }
 
-type Unanswered = Unreachable<TypeConfig>;
+type TransportError = Unreachable<TypeConfig>;
 
-impl From<Silence> for Unanswered {
-    fn from(silence: Silence) -> Self {
-        Unreachable::new(&AnyError::error(match silence {
-            Silence::Refused => "nobody is there",
-            Silence::Unknown => "no answer in time",
+impl From<NoResponse> for TransportError {
+    fn from(cause: NoResponse) -> Self {
+        Unreachable::new(&AnyError::error(match cause {
+            NoResponse::Refused => "connection refused",
+            NoResponse::Unknown => "no response in time",
         }))
     }
 }
 
-/// What one life of one replica sends with.
-pub struct Way {
+/// The transport of replica `from`, for one of its lives.
+pub struct SimTransport {
     pub world: World,
     pub from: u64,
     pub life: u64,
 }
 
-impl Way {
-    /// Sends `question` and waits for its answer. `again`: it may come twice.
-    async fn ask<Q, A, F>(
+impl SimTransport {
+    /// Sends `request`, runs `handler` on the peer, and returns its response. Only an idempotent
+    /// request may be delivered twice. `label` names the request in the trace.
+    async fn call<Q, A, F>(
         &self,
         to: u64,
-        what: &'static str,
-        within: Duration,
-        question: &Q,
-        again: bool,
-        answer: impl Fn(Peer, Q) -> F + Send + Sync + 'static,
-    ) -> Result<A, Silence>
+        label: &'static str,
+        time_limit: Duration,
+        request: &Q,
+        is_idempotent: bool,
+        handler: impl Fn(Peer, Q) -> F + Send + Sync + 'static,
+    ) -> Result<A, NoResponse>
     where
         Q: Wire,
         A: Wire,
-        F: Future<Output = Result<A, Silence>> + Send,
+        F: Future<Output = Result<A, NoResponse>> + Send,
     {
         let (world, from, life) = (&self.world, self.from, self.life);
-        if !world.lives(from, life) {
+        if !world.is_alive(from, life) {
             // A replica sends its first requests while it is still being opened.
-            sleep(REFUSED).await;
+            sleep(REFUSAL_DELAY).await;
         }
-        if !world.lives(from, life) {
+        if !world.is_alive(from, life) {
             return pending().await;
         }
-        let bytes: Arc<[u8]> = wire::encode(question).into();
+        let bytes: Arc<[u8]> = wire::encode(request).into();
         let fate = world.network().fate();
         world.count(|totals| totals.messages += 1);
-        let (reply, replied) = oneshot::channel::<Result<Vec<u8>, Silence>>();
-        let (delay, second) = match fate {
+        let (reply, replied) = oneshot::channel::<Result<Vec<u8>, NoResponse>>();
+        let (delay, duplicate_delay) = match fate {
             Fate::Lost => {
                 world.count(|totals| totals.lost += 1);
-                // Raft's own requests are lost with their connection, which is reset.
-                sleep(if again { RETRANSMIT } else { within }).await;
-                return Err(Silence::Unknown);
+                // For Raft's own requests, a loss is simulated as a connection reset, which the
+                // sender notices early. A forwarded write waits for its timeout.
+                sleep(if is_idempotent {
+                    RETRANSMIT
+                } else {
+                    time_limit
+                })
+                .await;
+                return Err(NoResponse::Unknown);
             }
-            Fate::After(delay, second) => (delay, second.filter(|_| again)),
+            Fate::After(delay, duplicate_delay) => {
+                (delay, duplicate_delay.filter(|_| is_idempotent))
+            }
         };
-        let answer = Arc::new(answer);
+        let handler = Arc::new(handler);
         let mut deliveries = vec![(delay, Some(reply))];
-        deliveries.extend(second.map(|second| (second, None)));
+        deliveries.extend(duplicate_delay.map(|duplicate_delay| (duplicate_delay, None)));
         for (delay, reply) in deliveries {
-            let (world, bytes, answer) = (world.clone(), bytes.clone(), answer.clone());
+            let (world, bytes, handler) = (world.clone(), bytes.clone(), handler.clone());
             tokio::spawn(async move {
                 transmit(&world, to, bytes.len() as u64).await;
                 let distance = world.network().arrival(from, to) - Instant::now();
                 travel(&world, from, to, delay + distance).await;
-                if !gets_through(&world, from, to, again).await {
+                if !gets_through(&world, from, to, is_idempotent).await {
                     return world.count(|totals| totals.lost += 1);
                 }
                 let peer = world.network().peers.get(&to).cloned();
-                let Some((peer, there)) = peer.zip(world.life(to)) else {
+                let Some((peer, peer_life)) = peer.zip(world.life(to)) else {
                     world.count(|totals| totals.refused_connections += 1);
-                    drop(reply.map(|reply| reply.send(Err(Silence::Refused))));
+                    drop(reply.map(|reply| reply.send(Err(NoResponse::Refused))));
                     return;
                 };
                 if reply.is_none() {
                     world.count(|totals| totals.duplicated += 1);
                 }
-                world.trace(format_args!("{from}>{to} {what} {}", bytes.len()));
-                let Ok(question) = wire::decode::<Q>(&bytes) else {
-                    return world.fail(format!("{what} cannot be read back"));
+                world.trace(format_args!("{from}>{to} {label} {}", bytes.len()));
+                let Ok(request) = wire::decode::<Q>(&bytes) else {
+                    return world.fail(format!("{label} cannot be decoded"));
                 };
-                let answer = answer(peer, question).await;
-                world.step();
-                if !world.lives(to, there) {
+                let response = handler(peer, request).await;
+                world.check_replicas();
+                if !world.is_alive(to, peer_life) {
                     return;
                 }
                 let delay = match world.network().fate() {
                     Fate::Lost => return world.count(|totals| totals.lost += 1),
                     Fate::After(delay, _) => delay,
                 };
-                let answer = answer.map(|answer| wire::encode(&answer));
+                let response = response.map(|response| wire::encode(&response));
                 let distance = world.network().arrival(to, from) - Instant::now();
                 travel(&world, to, from, delay + distance).await;
-                if gets_through(&world, to, from, again).await {
-                    drop(reply.map(|reply| reply.send(answer)));
+                if gets_through(&world, to, from, is_idempotent).await {
+                    drop(reply.map(|reply| reply.send(response)));
                 }
             });
         }
-        let Ok(Ok(answer)) = timeout(within, replied).await else {
-            return Err(Silence::Unknown);
+        let Ok(Ok(response)) = timeout(time_limit, replied).await else {
+            return Err(NoResponse::Unknown);
         };
-        if !world.lives(from, life) {
+        if !world.is_alive(from, life) {
             return pending().await;
         }
-        wire::decode(&answer?).map_err(|_| Silence::Unknown)
+        wire::decode(&response?).map_err(|_| NoResponse::Unknown)
     }
 
-    /// Carries one message of a stream; false if the stream breaks.
+    /// Carries one message of a stream. Returns false if the stream breaks.
     async fn carry(world: &World, from: u64, to: u64) -> bool {
         let fate = world.network().fate();
         world.count(|totals| totals.messages += 1);
         let delay = match fate {
-            // What is lost is sent again, and holds up what follows.
+            // TCP retransmits a lost packet, which delays the messages behind it.
             Fate::Lost => RETRANSMIT,
             Fate::After(delay, _) => delay,
         };
         travel(world, from, to, delay).await;
-        if world.network().open(from, to) {
+        if world.network().is_open(from, to) {
             return true;
         }
         sleep(RETRANSMIT).await;
@@ -217,19 +235,19 @@ impl Way {
     }
 }
 
-/// The peer's consensus has stopped.
-fn stopped<E>(_: E) -> Silence {
-    Silence::Unknown
+/// Converts the error of a peer whose Raft instance has stopped.
+fn stopped<E>(_: E) -> NoResponse {
+    NoResponse::Unknown
 }
 
-/// What an acknowledged append promises to have.
-fn appended(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
+/// The last entry that a follower has stored if it acknowledges `request`.
+fn last_log_id(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
     let last = request.entries.last().map(|entry| entry.log_id);
     last.or(request.prev_log_id)
 }
 
 #[async_trait]
-impl Transport for Way {
+impl Transport for SimTransport {
     fn streams(&self) -> bool {
         self.world.network().streams
     }
@@ -244,20 +262,20 @@ impl Transport for Way {
         let handle = move |peer: Peer, request: AppendEntriesRequest<TypeConfig>| {
             let world = world.clone();
             async move {
-                let (vote, last) = (request.vote, appended(&request));
-                let answer = peer.append(request).await.map_err(stopped)?;
-                match &answer {
-                    AppendResponse::Success => world.promised_log(id, vote, last),
+                let (vote, last) = (request.vote, last_log_id(&request));
+                let response = peer.append(request).await.map_err(stopped)?;
+                match &response {
+                    AppendResponse::Success => world.record_append(id, vote, last),
                     AppendResponse::PartialSuccess(last) => {
-                        world.promised_log(id, vote, *last);
+                        world.record_append(id, vote, *last);
                     }
                     AppendResponse::Conflict | AppendResponse::HigherVote(_) => {}
                 }
-                Ok(answer)
+                Ok(response)
             }
         };
-        let answer = self.ask(id, "append", option.hard_ttl(), &request, true, handle);
-        Ok(answer.await.map_err(Unanswered::from)?)
+        let response = self.call(id, "append", option.hard_ttl(), &request, true, handle);
+        Ok(response.await.map_err(TransportError::from)?)
     }
 
     async fn appends(
@@ -267,87 +285,92 @@ impl Transport for Way {
         _: RPCOption,
     ) -> Result<Appended, RPCError<TypeConfig>> {
         let (world, from, life, id) = (self.world.clone(), self.from, self.life, to.id);
-        if !world.lives(from, life) {
+        if !world.is_alive(from, life) {
             return pending().await;
         }
         let peer = world.network().peers.get(&id).cloned();
-        let Some((peer, there)) = peer.zip(world.life(id)) else {
+        let Some((peer, peer_life)) = peer.zip(world.life(id)) else {
             world.count(|totals| totals.refused_connections += 1);
-            sleep(REFUSED).await;
-            return Err(Unanswered::from(Silence::Refused).into());
+            sleep(REFUSAL_DELAY).await;
+            return Err(TransportError::from(NoResponse::Refused).into());
         };
-        let (arriving, arrived) = mpsc::channel(PIPELINE);
-        let (answering, answered) = mpsc::channel(PIPELINE);
-        let (out, failing) = (world.clone(), answering.clone());
-        let votes = Arc::new(parking_lot::Mutex::new(None::<Vote>));
-        let under = votes.clone();
+        let (request_sender, request_receiver) = mpsc::channel(PIPELINE);
+        let (response_sender, response_receiver) = mpsc::channel(PIPELINE);
+        let (sender_world, errors) = (world.clone(), response_sender.clone());
+        let latest_vote = Arc::new(parking_lot::Mutex::new(None::<Vote>));
+        let latest_vote_writer = latest_vote.clone();
+        // This task carries the requests to the peer.
         tokio::spawn(async move {
             while let Some(request) = requests.next().await {
                 let bytes = wire::encode(&request);
-                transmit(&out, id, bytes.len() as u64).await;
-                let carried = out.lives(from, life)
-                    && Way::carry(&out, from, id).await
-                    && out.lives(id, there);
+                transmit(&sender_world, id, bytes.len() as u64).await;
+                let carried = sender_world.is_alive(from, life)
+                    && SimTransport::carry(&sender_world, from, id).await
+                    && sender_world.is_alive(id, peer_life);
                 if !carried {
-                    out.trace(format_args!("{from}>{id} appends break"));
-                    let broken = RPCError::from(Unanswered::from(Silence::Unknown));
-                    drop(failing.send((Instant::now(), Err(broken))).await);
+                    sender_world.trace(format_args!("{from}>{id} appends break"));
+                    let broken = RPCError::from(TransportError::from(NoResponse::Unknown));
+                    drop(errors.send((Instant::now(), Err(broken))).await);
                     return;
                 }
-                out.trace(format_args!("{from}>{id} appends {}", bytes.len()));
+                sender_world.trace(format_args!("{from}>{id} appends {}", bytes.len()));
                 let Ok(request) = wire::decode::<AppendEntriesRequest<TypeConfig>>(&bytes) else {
-                    return out.fail("an append cannot be read back".into());
+                    return sender_world.fail("an append cannot be decoded".into());
                 };
-                *under.lock() = Some(request.vote);
-                let at = out.network().arrival(from, id);
-                if arriving.send((at, request)).await.is_err() {
-                    out.trace(format_args!("{from}>{id} appends unwanted"));
+                *latest_vote_writer.lock() = Some(request.vote);
+                let at = sender_world.network().arrival(from, id);
+                if request_sender.send((at, request)).await.is_err() {
+                    sender_world
+                        .trace(format_args!("{from}>{id} appends: the receiver has closed"));
                     return;
                 }
             }
         });
+        // This task lets the peer handle the requests, and carries its responses back.
         tokio::spawn(async move {
-            let mut answers = std::pin::pin!(peer.appends(in_order(arrived)));
+            let mut responses = std::pin::pin!(peer.appends(in_order(request_receiver)));
             loop {
-                let next = timeout(KEEPALIVE, answers.next()).await;
-                let broken = RPCError::from(Unanswered::from(Silence::Unknown));
-                if !world.lives(id, there) {
-                    let _ = answering.send((Instant::now(), Err(broken))).await;
+                let next = timeout(KEEPALIVE, responses.next()).await;
+                let broken = RPCError::from(TransportError::from(NoResponse::Unknown));
+                if !world.is_alive(id, peer_life) {
+                    let _ = response_sender.send((Instant::now(), Err(broken))).await;
                     return;
                 }
-                let answer = match next {
-                    Ok(Some(answer)) => answer,
+                let response = match next {
+                    Ok(Some(response)) => response,
                     Ok(None) => break,
-                    Err(_) if answering.is_closed() => return,
+                    Err(_) if response_sender.is_closed() => return,
                     Err(_) => continue,
                 };
-                world.step();
-                let Ok(answer) = answer else {
-                    let _ = answering.send((Instant::now(), Err(broken))).await;
+                world.check_replicas();
+                let Ok(response) = response else {
+                    let _ = response_sender.send((Instant::now(), Err(broken))).await;
                     return;
                 };
-                if let (Ok(last), Some(vote)) = (&answer, *votes.lock()) {
-                    world.promised_log(id, vote, *last);
+                if let (Ok(last), Some(vote)) = (&response, *latest_vote.lock()) {
+                    world.record_append(id, vote, *last);
                 }
-                let bytes = wire::encode(&answer);
-                if !Way::carry(&world, id, from).await || !world.lives(from, life) {
-                    world.trace(format_args!("{id}>{from} appends' answers break"));
-                    let _ = answering.send((Instant::now(), Err(broken))).await;
+                let bytes = wire::encode(&response);
+                if !SimTransport::carry(&world, id, from).await || !world.is_alive(from, life) {
+                    world.trace(format_args!("{id}>{from} responses break"));
+                    let _ = response_sender.send((Instant::now(), Err(broken))).await;
                     return;
                 }
-                let Ok(answer) = wire::decode::<AppendResult<TypeConfig>>(&bytes) else {
-                    return world.fail("an answer cannot be read back".into());
+                let Ok(response) = wire::decode::<AppendResult<TypeConfig>>(&bytes) else {
+                    return world.fail("a response cannot be decoded".into());
                 };
-                world.trace(format_args!("{id}>{from} answer {answer:?}"));
+                world.trace(format_args!("{id}>{from} response {response:?}"));
                 let at = world.network().arrival(id, from);
-                if answering.send((at, Ok(answer))).await.is_err() {
-                    world.trace(format_args!("{id}>{from} answer unwanted"));
+                if response_sender.send((at, Ok(response))).await.is_err() {
+                    world.trace(format_args!(
+                        "{id}>{from} responses: the receiver has closed"
+                    ));
                     return;
                 }
             }
-            world.trace(format_args!("{id}>{from} answers end"));
+            world.trace(format_args!("{id}>{from} responses end"));
         });
-        Ok(in_order(answered))
+        Ok(in_order(response_receiver))
     }
 
     async fn vote(
@@ -360,15 +383,15 @@ impl Transport for Way {
         let handle = move |peer: Peer, request: VoteRequest<TypeConfig>| {
             let world = world.clone();
             async move {
-                let answer = peer.vote(request).await.map_err(stopped)?;
-                if answer.vote_granted {
-                    world.promised_vote(id, answer.vote);
+                let response = peer.vote(request).await.map_err(stopped)?;
+                if response.vote_granted {
+                    world.record_vote(id, response.vote);
                 }
-                Ok(answer)
+                Ok(response)
             }
         };
-        let answer = self.ask(id, "vote", option.hard_ttl(), &request, true, handle);
-        Ok(answer.await.map_err(Unanswered::from)?)
+        let response = self.call(id, "vote", option.hard_ttl(), &request, true, handle);
+        Ok(response.await.map_err(TransportError::from)?)
     }
 
     async fn pre_vote(
@@ -379,8 +402,8 @@ impl Transport for Way {
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let handle =
             |peer: Peer, request| async move { peer.pre_vote(request).await.map_err(stopped) };
-        let answer = self.ask(to.id, "pre-vote", option.hard_ttl(), &request, true, handle);
-        Ok(answer.await.map_err(Unanswered::from)?)
+        let response = self.call(to.id, "pre-vote", option.hard_ttl(), &request, true, handle);
+        Ok(response.await.map_err(TransportError::from)?)
     }
 
     async fn snapshot(
@@ -397,30 +420,30 @@ impl Transport for Way {
         let frames: Vec<_> = snapshot.snapshot.frames().collect();
         let bytes = frames.iter().map(|frame| frame.len() as u64).sum();
         let sent = timeout(option.hard_ttl(), transmit(&self.world, to.id, bytes)).await;
-        sent.map_err(|_| Unanswered::from(Silence::Unknown))?;
+        sent.map_err(|_| TransportError::from(NoResponse::Unknown))?;
         let world = self.world.clone();
         let handle = move |peer: Peer, head: SnapshotHead| {
             let (frames, world) = (frames.clone(), world.clone());
             async move {
                 let mut assembly = Assembly::new();
-                let whole = frames.iter().try_for_each(|frame| assembly.push(frame));
-                let image = whole.and_then(|()| assembly.finish());
+                let pushed = frames.iter().try_for_each(|frame| assembly.push(frame));
+                let image = pushed.and_then(|()| assembly.finish());
                 let Ok(image) = image else {
-                    world.fail("a snapshot cannot be read back".into());
-                    return Err(Silence::Unknown);
+                    world.fail("a snapshot cannot be decoded".into());
+                    return Err(NoResponse::Unknown);
                 };
                 let snapshot = SnapshotOf::<TypeConfig, Image> {
                     meta: head.meta,
                     snapshot: image,
                 };
-                let answer = peer.snapshot(head.vote, snapshot).await.map_err(stopped)?;
+                let response = peer.snapshot(head.vote, snapshot).await.map_err(stopped)?;
                 world.count(|totals| totals.snapshot_installs += 1);
-                Ok(answer)
+                Ok(response)
             }
         };
-        let within = option.hard_ttl().min(Duration::from_secs(5));
-        let answer = self.ask(to.id, "snapshot", within, &head, true, handle);
-        Ok(answer.await.map_err(Unanswered::from)?)
+        let time_limit = option.hard_ttl().min(Duration::from_secs(5));
+        let response = self.call(to.id, "snapshot", time_limit, &head, true, handle);
+        Ok(response.await.map_err(TransportError::from)?)
     }
 
     async fn transfer_leader(
@@ -432,36 +455,36 @@ impl Transport for Way {
         let handle = |peer: Peer, request| async move {
             peer.transfer_leader(request).await.map_err(stopped)
         };
-        let answer = self.ask(to.id, "transfer", option.hard_ttl(), &request, true, handle);
-        Ok(answer.await.map_err(Unanswered::from)?)
+        let response = self.call(to.id, "transfer", option.hard_ttl(), &request, true, handle);
+        Ok(response.await.map_err(TransportError::from)?)
     }
 
     async fn propose(&self, to: &Target, batch: Batch) -> Result<Outcomes, ForwardError> {
         let handle = |peer: Peer, batch| async move {
             peer.propose(batch).await.map_err(|error| match error {
-                ForwardError::Nothing | ForwardError::Full(_) => Silence::Refused,
-                ForwardError::Unknown => Silence::Unknown,
+                ForwardError::Nothing | ForwardError::Full(_) => NoResponse::Refused,
+                ForwardError::Unknown => NoResponse::Unknown,
             })
         };
-        let answer = self.ask(to.id, "propose", FORWARD, &batch, false, handle);
-        answer.await.map_err(|silence| match silence {
-            Silence::Refused => ForwardError::Nothing,
-            Silence::Unknown => ForwardError::Unknown,
+        let response = self.call(to.id, "propose", FORWARD_TIMEOUT, &batch, false, handle);
+        response.await.map_err(|cause| match cause {
+            NoResponse::Refused => ForwardError::Nothing,
+            NoResponse::Unknown => ForwardError::Unknown,
         })
     }
 
     async fn read_index(&self, to: &Target) -> Result<Option<LogId>, ForwardError> {
         let nothing: Option<LogId> = None;
         let handle = |peer: Peer, _: Option<LogId>| async move {
-            peer.read_index().await.map_err(|_| Silence::Refused)
+            peer.read_index().await.map_err(|_| NoResponse::Refused)
         };
-        let answer = self.ask(to.id, "read-index", FORWARD, &nothing, true, handle);
-        answer.await.map_err(|_| ForwardError::Nothing)
+        let response = self.call(to.id, "read-index", FORWARD_TIMEOUT, &nothing, true, handle);
+        response.await.map_err(|_| ForwardError::Nothing)
     }
 }
 
-/// What a payload is, in a word for the trace.
-pub fn word(payload: &Payload) -> String {
+/// Summarizes a log entry for the trace.
+pub fn describe(payload: &Payload) -> String {
     match payload {
         Payload::Blank => "blank".into(),
         Payload::Normal(command) => command.to_string(),

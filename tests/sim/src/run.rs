@@ -1,4 +1,9 @@
-//! One seed, from the first start to the last check.
+//! Runs one seed of the Raft simulation. It starts three replicas, applies the seed's faults under
+//! load, ends all faults, and then runs the final checks.
+//!
+//! The [`World`] holds the simulated machines and network. It compares the replicas with the
+//! *model*, a reference implementation of the store. `tries` counts the writes of the final checks,
+//! to give each a unique value.
 
 mod liveness;
 mod recovery;
@@ -23,22 +28,26 @@ use crate::totals::Totals;
 use crate::watchers;
 use crate::world::{Trap, World};
 
-/// How long what went wrong may take to be well again.
-const RECOVERY: Duration = Duration::from_secs(60);
-/// Loops and watchers.
-const LOOPS: u64 = 2;
+/// How long the cluster may take to recover after the faults have ended.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of tasks that imitate controllers, which write only through the leader.
+const CONTROLLERS: u64 = 2;
 const WATCHERS: u64 = 4;
 
 pub struct Report {
     pub seed: u64,
-    pub broken: Option<String>,
+    /// The first invariant that was violated, if any.
+    pub violation: Option<String>,
+    /// The hash of the trace.
     pub hash: u64,
+    /// The number of lines in the trace.
     pub lines: u64,
     pub totals: Totals,
-    pub last: Vec<String>,
+    pub last_lines: Vec<String>,
 }
 
-/// Plays a seed. Must be called on a thread of its own, in a process whose entropy is the seed's.
+/// Runs a seed. The caller must have seeded the process's randomness, and must call this on a new
+/// thread.
 pub fn play(seed: u64, seconds: u64, print: bool) -> anyhow::Result<Report> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -47,31 +56,31 @@ pub fn play(seed: u64, seconds: u64, print: bool) -> anyhow::Result<Report> {
     let report = runtime.block_on(async {
         let world = World::new(seed, print);
         let mut failed = world.failed();
-        let broken = tokio::select! {
+        let violation = tokio::select! {
             biased;
             _ = failed.wait_for(Option::is_some) => None,
-            () = whole(world.clone(), seconds) => None,
+            () = simulate(world.clone(), seconds) => None,
         };
-        let broken: Option<String> = broken.or_else(|| failed.borrow().clone());
-        let trace = world.traced();
+        let violation: Option<String> = violation.or_else(|| failed.borrow().clone());
+        let trace = world.lock_trace();
         Report {
             seed,
-            broken,
+            violation,
             hash: trace.hash(),
             lines: trace.lines(),
-            last: trace.last().cloned().collect(),
+            last_lines: trace.last().cloned().collect(),
             totals: {
                 drop(trace);
                 world.totals()
             },
         }
     });
-    // What still runs belongs to nobody.
+    // The remaining tasks, such as the replicas, would never finish.
     runtime.shutdown_background();
     Ok(report)
 }
 
-async fn whole(world: World, seconds: u64) {
+async fn simulate(world: World, seconds: u64) {
     let mut random = world.random(0);
     for id in 1..=3 {
         world.start(id).await;
@@ -84,8 +93,11 @@ async fn whole(world: World, seconds: u64) {
         return world.fail(format!("forming the cluster: {error}"));
     }
     drop(first);
-    let led = || world.leader().is_some();
-    if !world.until("the first leader", RECOVERY, led).await {
+    let has_leader = || world.leader().is_some();
+    if !world
+        .wait_until("the first leader", RECOVERY_TIMEOUT, has_leader)
+        .await
+    {
         return;
     }
     tokio::spawn(retention::check_log_bounds(world.clone()));
@@ -95,65 +107,72 @@ async fn whole(world: World, seconds: u64) {
     for number in 0..load::CLIENTS {
         clients.spawn(Client::new(&world, number).work(end));
     }
-    let mut others = JoinSet::new();
-    for number in 0..LOOPS {
-        others.spawn(load::act_for_leader(world.clone(), number, end));
+    let mut controllers = JoinSet::new();
+    for number in 0..CONTROLLERS {
+        controllers.spawn(load::run_controller(world.clone(), number, end));
     }
-    let (ending, ended) = tokio::sync::watch::channel(None);
+    let (end_sender, end_revision) = tokio::sync::watch::channel(None);
     let mut watchers = JoinSet::new();
     for number in 0..WATCHERS {
-        watchers.spawn(watchers::follow(world.clone(), number, ended.clone()));
+        watchers.spawn(watchers::follow(
+            world.clone(),
+            number,
+            end_revision.clone(),
+        ));
     }
     let plan = plan(&mut random, seconds);
     let mut effects = JoinSet::new();
-    let rise = Duration::from_secs(random.random_range(0..seconds.max(2) / 2));
-    effects.spawn(raise(world.clone(), begun + rise, end));
-    // The number of the next machine; none is ever used again.
-    let mut next = 4;
+    let raise_after = Duration::from_secs(random.random_range(0..seconds.max(2) / 2));
+    effects.spawn(raise_level(world.clone(), begun + raise_after, end));
+    // The ID of the next new machine. IDs are never reused.
+    let mut next_id = 4;
     for (at, fault) in plan {
         sleep_until(begun + at).await;
         world.trace(format_args!("fault: {fault}"));
         world.count(|totals| totals.faults += 1);
-        happen(&world, &mut random, &mut effects, &mut next, fault);
+        happen(&world, &mut random, &mut effects, &mut next_id, fault);
     }
     sleep_until(end).await;
     while effects.join_next().await.is_some() {}
-    settle(&world).await;
+    end_all_faults(&world).await;
     let mut history = Vec::new();
     while let Some(done) = clients.join_next().await {
         history.extend(done.unwrap_or_default());
     }
-    while others.join_next().await.is_some() {}
+    while controllers.join_next().await.is_some() {}
     let mut tries = 0;
     last_write(&world, &mut tries).await;
-    let live = Box::pin(liveness::check(&world, &mut random, next, &mut tries)).await;
-    world.require(live.map_err(|error| format!("liveness: {error:#}")));
+    let liveness_result = Box::pin(liveness::check(&world, &mut random, next_id, &mut tries)).await;
+    world.require(liveness_result.map_err(|error| format!("liveness: {error:#}")));
     last_write(&world, &mut tries).await;
-    let kept = Box::pin(retention::check_sick_follower(&world, &mut random)).await;
-    world.require(kept.map_err(|error| format!("log retention: {error:#}")));
+    let retention_result = Box::pin(retention::check_sick_follower(&world, &mut random)).await;
+    world.require(retention_result.map_err(|error| format!("log retention: {error:#}")));
     last_write(&world, &mut tries).await;
     recovery::roll_back(&world, &mut random, &mut tries).await;
-    settle(&world).await;
+    end_all_faults(&world).await;
     let last = last_write(&world, &mut tries).await;
-    ending.send_replace(last);
-    let followed = timeout(RECOVERY, async {
+    end_sender.send_replace(last);
+    let watchers_done = timeout(RECOVERY_TIMEOUT, async {
         while watchers.join_next().await.is_some() {}
     });
-    if followed.await.is_err() {
+    if watchers_done.await.is_err() {
         world.fail(format!("watch contract: a watch never reached {last:?}"));
     }
-    world.step();
-    let settled = world.model().settled();
-    world.require(settled);
-    world.require(linearizable(history));
+    world.check_replicas();
+    let nothing_lost = world.model().check_nothing_lost();
+    world.require(nothing_lost);
+    world.require(check_linearizable(history));
     let reset = Box::pin(recovery::reset(&world, &mut tries)).await;
     world.require(reset.map_err(|error| format!("reset: {error:#}")));
 }
 
+/// Picks a random machine.
 fn any(random: &mut StdRng, of: &[u64]) -> Option<u64> {
     (!of.is_empty()).then(|| of[random.random_range(0..of.len())])
 }
 
+/// Begins `fault`. A task in `effects` carries out the rest of it, such as the restart after a
+/// crash. `next` is the next unused machine ID.
 #[expect(clippy::too_many_lines, reason = "one arm for each fault")]
 fn happen(
     world: &World,
@@ -173,6 +192,7 @@ fn happen(
         Some(leader) if leads => Some(leader),
         _ => any(random, &others),
     };
+    // This handle to the world is moved into the fault's task.
     let here = world.clone();
     match fault {
         Fault::Crash {
@@ -189,7 +209,8 @@ fn happen(
                 world.crash(id);
             }
             effects.spawn(async move {
-                // A disk that nobody writes to fails all the same.
+                // The disk may not get enough writes to fail, so the machine crashes after a second
+                // at the latest.
                 for _ in 0..20 {
                     sleep(Duration::from_millis(50)).await;
                     here.reap();
@@ -207,7 +228,7 @@ fn happen(
         }
         Fault::CrashVoter { down } => {
             world.set_trap(Trap::AfterVote);
-            // Someone is asked for a vote soon.
+            // Crashing the leader causes an election, and so a vote.
             if let Some(id) = leader {
                 world.crash(id);
             }
@@ -231,7 +252,8 @@ fn happen(
         }
         Fault::Stall { lasts } => {
             if let Some(id) = leader {
-                // Faults are more than three milliseconds apart, so no number is used twice.
+                // The time serves as the first of three unique client numbers. Faults are more than
+                // three milliseconds apart, so no number is used twice.
                 let client = world.now().as_millis() as u64;
                 effects.spawn(stall::stall(here, client, id, lasts));
             }
@@ -335,17 +357,18 @@ fn happen(
     }
 }
 
+/// Partitions the machines in `few` from the rest of `all`.
 fn apart(world: &World, few: &[u64], all: &[u64]) {
     let mut network = world.network();
-    for one in few {
+    for inside in few {
         for other in all.iter().filter(|other| !few.contains(other)) {
-            network.cut(*one, *other);
-            network.cut(*other, *one);
+            network.cut(*inside, *other);
+            network.cut(*other, *inside);
         }
     }
 }
 
-/// Moves one machine away from the others, or all from each other.
+/// Gives the links of one random machine, or of all machines, this round-trip time.
 fn move_apart(world: &World, random: &mut StdRng, round_trip: Duration) {
     let mut distant = world.all();
     if random.random_bool(0.5) {
@@ -357,12 +380,13 @@ fn move_apart(world: &World, random: &mut StdRng, round_trip: Duration) {
 
 async fn heal(world: World, lasts: Duration) {
     sleep(lasts).await;
-    world.trace(format_args!("all ways are open"));
+    world.trace(format_args!("all links are healed"));
     world.network().heal();
 }
 
-/// Somewhere in the first half the level rises, whoever leads then.
-async fn raise(world: World, at: Instant, end: Instant) {
+/// From the time `at` on, asks the leader to raise the *level*, the version of the log entry
+/// formats, until that succeeds.
+async fn raise_level(world: World, at: Instant, end: Instant) {
     sleep_until(at).await;
     while Instant::now() < end {
         let leader = world.leader().and_then(|(id, store)| {
@@ -382,7 +406,7 @@ async fn raise(world: World, at: Instant, end: Instant) {
     }
 }
 
-/// Whoever is down comes back.
+/// Waits for `down`, and then restarts every machine that has crashed.
 async fn back(world: World, down: Duration) {
     sleep(down).await;
     world.reap();
@@ -394,12 +418,13 @@ async fn back(world: World, down: Duration) {
     }
 }
 
-/// `new` joins as a learner and gets a vote; then `gone` is taken out and thrown away. Each step may fail.
+/// Adds `new` as a learner and promotes it to a voter, and then removes `gone` for good. Other
+/// faults can make either step fail, which is not an error.
 async fn replace(world: World, new: Option<u64>, gone: Option<u64>) {
     let deadline = Instant::now() + Duration::from_secs(20);
     if let Some(new) = new {
         world.start(new).await;
-        let joined = attempt(&world, deadline, |members| async move {
+        let joined = retry_on_leader(&world, deadline, |members| async move {
             members.add(new, &format!("server-{new}")).await?;
             let soon = Instant::now() + Duration::from_secs(4);
             members.promote(new, soon).await
@@ -407,42 +432,43 @@ async fn replace(world: World, new: Option<u64>, gone: Option<u64>) {
         let joined = joined.await;
         world.trace(format_args!("{new} joins: {joined}"));
         if !joined {
-            // Half a member helps nobody.
-            let removed = attempt(
+            // It may have been added as a learner without being promoted.
+            let removed = retry_on_leader(
                 &world,
                 deadline + Duration::from_secs(20),
                 |members| async move { members.remove(new).await },
             );
-            if removed.await && !member(&world, new) {
-                world.scrap(new);
+            if removed.await && !is_member(&world, new) {
+                world.decommission(new);
             }
             return;
         }
     }
     if let Some(gone) = gone {
-        let removed = attempt(&world, deadline, |members| async move {
+        let removed = retry_on_leader(&world, deadline, |members| async move {
             members.remove(gone).await
         });
         let removed = removed.await;
         world.trace(format_args!("{gone} is removed: {removed}"));
-        if removed && !member(&world, gone) {
-            world.scrap(gone);
+        if removed && !is_member(&world, gone) {
+            world.decommission(gone);
         }
     }
 }
 
-/// Does the leader count it among the members?
-fn member(world: &World, id: u64) -> bool {
+/// Whether the leader lists `id` as a member. Without a leader, this assumes that it is one.
+fn is_member(world: &World, id: u64) -> bool {
     world
         .leader()
-        .is_none_or(|(_, store)| store.members().list().iter().any(|one| one.id == id))
+        .is_none_or(|(_, store)| store.members().list().iter().any(|member| member.id == id))
 }
 
-/// Asks whoever leads until it is done. What is done already is done.
-async fn attempt<F>(
+/// Retries a membership change on the current leader until `deadline`, and returns whether it
+/// succeeded. An unknown member counts as a success, because an earlier try may have removed it.
+async fn retry_on_leader<F>(
     world: &World,
     deadline: Instant,
-    ask: impl Fn(caravel_store::Members) -> F,
+    change: impl Fn(caravel_store::Members) -> F,
 ) -> bool
 where
     F: Future<Output = Result<(), caravel_store::MemberError>>,
@@ -450,9 +476,11 @@ where
     use caravel_store::MemberError;
     while Instant::now() < deadline {
         if let Some((_, store)) = world.leader() {
-            match timeout(Duration::from_secs(6), ask(store.members())).await {
+            match timeout(Duration::from_secs(6), change(store.members())).await {
                 Ok(Ok(())) => return true,
-                // A deposed leader behind a partition does not know the newest members. A server confirms it by a write to the roster.
+                // A deposed leader behind a partition does not know the newest members, so a
+                // consistent read must confirm that this leader is current. A real server confirms
+                // it with a write.
                 Ok(Err(MemberError::Unknown(_))) => {
                     if store.fresh_snapshot().await.is_ok() {
                         return true;
@@ -467,10 +495,9 @@ where
     false
 }
 
-/// Everything that was broken is whole again.
-async fn settle(world: &World) {
-    world.trace(format_args!("everything is whole again"));
-    world.disarm();
+async fn end_all_faults(world: &World) {
+    world.trace(format_args!("all faults have ended"));
+    world.clear_traps();
     world.network().distant.clear();
     world.network().heal();
     world.network().weather = Weather::FAIR;
@@ -482,11 +509,11 @@ async fn settle(world: &World) {
 
 /// Retries a write until it is acknowledged. Returns the leader and the revision.
 async fn write(world: &World, tries: &mut u32) -> Option<(Store, u64)> {
-    let deadline = Instant::now() + RECOVERY;
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
     while Instant::now() <= deadline {
         *tries += 1;
         if let Some((_, store)) = world.leader()
-            && let Some(revision) = load::last(world, &store, *tries).await
+            && let Some(revision) = load::write_markers(world, &store, *tries).await
         {
             return Some((store, revision));
         }
@@ -495,10 +522,10 @@ async fn write(world: &World, tries: &mut u32) -> Option<(Store, u64)> {
     None
 }
 
-/// A last write that all members come to have.
+/// Writes once more, and waits until every member has applied the write. Returns its revision.
 async fn last_write(world: &World, tries: &mut u32) -> Option<u64> {
     let Some((_, revision)) = write(world, tries).await else {
-        world.fail("no write was accepted after everything was whole again".into());
+        world.fail("no write was accepted after all faults had ended".into());
         return None;
     };
     let reached = || {
@@ -513,12 +540,12 @@ async fn last_write(world: &World, tries: &mut u32) -> Option<u64> {
         })
     };
     world
-        .until("every member has the last write", RECOVERY, reached)
+        .wait_until("every member has the last write", RECOVERY_TIMEOUT, reached)
         .await;
     Some(revision)
 }
 
-fn linearizable(history: Vec<Operation>) -> Result<(), String> {
+fn check_linearizable(history: Vec<Operation>) -> Result<(), String> {
     let mut keys: BTreeMap<String, Vec<Operation>> = BTreeMap::new();
     for operation in history {
         keys.entry(operation.key.clone())
@@ -527,7 +554,7 @@ fn linearizable(history: Vec<Operation>) -> Result<(), String> {
     }
     for (key, operations) in keys {
         match linear::check(&operations) {
-            // What takes too long to decide is decided by the model.
+            // The search for an order may give up. The model has checked these operations too.
             Ok(()) | Err(Violation::Undecided) => {}
             Err(Violation::None(operation)) => {
                 return Err(format!(

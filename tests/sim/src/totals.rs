@@ -1,10 +1,11 @@
-//! What happened in a run, in numbers. A kind of fault that never happened has proven nothing.
+//! Counters of the events in a simulation. A run of many seeds fails if a counter stays zero,
+//! because that kind of event was then not tested.
 
 use std::fmt;
 
 macro_rules! totals {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {
-        /// Counted over one seed, or over many.
+        /// The counts of one seed, or the sums over many seeds.
         #[derive(Clone, Debug, Default, PartialEq, Eq)]
         pub struct Totals { $($(#[$doc])* pub $name: u64),* }
 
@@ -13,13 +14,13 @@ macro_rules! totals {
                 $(self.$name += other.$name;)*
             }
 
-            /// Those that never happened.
-            pub fn zeros(&self) -> Vec<&'static str> {
+            /// The names of the counters that are zero.
+            pub fn never_happened(&self) -> Vec<&'static str> {
                 let all = [$((stringify!($name), self.$name)),*];
                 all.into_iter().filter(|(_, count)| *count == 0).map(|(name, _)| name).collect()
             }
 
-            /// As printed by [`fmt::Display`].
+            /// Parses the text that [`fmt::Display`] prints.
             pub fn parse(text: &str) -> Self {
                 let mut totals = Totals::default();
                 for word in text.split_whitespace() {
@@ -45,12 +46,15 @@ macro_rules! totals {
 }
 
 totals! {
+    /// Simulated seconds.
     seconds,
     faults,
     crashes,
+    /// Disks that were rolled back to an older state.
     rollbacks,
+    /// Clusters that were reset from one surviving server.
     resets,
-    /// Frozen graphs of links on which a connected majority served.
+    /// Lasting partitions during which a connected majority served requests.
     frozen_graphs,
     hung_disks,
     slow_links,
@@ -61,22 +65,30 @@ totals! {
     snapshot_installs,
     membership_changes,
     leader_transfers,
+    /// Increases of the version of the log entry formats.
     level_raises,
+    /// Updates that were logged as a delta to the old object.
     spliced_updates,
+    /// Unflushed disk writes that were lost in crashes.
     dropped_flushes,
     messages,
+    /// Lost messages.
     lost,
+    /// Duplicated messages.
     duplicated,
     refused_connections,
     writes,
     unknown_outcomes,
-    /// Writes to a leader that fell silent, whose outcome the log told.
+    /// Forwarded writes whose outcome was read from the log, because the leader did not respond.
     settled,
     consistent_reads,
     watch_events,
     watch_resumptions,
     relists,
+    /// Acknowledged writes of controllers.
     loop_writes,
+    /// Writes of controllers that were refused because their leader had been deposed.
     loop_writes_deposed,
+    /// Comparisons of the replicas with the reference implementation of the store.
     checks,
 }

@@ -1,12 +1,14 @@
-//! Everything that happens, line by line with its simulated time: hashed, so that two runs can be compared, and the
-//! end of it kept for whoever must understand a failure.
+//! The trace of a simulation: one line for each event, with its simulated time.
+//!
+//! All lines are hashed, so that two runs can be compared. The last lines are kept, to be printed
+//! after a failure.
 
 use std::collections::VecDeque;
 use std::fmt::Arguments;
 use std::hash::{DefaultHasher, Hasher};
 use std::time::Duration;
 
-/// Lines kept to be shown after a failure.
+/// The number of lines that are kept.
 const KEPT: usize = 400;
 
 pub struct Trace {

@@ -1,5 +1,7 @@
-//! Clients that follow changes from one server to the next, as clients of the API do: from the revision where they
-//! were, and by a new list where that is gone.
+//! The watch clients of the Raft simulation. As API clients do, they resume on another server from
+//! the last revision that they saw, and relist if that revision has expired.
+//!
+//! Every event is checked against the *model*, a reference implementation of the store.
 
 use std::time::Duration;
 
@@ -8,13 +10,13 @@ use caravel_store::{EventKind, WatchError, WatchItem};
 use rand::RngExt as _;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::model::{Event, marks};
+use crate::model::{Event, value_and_epoch};
 use crate::world::World;
 
-/// How long a watch may be silent before its client looks whether its server is still there.
-const PATIENCE: Duration = Duration::from_millis(300);
+/// How long a client waits for an event before it checks whether its server is still running.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Follows until it has reached the revision that `end` names.
+/// Watches random servers until it has reached the revision that is published in `end`.
 pub async fn follow(world: World, number: u64, end: tokio::sync::watch::Receiver<Option<u64>>) {
     let mut random = world.random(300 + number);
     let range = match number % 3 {
@@ -22,11 +24,11 @@ pub async fn follow(world: World, number: u64, end: tokio::sync::watch::Receiver
         1 => KeyRange::prefix("/registry/core/configmaps/"),
         _ => KeyRange::prefix("/registry/core/pods/sim/"),
     };
-    let mut at: Option<u64> = None;
+    let mut position: Option<u64> = None;
     loop {
         sleep(Duration::from_millis(random.random_range(1..50))).await;
-        let done = |at: Option<u64>| end.borrow().is_some_and(|end| at >= Some(end));
-        if done(at) {
+        let is_done = |position: Option<u64>| end.borrow().is_some_and(|end| position >= Some(end));
+        if is_done(position) {
             return;
         }
         let running = world.running();
@@ -34,60 +36,64 @@ pub async fn follow(world: World, number: u64, end: tokio::sync::watch::Receiver
             continue;
         }
         let node = running[random.random_range(0..running.len())];
+        // `life` identifies the server's current process, and changes when it restarts.
         let Some((store, life)) = world.store(node) else {
             continue;
         };
         if !*store.contact().borrow() {
             continue;
         }
-        let after = *at.get_or_insert_with(|| store.snapshot().revision().0);
+        let after = *position.get_or_insert_with(|| store.snapshot().revision().0);
         let mut watch = match store.watch(range.clone(), Revision(after)).await {
             Ok(watch) => watch,
             Err(WatchError::NotYet) => continue,
             Err(WatchError::Gone) => {
                 world.count(|totals| totals.relists += 1);
-                let now = store.snapshot().revision().0;
-                // What is listed anew is not older than what was seen.
-                at = (now >= after).then_some(now).or(at);
+                let current = store.snapshot().revision().0;
+                // A relist must not go back to a revision before the last one that was seen.
+                position = (current >= after).then_some(current).or(position);
                 continue;
             }
         };
         world.count(|totals| totals.watch_resumptions += 1);
         world.trace(format_args!("w{number} follows {node} from {after}"));
-        let leaves = Instant::now() + Duration::from_millis(random.random_range(500..15_000));
+        let switch_at = Instant::now() + Duration::from_millis(random.random_range(500..15_000));
         loop {
-            let item = timeout(PATIENCE, watch.next()).await;
-            if !world.lives(node, life) || !*store.contact().borrow() {
+            let item = timeout(POLL_INTERVAL, watch.next()).await;
+            if !world.is_alive(node, life) || !*store.contact().borrow() {
                 break;
             }
-            let from = at.unwrap_or(0);
+            let from = position.unwrap_or(0);
             match item {
                 Err(_) => {}
                 Ok(Err(_)) => break,
                 Ok(Ok(WatchItem::Progress(Revision(revision)))) => {
-                    world.step();
-                    let seen = world.model().watched(&range, from, revision, None);
-                    world.require(seen);
-                    at = Some(revision);
+                    world.check_replicas();
+                    let verdict = world.model().check_watch(&range, from, revision, None);
+                    world.require(verdict);
+                    position = Some(revision);
                 }
                 Ok(Ok(WatchItem::Event(event))) => {
-                    world.step();
+                    world.check_replicas();
                     let Revision(revision) = event.revision;
-                    let what = Event {
+                    let delivered = Event {
                         key: event.entry.key.clone(),
                         deleted: event.kind == EventKind::Deleted,
-                        value: marks(&event.entry.json).0,
+                        value: value_and_epoch(&event.entry.json).0,
                     };
-                    let seen = world.model().watched(&range, from, revision, Some(&what));
-                    world.require(seen);
+                    let verdict =
+                        world
+                            .model()
+                            .check_watch(&range, from, revision, Some(&delivered));
+                    world.require(verdict);
                     world.count(|totals| totals.watch_events += 1);
-                    at = Some(revision);
+                    position = Some(revision);
                 }
             }
-            if done(at) {
+            if is_done(position) {
                 return;
             }
-            if Instant::now() > leaves {
+            if Instant::now() > switch_at {
                 break;
             }
         }

@@ -1,6 +1,8 @@
-//! The simulated machines: their disks, the replicas that run on them one life after another, and what is watched.
+//! The state of a Raft simulation: its machines, disks, network and trace.
 //!
-//! One thread, one paused clock. Whatever breaks a promise is kept with the trace, and ends the run.
+//! The replicas are compared with the *model*, a reference implementation of the store. The first
+//! violated invariant ends the run. A machine's *life* is a number that rises at each start of its
+//! replica, and so tells the current process from one that has crashed.
 
 use std::collections::BTreeMap;
 use std::fmt::Arguments;
@@ -19,15 +21,15 @@ use tokio::time::{Instant, sleep};
 
 use crate::config::config;
 use crate::model::{Model, object_digest};
-use crate::network::{Network, Way, word};
+use crate::network::{Network, SimTransport, describe};
 use crate::totals::Totals;
 
-/// When a replica is to lose its power of its own.
+/// A trigger that crashes the next replica that reaches a certain point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trap {
-    /// When one has just granted a vote.
+    /// The replica has just granted a vote.
     AfterVote,
-    /// When one has just acknowledged entries.
+    /// The replica has just acknowledged log entries.
     AfterAppend,
 }
 
@@ -42,7 +44,7 @@ struct Inner {
     model: Mutex<Model>,
     trace: Mutex<Trace>,
     totals: Mutex<Totals>,
-    disks: Mutex<StdRng>,
+    disk_random: Mutex<StdRng>,
     traps: Mutex<Vec<Trap>>,
     failed: watch::Sender<Option<String>>,
 }
@@ -52,29 +54,30 @@ struct Machine {
     disk: Disk,
     life: u64,
     running: Option<Store>,
-    /// A process has its disk open, and no other may: as sled's lock has it.
+    /// Whether a replica is opening the disk. Like sled's lock, this keeps a second one out.
     opening: bool,
     health: Arc<Mutex<DiskHealth>>,
-    seen: Seen,
-    /// What it has promised others.
+    checked: Checked,
+    /// The newest vote that it has granted, which must survive a crash.
     vote: Option<Vote>,
+    /// The last entry that it has acknowledged, with the vote of that leader.
     log: Option<(Vote, LogId)>,
 }
 
 #[derive(Clone, Copy, Default)]
 pub struct DiskHealth {
-    /// How much slower than others the disk is.
+    /// Writes take `1 + slow` times as long as usual.
     pub slow: u32,
-    /// A write that begins before this time completes at it.
+    /// A write that begins before this time does not complete until then.
     pub hung_until: Option<Instant>,
 }
 
-/// How far a replica has been looked at.
+/// How far a replica's log has been compared with the model.
 #[derive(Default)]
-struct Seen {
+struct Checked {
     last: Option<LogId>,
     applied: Option<LogId>,
-    /// The index from which its log has not been compared.
+    /// The first log index that has not been compared.
     next: u64,
 }
 
@@ -84,18 +87,19 @@ impl World {
         World(Arc::new(Inner {
             seed,
             begun: Instant::now(),
+            // In one seed of four, replicas send appends as single requests, and not as streams.
             network: Mutex::new(Network::new(random(1), seed % 4 != 3)),
             machines: Mutex::default(),
             model: Mutex::default(),
             trace: Mutex::new(Trace::new(print)),
             totals: Mutex::default(),
-            disks: Mutex::new(random(2)),
+            disk_random: Mutex::new(random(2)),
             traps: Mutex::default(),
             failed: watch::Sender::new(None),
         }))
     }
 
-    /// Randomness for one purpose, apart from all others.
+    /// Returns a random generator that is independent of those for other purposes.
     pub fn random(&self, purpose: u64) -> StdRng {
         StdRng::seed_from_u64(self.0.seed.wrapping_mul(1_000_003).wrapping_add(purpose))
     }
@@ -116,7 +120,7 @@ impl World {
         self.0.trace.lock().line(self.now(), what);
     }
 
-    pub fn traced(&self) -> MutexGuard<'_, Trace> {
+    pub fn lock_trace(&self) -> MutexGuard<'_, Trace> {
         self.0.trace.lock()
     }
 
@@ -124,19 +128,19 @@ impl World {
         add(&mut self.0.totals.lock());
     }
 
-    /// A promise was broken. The first one counts.
-    pub fn fail(&self, what: String) {
-        self.trace(format_args!("BROKEN {what}"));
+    /// Fails the run. Only the first violation is reported.
+    pub fn fail(&self, violation: String) {
+        self.trace(format_args!("BROKEN {violation}"));
         self.0.failed.send_if_modified(|failed| {
             let first = failed.is_none();
-            failed.get_or_insert(what);
+            failed.get_or_insert(violation);
             first
         });
     }
 
-    pub fn require(&self, holds: Result<(), String>) {
-        if let Err(what) = holds {
-            self.fail(what);
+    pub fn require(&self, check: Result<(), String>) {
+        if let Err(violation) = check {
+            self.fail(violation);
         }
     }
 
@@ -144,11 +148,10 @@ impl World {
         self.0.failed.subscribe()
     }
 
-    /// The counts of everything.
     pub fn totals(&self) -> Totals {
         let mut totals = self.0.totals.lock().clone();
         let model = self.model();
-        totals.elections = model.reigns();
+        totals.elections = model.elections();
         totals.membership_changes = model.memberships;
         totals.level_raises = model.raises;
         totals.spliced_updates = model.splices;
@@ -156,47 +159,51 @@ impl World {
         drop(model);
         totals.seconds = self.now().as_secs();
         let machines = self.0.machines.lock();
-        let truncations = machines.values().map(|one| one.disk.truncations());
+        let truncations = machines.values().map(|machine| machine.disk.truncations());
         totals.log_truncations += truncations.sum::<u64>();
-        let running = machines.values().filter_map(|one| one.running.as_ref());
+        let running = machines
+            .values()
+            .filter_map(|machine| machine.running.as_ref());
         totals.settled += running.map(|store| store.status().settled).sum::<u64>();
         totals
     }
 
-    /// The machines that are there, running or not.
+    /// The IDs of all machines, including those that are down.
     pub fn all(&self) -> Vec<u64> {
         self.0.machines.lock().keys().copied().collect()
     }
 
-    /// Those whose replica runs.
+    /// The IDs of the machines whose replica is running.
     pub fn running(&self) -> Vec<u64> {
         let machines = self.0.machines.lock();
-        let living = machines.iter().filter(|(_, one)| one.living().is_some());
+        let living = machines
+            .iter()
+            .filter(|(_, machine)| machine.alive().is_some());
         living.map(|(id, _)| *id).collect()
     }
 
-    /// The replica of a machine, if it runs, and the number of its life.
+    /// Returns a machine's replica and its life, if it is running.
     pub fn store(&self, id: u64) -> Option<(Store, u64)> {
         let machines = self.0.machines.lock();
         let machine = machines.get(&id)?;
-        Some((machine.living()?.clone(), machine.life))
+        Some((machine.alive()?.clone(), machine.life))
     }
 
     pub fn life(&self, id: u64) -> Option<u64> {
         let machines = self.0.machines.lock();
         let machine = machines.get(&id)?;
-        machine.living().map(|_| machine.life)
+        machine.alive().map(|_| machine.life)
     }
 
-    pub fn lives(&self, id: u64, life: u64) -> bool {
+    pub fn is_alive(&self, id: u64, life: u64) -> bool {
         self.life(id) == Some(life)
     }
 
-    /// The replica that says it leads, in the newest reign of those who do.
+    /// Of the replicas that believe that they are the leader, returns the one with the newest term.
     pub fn leader(&self) -> Option<(u64, Store)> {
         let machines = self.0.machines.lock();
         let leading = machines.iter().filter_map(|(id, machine)| {
-            let store = machine.living()?;
+            let store = machine.alive()?;
             let epoch = (*store.leadership().borrow())?;
             Some((epoch, *id, store.clone()))
         });
@@ -204,7 +211,7 @@ impl World {
         newest.map(|(_, id, store)| (id, store))
     }
 
-    /// Starts the replica of a machine, which is made if it is new.
+    /// Starts the replica of a machine. An unknown `id` creates a new machine.
     pub async fn start(&self, id: u64) {
         let (disk, health, life) = {
             let mut machines = self.0.machines.lock();
@@ -214,52 +221,52 @@ impl World {
             }
             machine.opening = true;
             machine.life += 1;
-            machine.seen = Seen::default();
+            machine.checked = Checked::default();
             (machine.disk.clone(), machine.health.clone(), machine.life)
         };
-        let way = Way {
+        let transport = SimTransport {
             world: self.clone(),
             from: id,
             life,
         };
         let world = self.clone();
         let latency = Arc::new(move || {
-            let usual = world.0.disks.lock().random_range(200..3_000);
+            let usual = world.0.disk_random.lock().random_range(200..3_000);
             let DiskHealth { slow, hung_until } = *health.lock();
             let hang = hung_until.map_or(Duration::ZERO, |until| until - Instant::now());
             hang + Duration::from_micros(usual * u64::from(1 + slow))
         });
-        let opened = Store::open_simulated(config(id), Arc::new(way), &disk, latency).await;
+        let opened = Store::open_simulated(config(id), Arc::new(transport), &disk, latency).await;
         let store = match opened {
             Ok(store) => store,
             Err(error) => return self.fail(format!("node {id} does not start: {error}")),
         };
-        let place = store.place();
+        let position = store.place();
         self.trace(format_args!(
             "{id} starts life {life} with vote {} last {} applied {}",
-            shown(place.vote.as_ref()),
-            shown(place.last.as_ref()),
-            shown(place.applied.as_ref()),
+            or_dash(position.vote.as_ref()),
+            or_dash(position.last.as_ref()),
+            or_dash(position.applied.as_ref()),
         ));
         let mut machines = self.0.machines.lock();
         let Some(machine) = machines.get_mut(&id) else {
             return;
         };
         (machine.running, machine.opening) = (Some(store.clone()), false);
-        let kept = machine.kept(id, place.vote, place.last);
+        let disk_check = machine.check_disk(id, position.vote, position.last);
         drop(machines);
         self.network().join(id, store.peer());
-        self.require(kept);
+        self.require(disk_check);
         let world = self.clone();
         tokio::spawn(async move {
             let why = store.failure().await;
-            if world.lives(id, life) {
+            if world.is_alive(id, life) {
                 world.fail(format!("node {id} stopped by itself: {why}"));
             }
         });
     }
 
-    /// Takes the power from a machine. Of what its disk has not flushed, a part may be there later.
+    /// Cuts a machine's power. A random part of its unflushed writes survives.
     pub fn crash(&self, id: u64) {
         let mut machines = self.0.machines.lock();
         let Some(machine) = machines.get_mut(&id) else {
@@ -270,7 +277,7 @@ impl World {
         };
         machine.disk.kill();
         let unflushed = machine.disk.unflushed();
-        let keep = self.0.disks.lock().random_range(0..=unflushed);
+        let keep = self.0.disk_random.lock().random_range(0..=unflushed);
         let lost = machine.disk.restore(keep);
         drop(machines);
         self.network().leave(id);
@@ -282,17 +289,17 @@ impl World {
         self.trace(format_args!(
             "{id} loses power, and {lost} of {unflushed} unflushed writes"
         ));
-        // What is left of the process can reach neither its disk nor anybody.
+        // The old process can no longer reach its disk or the network.
         tokio::spawn(async move { store.shutdown().await });
     }
 
-    /// Reaps those whose disk died under them.
+    /// Crashes the machines whose disk has lost power by itself, after a set number of writes.
     pub fn reap(&self) {
         let dead: Vec<u64> = {
             let machines = self.0.machines.lock();
             let dead = machines
                 .iter()
-                .filter(|(_, one)| one.running.is_some() && one.disk.is_dead());
+                .filter(|(_, machine)| machine.running.is_some() && machine.disk.is_dead());
             dead.map(|(id, _)| *id).collect()
         };
         for id in dead {
@@ -300,8 +307,8 @@ impl World {
         }
     }
 
-    /// The machine is taken away for good.
-    pub fn scrap(&self, id: u64) {
+    /// Removes a machine for good.
+    pub fn decommission(&self, id: u64) {
         self.crash(id);
         let machine = self.0.machines.lock().remove(&id);
         if let Some(machine) = machine {
@@ -310,10 +317,14 @@ impl World {
     }
 
     pub fn disk(&self, id: u64) -> Option<Disk> {
-        self.0.machines.lock().get(&id).map(|one| one.disk.clone())
+        self.0
+            .machines
+            .lock()
+            .get(&id)
+            .map(|machine| machine.disk.clone())
     }
 
-    /// Gives a stopped machine an older disk, which lacks what the machine has promised since.
+    /// Rolls a stopped machine back to an older disk. It may now forget its votes and entries.
     pub fn replace_disk(&self, id: u64, disk: Disk) {
         if let Some(machine) = self.0.machines.lock().get_mut(&id) {
             (machine.disk, machine.vote, machine.log) = (disk, None, None);
@@ -321,16 +332,16 @@ impl World {
     }
 
     /// The last entry that a machine has acknowledged to a leader.
-    pub fn acknowledged(&self, id: u64) -> Option<LogId> {
+    pub fn last_acknowledged(&self, id: u64) -> Option<LogId> {
         self.0.machines.lock().get(&id)?.log.map(|(_, last)| last)
     }
 
-    /// A machine that was taken away has a disk that nobody uses.
+    /// For a machine that was removed, this returns a value that has no effect.
     pub fn disk_health(&self, id: u64) -> Arc<Mutex<DiskHealth>> {
         let machines = self.0.machines.lock();
         machines
             .get(&id)
-            .map(|it| it.health.clone())
+            .map(|machine| machine.health.clone())
             .unwrap_or_default()
     }
 
@@ -338,18 +349,17 @@ impl World {
         self.0.traps.lock().push(trap);
     }
 
-    /// No trap is left.
-    pub fn disarm(&self) {
+    pub fn clear_traps(&self) {
         self.0.traps.lock().clear();
     }
 
-    fn sprung(&self, trap: Trap, id: u64) {
+    fn spring_trap(&self, trap: Trap, id: u64) {
         let mut traps = self.0.traps.lock();
         if let Some(at) = traps.iter().position(|set| *set == trap) {
             traps.remove(at);
             drop(traps);
             let world = self.clone();
-            // Its answer is on its way by then.
+            // Yield first, so that the replica's response is sent before it crashes.
             tokio::spawn(async move {
                 tokio::task::yield_now().await;
                 world.crash(id);
@@ -357,48 +367,49 @@ impl World {
         }
     }
 
-    /// A replica has told others that it granted this vote.
-    pub fn promised_vote(&self, id: u64, vote: Vote) {
+    /// Records that replica `id` has granted `vote`.
+    pub fn record_vote(&self, id: u64, vote: Vote) {
         if let Some(machine) = self.0.machines.lock().get_mut(&id)
             && machine.vote < Some(vote)
         {
             machine.vote = Some(vote);
         }
         self.trace(format_args!("{id} grants {vote}"));
-        self.sprung(Trap::AfterVote, id);
+        self.spring_trap(Trap::AfterVote, id);
     }
 
-    /// A replica has told others that its disk has the log up to `last`, under this leader.
-    pub fn promised_log(&self, id: u64, vote: Vote, last: Option<LogId>) {
+    /// Records that replica `id` has acknowledged the log up to `last` to the leader of `vote`.
+    pub fn record_append(&self, id: u64, vote: Vote, last: Option<LogId>) {
         let Some(last) = last else { return };
         let mut machines = self.0.machines.lock();
         let Some(machine) = machines.get_mut(&id) else {
             return;
         };
-        let news = machine
-            .log
-            .is_none_or(|(under, kept)| under < vote || (under == vote && kept.index < last.index));
-        if news {
+        let is_new = machine.log.is_none_or(|(leader_vote, known)| {
+            leader_vote < vote || (leader_vote == vote && known.index < last.index)
+        });
+        if is_new {
             machine.log = Some((vote, last));
         }
         drop(machines);
-        if news {
-            self.sprung(Trap::AfterAppend, id);
+        if is_new {
+            self.spring_trap(Trap::AfterAppend, id);
         }
     }
 
-    /// Looks at every replica: at what it has in its log, what it has applied, and what it serves.
-    pub fn step(&self) {
+    /// Compares the log and the state of every running replica with the model.
+    pub fn check_replicas(&self) {
         self.reap();
-        let mut found = Vec::new();
+        let mut new_lines = Vec::new();
         {
             let mut machines = self.0.machines.lock();
             let mut model = self.model();
-            // The model learns entries from logs. A replica that has just installed a snapshot lacks them, so its sender goes first.
+            // The model reads new entries from the replicas' logs. A replica that has just
+            // installed a snapshot lacks them, so such replicas are checked last.
             let mut ordered = Vec::from_iter(machines.iter_mut());
             ordered.sort_by_cached_key(|(_, machine)| {
-                machine.living().is_some_and(|store| {
-                    let next = model.end();
+                machine.alive().is_some_and(|store| {
+                    let next = model.next_index();
                     store
                         .place()
                         .applied
@@ -410,48 +421,48 @@ impl World {
                 })
             });
             for (id, machine) in ordered {
-                let Some(store) = machine.living().cloned() else {
+                let Some(store) = machine.alive().cloned() else {
                     continue;
                 };
                 let life = machine.life;
-                let looked = look(*id, life, &store, &mut machine.seen, &mut model);
-                match looked {
-                    Ok(news) => found.extend(news),
-                    Err(broken) => {
+                let result = check_replica(*id, life, &store, &mut machine.checked, &mut model);
+                match result {
+                    Ok(lines) => new_lines.extend(lines),
+                    Err(violation) => {
                         drop(model);
                         drop(machines);
-                        return self.fail(broken);
+                        return self.fail(violation);
                     }
                 }
             }
         }
         self.count(|totals| totals.checks += 1);
-        for news in found {
-            self.trace(format_args!("{news}"));
+        for line in new_lines {
+            self.trace(format_args!("{line}"));
         }
     }
 
-    /// Where everybody is, for whoever reads the trace of a failure.
-    pub fn tell_places(&self) {
+    /// Traces each replica's position in the log, to help with debugging a failure.
+    pub fn trace_positions(&self) {
         for id in self.all() {
             let Some((store, life)) = self.store(id) else {
                 self.trace(format_args!("{id} is down"));
                 continue;
             };
-            let (place, status) = (store.place(), store.status());
+            let (position, status) = (store.place(), store.status());
             self.trace(format_args!(
                 "{id} in life {life}: vote {} last {} applied {} leader {:?} voters {:?}",
-                shown(place.vote.as_ref()),
-                shown(place.last.as_ref()),
-                shown(place.applied.as_ref()),
+                or_dash(position.vote.as_ref()),
+                or_dash(position.last.as_ref()),
+                or_dash(position.applied.as_ref()),
                 status.leader,
                 status.voters
             ));
         }
     }
 
-    /// Waits for something that must come about.
-    pub async fn until(
+    /// Waits until `holds` returns true, and fails the run if that takes longer than `within`.
+    pub async fn wait_until(
         &self,
         what: &str,
         within: Duration,
@@ -460,7 +471,7 @@ impl World {
         let deadline = Instant::now() + within;
         while !holds() {
             if Instant::now() > deadline {
-                self.tell_places();
+                self.trace_positions();
                 self.fail(format!("{what}: not within {within:?}"));
                 return false;
             }
@@ -471,24 +482,24 @@ impl World {
 }
 
 impl Machine {
-    fn living(&self) -> Option<&Store> {
+    fn alive(&self) -> Option<&Store> {
         self.running.as_ref().filter(|_| !self.disk.is_dead())
     }
 
-    /// Has the disk what was promised?
-    fn kept(&self, id: u64, vote: Option<Vote>, last: Option<LogId>) -> Result<(), String> {
+    /// Checks, after a restart, that the disk has the vote and the entries that were acknowledged.
+    fn check_disk(&self, id: u64, vote: Option<Vote>, last: Option<LogId>) -> Result<(), String> {
         if vote < self.vote {
             return Err(format!(
                 "node {id} granted {} and has {} on its disk",
-                shown(self.vote.as_ref()),
-                shown(vote.as_ref())
+                or_dash(self.vote.as_ref()),
+                or_dash(vote.as_ref())
             ));
         }
         match self.log {
-            Some((under, promised)) if vote == Some(under) && last < Some(promised) => {
+            Some((leader_vote, promised)) if vote == Some(leader_vote) && last < Some(promised) => {
                 Err(format!(
                     "node {id} acknowledged {promised} and has {} on its disk",
-                    shown(last.as_ref())
+                    or_dash(last.as_ref())
                 ))
             }
             _ => Ok(()),
@@ -496,48 +507,49 @@ impl Machine {
     }
 }
 
-fn shown<T: std::fmt::Display>(some: Option<&T>) -> String {
-    some.map_or_else(|| "-".into(), ToString::to_string)
+fn or_dash<T: std::fmt::Display>(value: Option<&T>) -> String {
+    value.map_or_else(|| "-".into(), ToString::to_string)
 }
 
-/// What is new of one replica, against everything known.
-fn look(
+/// Compares one replica's new entries and its state with the model. Returns lines for the trace.
+fn check_replica(
     id: u64,
     life: u64,
     store: &Store,
-    seen: &mut Seen,
+    checked: &mut Checked,
     model: &mut Model,
 ) -> Result<Vec<String>, String> {
-    let mut news = Vec::new();
-    let place = store.place();
-    if place.last != seen.last || place.applied != seen.applied {
-        // What was truncated comes again with other entries; what is applied stays.
-        if place.last.map(|last| last.index) <= seen.last.map(|last| last.index) {
-            seen.next = seen
+    let mut lines = Vec::new();
+    let position = store.place();
+    if position.last != checked.last || position.applied != checked.applied {
+        // A log that has not grown may have been truncated and rewritten, so compare it again from
+        // the last applied entry, which cannot change.
+        if position.last.map(|last| last.index) <= checked.last.map(|last| last.index) {
+            checked.next = checked
                 .next
-                .min(seen.applied.map_or(0, |applied| applied.index));
+                .min(checked.applied.map_or(0, |applied| applied.index));
         }
-        let entries = store.entries(seen.next.saturating_sub(1));
+        let entries = store.entries(checked.next.saturating_sub(1));
         let mut previous = None;
         for (at, payload) in &entries {
-            if at.index >= seen.next {
-                model.logged(id, previous, at, payload)?;
+            if at.index >= checked.next {
+                model.check_logged(id, previous, at, payload)?;
             }
             previous = Some(at);
         }
-        seen.last = place.last;
-        seen.next = place.last.map_or(0, |last| last.index + 1);
+        checked.last = position.last;
+        checked.next = position.last.map_or(0, |last| last.index + 1);
     }
-    if let Some(applied) = place.applied
-        && place.applied != seen.applied
+    if let Some(applied) = position.applied
+        && position.applied != checked.applied
     {
-        if model.end() <= applied.index {
-            for (at, payload) in store.entries(model.end()) {
+        if model.next_index() <= applied.index {
+            for (at, payload) in store.entries(model.next_index()) {
                 if at.index > applied.index {
                     break;
                 }
                 model.apply(&at, &payload)?;
-                news.push(format!("{id} applies {at} first: {}", word(&payload)));
+                lines.push(format!("{id} applies {at} first: {}", describe(&payload)));
             }
         }
         let snapshot = store.snapshot();
@@ -546,8 +558,9 @@ fn look(
             .map(|entry| object_digest(&entry.key, entry.revision.0, &entry.json))
             .fold(0_u64, u64::wrapping_add);
         let Revision(revision) = snapshot.revision();
-        model.state(id, &applied, revision, digest)?;
-        if place.applied.map(|id| id.index + 1) == Some(model.end())
+        model.check_state(id, &applied, revision, digest)?;
+        // The level is the version of the log entry formats. The model knows only its latest value.
+        if position.applied.map(|id| id.index + 1) == Some(model.next_index())
             && store.level() != model.level()
         {
             return Err(format!(
@@ -556,12 +569,12 @@ fn look(
                 model.level()
             ));
         }
-        seen.applied = Some(applied);
+        checked.applied = Some(applied);
     }
     if let Some(epoch) = *store.leadership().borrow()
-        && model.leads((epoch.term, epoch.node), life)?
+        && model.record_leader((epoch.term, epoch.node), life)?
     {
-        news.push(format!("{id} leads in term {}", epoch.term));
+        lines.push(format!("{id} leads in term {}", epoch.term));
     }
-    Ok(news)
+    Ok(lines)
 }

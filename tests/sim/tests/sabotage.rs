@@ -1,83 +1,85 @@
-//! Each check fails on a store that is broken on purpose, and on none that is not.
+//! Checks that the Raft simulation detects deliberate bugs in the store, and passes without them.
+//! The variable `CARAVEL_SABOTAGE` selects a bug.
 //!
 //! `cargo test --workspace --features caravel-sim/sabotage --test sabotage`
 
 use std::process::Command;
 
-/// What is broken, and how the checks put it.
+/// The name of each bug, and a part of the message with which the simulation must fail.
 const SABOTAGES: [(&str, &str); 8] = [
     ("skip-flush", "its log lacks entry"),
     ("early-vote", "granted"),
     ("stale-read", "a consistent read"),
     ("drop-event", "watch contract"),
-    ("forward-loop", "a loop's write"),
+    ("forward-loop", "a controller's write"),
     ("trust-disk", "state machine safety"),
     ("pin-log", "log retention: server"),
     ("trim-under-snapshot", "does not catch up"),
 ];
 
-/// Seeds within which it must be noticed.
+/// Each bug must be detected within this many seeds.
 const SEEDS: &str = "12";
 
+/// Runs the simulation with a bug. Returns whether all seeds passed, and its output.
 fn play(sabotage: &str, seeds: &str) -> (bool, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_caravel-sim"))
         .args(["--seeds", seeds, "--first"])
         .env("CARAVEL_SABOTAGE", sabotage)
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    (said.contains(", 0 broken;"), said)
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    (stdout.contains(", 0 broken;"), stdout)
 }
 
-fn noticed(which: usize) {
-    let (sabotage, complaint) = SABOTAGES[which];
-    let (whole, said) = play(sabotage, SEEDS);
-    assert!(!whole, "{sabotage} was not noticed:\n{said}");
-    assert!(said.contains(complaint), "{sabotage}: {said}");
-}
-
-#[test]
-fn a_flush_that_is_skipped() {
-    noticed(0);
+fn assert_detected(index: usize) {
+    let (sabotage, expected) = SABOTAGES[index];
+    let (passed, stdout) = play(sabotage, SEEDS);
+    assert!(!passed, "{sabotage} was not detected:\n{stdout}");
+    assert!(stdout.contains(expected), "{sabotage}: {stdout}");
 }
 
 #[test]
-fn a_vote_answered_before_it_is_stored() {
-    noticed(1);
+fn a_skipped_flush_is_detected() {
+    assert_detected(0);
 }
 
 #[test]
-fn consistent_reads_from_a_deposed_leader() {
-    noticed(2);
+fn a_vote_granted_before_it_is_stored_is_detected() {
+    assert_detected(1);
 }
 
 #[test]
-fn a_watch_event_dropped() {
-    noticed(3);
+fn a_stale_read_from_a_deposed_leader_is_detected() {
+    assert_detected(2);
 }
 
 #[test]
-fn a_loops_write_forwarded() {
-    noticed(4);
+fn a_dropped_watch_event_is_detected() {
+    assert_detected(3);
 }
 
 #[test]
-fn a_vote_by_a_rolled_back_log() {
-    noticed(5);
+fn a_controllers_write_forwarded_to_a_new_leader_is_detected() {
+    assert_detected(4);
 }
 
 #[test]
-fn a_log_that_a_sick_follower_pins() {
-    noticed(6);
+fn a_vote_based_on_a_rolled_back_log_is_detected() {
+    assert_detected(5);
 }
 
 #[test]
-fn a_log_that_is_trimmed_under_a_snapshot() {
-    noticed(7);
+fn a_log_that_grows_without_bound_for_a_slow_follower_is_detected() {
+    assert_detected(6);
 }
 
 #[test]
-fn nothing_is_noticed_where_nothing_is_broken() {
-    let (whole, said) = play("", "2");
-    assert!(whole, "{said}");
+fn a_log_trimmed_while_a_follower_catches_up_is_detected() {
+    assert_detected(7);
+}
+
+#[test]
+fn the_simulation_passes_without_a_bug() {
+    let (passed, stdout) = play("", "2");
+    assert!(passed, "{stdout}");
 }

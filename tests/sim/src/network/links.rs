@@ -1,4 +1,5 @@
-//! The state of the links between replicas, and the fate of a message on one.
+//! The state of the simulated links between Raft replicas, which decides whether a message is lost,
+//! delayed or duplicated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,21 +11,24 @@ use tokio::time::Instant;
 
 /// TCP's shortest retransmission timeout.
 pub(super) const RETRANSMIT: Duration = Duration::from_millis(200);
-/// The share of packets that a long link loses.
+/// The fraction of packets that a long-distance link loses.
 const LOSS: f64 = 0.02;
 
-/// The weather.
+/// How unreliable all links currently are.
 #[derive(Clone, Debug)]
 pub struct Weather {
-    /// Of a thousand messages.
+    /// The number of messages per thousand that are lost.
     pub lost: u32,
+    /// The number of messages per thousand that are duplicated.
     pub doubled: u32,
-    /// Of a thousand messages, those that are late by up to `late`.
+    /// The number of messages per thousand that are delayed.
     pub delayed: u32,
+    /// The longest such delay.
     pub late: Duration,
 }
 
 impl Weather {
+    /// The conditions while no fault is active.
     pub const FAIR: Weather = Weather {
         lost: 1,
         doubled: 10,
@@ -35,21 +39,27 @@ impl Weather {
 
 pub struct Network {
     pub weather: Weather,
+    /// Whether replicas send appends as streams, and not as single requests.
     pub streams: bool,
-    /// The round trip to each distant replica.
+    /// The round-trip time to each replica that is far away.
     pub distant: BTreeMap<u64, Duration>,
-    /// The bytes per second that reach each replica behind a slow link.
+    /// The bandwidth, in bytes per second, of the link to each replica that has a slow one.
     pub slow: BTreeMap<u64, u64>,
-    /// Replicas whose incoming messages wait, and those whose outgoing messages do.
+    /// The replicas whose incoming messages are held back.
     pub stalled_to: BTreeSet<u64>,
+    /// The replicas whose outgoing messages are held back.
     pub stalled_from: BTreeSet<u64>,
     rng: StdRng,
     pub(super) peers: BTreeMap<u64, Peer>,
+    /// The links that are cut, as (sender, receiver).
     cut: BTreeSet<(u64, u64)>,
 }
 
+/// What happens to one message.
 pub(super) enum Fate {
     Lost,
+    /// It arrives after the first delay. If there is a second delay, a duplicate arrives after that
+    /// one.
     After(Duration, Option<Duration>),
 }
 
@@ -84,7 +94,7 @@ impl Network {
         self.cut.clear();
     }
 
-    pub(super) fn open(&self, from: u64, to: u64) -> bool {
+    pub(super) fn is_open(&self, from: u64, to: u64) -> bool {
         !self.cut.contains(&(from, to))
     }
 
@@ -104,7 +114,8 @@ impl Network {
         Duration::from_micros(micros + more)
     }
 
-    /// When a message that is sent now has covered the distance: with jitter, and after up to two retransmissions.
+    /// The time at which a message that is sent now has covered the distance between two replicas.
+    /// It includes jitter and up to two retransmissions.
     pub(super) fn arrival(&mut self, from: u64, to: u64) -> Instant {
         let Some(&round_trip) = self.distant.get(&from).max(self.distant.get(&to)) else {
             return Instant::now();

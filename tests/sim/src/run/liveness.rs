@@ -1,6 +1,8 @@
-//! Liveness: distance causes no election, and a connected majority serves whatever the other links do.
+//! The liveness checks at the end of a Raft simulation. High latency must not cause elections, and
+//! a connected majority must serve requests whatever happens to the other links.
 //!
-//! Random faults heal by themselves, and so hide a livelock. As in TigerBeetle's simulator, the faults here last until the check ends.
+//! The random faults heal by themselves, which could hide a livelock. As in TigerBeetle's
+//! simulator, the faults here last until their check ends.
 
 use std::time::Duration;
 
@@ -10,20 +12,24 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use tokio::time::{Instant, sleep};
 
-use super::{back, last_write, move_apart, replace, settle};
+use super::{back, end_all_faults, last_write, move_apart, replace};
 use crate::load;
 use crate::world::World;
 
-/// The greatest round trip that the manual promises.
-const FAR: Duration = Duration::from_millis(300);
-const GRAPHS: usize = 3;
-/// A server must pass this many checks in a row, which outlast an election timeout.
+/// The longest round-trip time between servers that the manual supports.
+const MAX_ROUND_TRIP: Duration = Duration::from_millis(300);
+/// The number of random partitions that are tried.
+const PARTITIONS: usize = 3;
+/// A server must serve this many times in a row, which takes longer than an election timeout.
 const STREAK: usize = 3;
+/// The time between two of those requests.
 const PAUSE: Duration = Duration::from_millis(600);
-/// How long a majority may take to begin serving, and twice that at a distance. Most of it goes to trying the wrong servers.
-const PROGRESS: Duration = Duration::from_secs(15);
+/// How long a majority may take to begin serving. It is doubled under high latency. The check
+/// spends most of it on servers that cannot reach the leader.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// `unused` is the first ID that no machine has had.
+/// Grows the cluster to between three and five voters, and runs the checks. `unused` is the first
+/// unused machine ID. `tries` counts writes, to give each a unique value.
 pub(super) async fn check(
     world: &World,
     random: &mut StdRng,
@@ -31,7 +37,7 @@ pub(super) async fn check(
     tries: &mut u32,
 ) -> anyhow::Result<()> {
     world.network().weather.lost = 0;
-    // As between real servers.
+    // Send appends as streams, as real servers do.
     let streams = std::mem::replace(&mut world.network().streams, true);
     let wanted: usize = random.random_range(3..=6).min(5);
     for id in (unused..).take(wanted.saturating_sub(voters(world)?.len())) {
@@ -40,7 +46,7 @@ pub(super) async fn check(
     last_write(world, tries).await;
     let mut voters = voters(world)?;
 
-    move_apart(world, random, FAR);
+    move_apart(world, random, MAX_ROUND_TRIP);
     let elections = world.totals().elections;
     for &id in &voters {
         // The simulation's deadlines are shorter than a server's, and a few retransmissions can exceed them.
@@ -50,18 +56,19 @@ pub(super) async fn check(
             ensure!(failures < 3, "server {id} does not serve at a distance");
         }
     }
-    // The first message may be lost before any server has measured the distance.
+    // One election is allowed, because a message may be lost before the servers have adapted their
+    // timeouts to the round-trip time.
     ensure!(
         world.totals().elections <= elections + 1,
         "distance causes elections"
     );
 
-    hand_over(world).await?;
+    check_transfer(world).await?;
 
-    for _ in 0..GRAPHS {
+    for _ in 0..PARTITIONS {
         voters.shuffle(random);
         let majority = &voters[..=voters.len() / 2];
-        freeze(world, random, majority).await;
+        partition_around(world, random, majority).await;
         ensure!(
             progresses(world, majority, tries).await,
             "the connected majority {majority:?} does not serve"
@@ -69,7 +76,7 @@ pub(super) async fn check(
         world.count(|totals| totals.frozen_graphs += 1);
     }
     world.network().streams = streams;
-    settle(world).await;
+    end_all_faults(world).await;
     Ok(())
 }
 
@@ -82,31 +89,37 @@ fn voters(world: &World) -> anyhow::Result<Vec<u64>> {
         .voters)
 }
 
-/// No server loses contact, and with it its watches, while the leadership moves.
-async fn hand_over(world: &World) -> anyhow::Result<()> {
+/// Checks that no server loses contact with the leader during a leadership transfer. A server that
+/// did would close its watches.
+async fn check_transfer(world: &World) -> anyhow::Result<()> {
     let members = world.leader().context("there is no leader")?.1.members();
     let stores = voters(world)?.into_iter().filter_map(|id| world.store(id));
     let contacts = Vec::from_iter(
         stores
             .map(|(store, _)| store.contact())
-            .filter(|it| *it.borrow()),
+            .filter(|contact| *contact.borrow()),
     );
     if members
-        .transfer(None, Instant::now() + FAR * 4)
+        .transfer(None, Instant::now() + MAX_ROUND_TRIP * 4)
         .await
         .is_ok()
     {
         sleep(PAUSE).await;
-        let kept = contacts
+        let kept_contact = contacts
             .iter()
-            .all(|it| matches!(it.has_changed(), Ok(false)));
-        ensure!(kept, "a server lost contact in a leadership transfer");
+            .all(|contact| matches!(contact.has_changed(), Ok(false)));
+        ensure!(
+            kept_contact,
+            "a server lost contact in a leadership transfer"
+        );
     }
     Ok(())
 }
 
-/// Connects `majority`. Each other link may be cut in either direction, and each other machine may be down.
-async fn freeze(world: &World, random: &mut StdRng, majority: &[u64]) {
+/// Leaves the links within `majority` intact. Cuts a random part of the other links, each direction
+/// by itself, and crashes some of the other machines.
+async fn partition_around(world: &World, random: &mut StdRng, majority: &[u64]) {
+    // Restart the machines that the previous partition crashed.
     back(world.clone(), Duration::ZERO).await;
     world.trace(format_args!(
         "fault: only {majority:?} are sure to be connected"
@@ -114,15 +127,17 @@ async fn freeze(world: &World, random: &mut StdRng, majority: &[u64]) {
     world.network().heal();
     world.network().distant.clear();
     if random.random_bool(0.3) {
-        move_apart(world, random, FAR);
+        move_apart(world, random, MAX_ROUND_TRIP);
     }
-    let share = random.random_range(0.2..0.8);
+    let cut_probability = random.random_range(0.2..0.8);
     for from in world.all() {
         if !majority.contains(&from) && random.random_bool(0.2) {
             world.crash(from);
         }
         for to in world.all() {
-            if !(majority.contains(&from) && majority.contains(&to)) && random.random_bool(share) {
+            if !(majority.contains(&from) && majority.contains(&to))
+                && random.random_bool(cut_probability)
+            {
                 world.trace(format_args!("{from}>{to} is cut"));
                 world.network().cut(from, to);
             }
@@ -130,10 +145,16 @@ async fn freeze(world: &World, random: &mut StdRng, majority: &[u64]) {
     }
 }
 
-/// Whether a server of `majority` serves steadily. Not all must: a leader outside it may keep a quorum without them.
+/// Whether some server of `majority` serves steadily. Not all of them have to, because a leader
+/// outside `majority` may keep a quorum that excludes some.
 async fn progresses(world: &World, majority: &[u64], tries: &mut u32) -> bool {
     let is_near = world.network().distant.is_empty();
-    let deadline = Instant::now() + if is_near { PROGRESS } else { PROGRESS * 2 };
+    let deadline = Instant::now()
+        + if is_near {
+            PROGRESS_TIMEOUT
+        } else {
+            PROGRESS_TIMEOUT * 2
+        };
     let (mut failures, mut streak) = (0, 0);
     while streak < STREAK && (streak > 0 || Instant::now() < deadline) {
         sleep(PAUSE).await;
@@ -152,8 +173,8 @@ async fn serves(world: &World, id: u64, tries: &mut u32) -> bool {
         return false;
     };
     *tries += 1;
-    let serves =
-        store.fresh_snapshot().await.is_ok() && load::last(world, &store, *tries).await.is_some();
+    let serves = store.fresh_snapshot().await.is_ok()
+        && load::write_markers(world, &store, *tries).await.is_some();
     world.trace(format_args!("{id} serves: {serves}"));
     serves
 }

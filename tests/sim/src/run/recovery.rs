@@ -1,6 +1,8 @@
-//! The last two faults of each seed: a rolled-back disk, and a reset after all other servers are lost.
+//! The last two faults of a Raft simulation: a disk that is rolled back to an older state, and the
+//! reset of a cluster from its only surviving server.
 //!
-//! They follow the random faults, because a rollback is safe only while a server with the forgotten entries can be reached (ADR 51).
+//! They follow the random faults, because a rollback is safe only while another server that has the
+//! forgotten entries can be reached (ADR 51). `tries` counts writes, to give each a unique value.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,12 +17,14 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use tokio::time::{Instant, sleep};
 
-use super::{RECOVERY, apart, write};
+use super::{RECOVERY_TIMEOUT, apart, write};
 use crate::config::config;
 use crate::network::Weather;
 use crate::world::World;
 
-/// A voter forgets writes that only a bare majority has. With the minority that missed them, it could then elect a leader.
+/// Rolls back a voter's disk, so that it forgets writes that only a bare majority has. This
+/// *victim* and the lagging minority then form a majority without those writes, but must not elect
+/// a leader. The simulation's usual checks would notice the lost writes.
 pub(super) async fn roll_back(world: &World, random: &mut StdRng, tries: &mut u32) -> Option<()> {
     let mut voters = world.leader()?.1.status().voters;
     if voters.len() < 2 {
@@ -29,14 +33,15 @@ pub(super) async fn roll_back(world: &World, random: &mut StdRng, tries: &mut u3
     voters.shuffle(random);
     let victim = voters.pop()?;
     let lagging = &voters[..voters.len() / 2];
-    let mut holders = world.all();
-    holders.retain(|id| *id != victim && !lagging.contains(id));
+    let mut up_to_date = world.all();
+    up_to_date.retain(|id| *id != victim && !lagging.contains(id));
     world.trace(format_args!(
         "fault: {victim} is rolled back while {lagging:?} lag"
     ));
     let copy = world.disk(victim)?.copy();
+    // Partition the lagging servers from the rest.
     apart(world, lagging, &world.all());
-    // So many writes purge the log, and the victim needs a snapshot.
+    // With 300 writes, the leader trims its log, and the victim will need a snapshot.
     let writes = if random.random_bool(0.2) { 300 } else { 3 };
     for _ in 0..writes {
         // An unfinished membership change may leave no quorum.
@@ -47,32 +52,37 @@ pub(super) async fn roll_back(world: &World, random: &mut StdRng, tries: &mut u3
     world.count(|totals| totals.rollbacks += 1);
     sleep(Duration::from_millis(random.random_range(200..2_000))).await;
 
-    // The victim hears the minority first.
+    // The victim restarts while it can reach only the lagging servers. After up to a second, it can
+    // reach the up-to-date ones too.
     world.network().weather = Weather {
         lost: 0,
         ..Weather::FAIR
     };
     world.network().heal();
-    apart(world, &holders, &world.all());
+    apart(world, &up_to_date, &world.all());
     world.start(victim).await;
     sleep(Duration::from_millis(random.random_range(0..1_000))).await;
     world.network().heal();
-    apart(world, &holders, lagging);
+    apart(world, &up_to_date, lagging);
     sleep(Duration::from_secs(1)).await;
     if random.random_bool(0.5) {
-        holders.iter().for_each(|id| world.crash(*id));
+        up_to_date.iter().for_each(|id| world.crash(*id));
     }
     sleep(Duration::from_secs(3)).await;
     Some(())
 }
 
-/// All servers lose power as a write is acknowledged. A follower that has the write, and may not know that it is committed, is reset.
+/// Cuts the power of all servers just after a write was acknowledged, and resets one of them to a
+/// new cluster, which must have all objects. It prefers a follower that has the write, because that
+/// may not know yet that the write is committed.
 pub(super) async fn reset(world: &World, tries: &mut u32) -> anyhow::Result<()> {
     let (leader, revision) = write(world, tries).await.context("no write was accepted")?;
     let expected = objects(&leader);
     let applied = leader.place().applied;
     let all = world.all();
-    let follower = all.iter().find(|id| world.acknowledged(**id) >= applied);
+    let follower = all
+        .iter()
+        .find(|id| world.last_acknowledged(**id) >= applied);
     let survivor = follower.copied().unwrap_or(leader.identity().node);
     all.iter().for_each(|id| world.crash(*id));
     world.trace(format_args!("fault: only {survivor} is left, and is reset"));
@@ -84,7 +94,7 @@ pub(super) async fn reset(world: &World, tries: &mut u32) -> anyhow::Result<()> 
         ..config(id)
     };
     simulation::reset(&of_any_cluster(1), &old, &disk)?;
-    // A power failure right after the command.
+    // Lose all unflushed writes, as if the power failed right after the reset.
     disk.restore(0);
     let links = Links::default();
     let open = async |id, disk: &Disk| {
@@ -107,7 +117,7 @@ pub(super) async fn reset(world: &World, tries: &mut u32) -> anyhow::Result<()> 
     first.members().add(2, "server-2").await?;
     first
         .members()
-        .promote(2, Instant::now() + RECOVERY)
+        .promote(2, Instant::now() + RECOVERY_TIMEOUT)
         .await?;
     for store in [first, second] {
         ensure!(
@@ -118,7 +128,10 @@ pub(super) async fn reset(world: &World, tries: &mut u32) -> anyhow::Result<()> 
             objects(&store) == expected,
             "lost write: the objects differ from those of revision {revision}"
         );
-        ensure!(store.level() == leader.level(), "the level has changed");
+        ensure!(
+            store.level() == leader.level(),
+            "the log format level has changed"
+        );
     }
     world.count(|totals| totals.resets += 1);
     Ok(())

@@ -1,5 +1,6 @@
-//! Slow links and hung disks, with two invariants: a healthy server's log is bounded whatever the others do, and a follower
-//! whose link is faster than the writes catches up after one snapshot.
+//! Log retention under slow links and hung disks. The Raft simulation checks two invariants:
+//! - A healthy server's log stays bounded, whatever happens to the other servers.
+//! - A follower whose link is faster than the write rate catches up after one snapshot.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -15,15 +16,18 @@ use crate::config::config;
 use crate::load;
 use crate::world::World;
 
-/// The seconds that a server may take to trim entries that it has applied. A single request to a hung follower can postpone that
-/// until its deadline of four seconds.
+/// The seconds that a server may take to trim entries that it has applied. One request to a hung
+/// follower can postpone the trimming until it times out after four seconds.
 const GRACE: usize = 7;
-/// The load overwrites this many objects of this size in turn, at about 8 KB/s.
+/// The load overwrites this many objects in turn. Once the follower catches up, it writes about 8
+/// KB/s.
 const OBJECTS: u64 = 40;
 const OBJECT_BYTES: usize = 3_000;
 const WRITE_EVERY: Duration = Duration::from_millis(400);
-/// A snapshot takes about 7 s at this rate, in which twice the log's limit is written.
+/// The bytes per second of the link over which a follower catches up. A snapshot takes about 7 s at
+/// this rate, during which the load writes twice the log's size limit.
 const AMPLE_RATE: u64 = 20_000;
+/// How long the follower may take to catch up.
 const CATCH_UP: Duration = Duration::from_secs(40);
 
 pub(super) async fn hang_disk(world: World, id: u64, lasts: Duration) {
@@ -41,10 +45,13 @@ pub(super) async fn slow_link(world: World, id: u64, rate: u64, lasts: Duration)
     world.network().slow.remove(&id);
 }
 
-/// Checks each second that the entries which a server applied [`GRACE`] seconds ago or earlier are within the documented bound.
+/// Checks every second that no server keeps more bytes of old log entries than the documented
+/// bound. An entry is old if the server applied it at least [`GRACE`] seconds ago.
 pub(super) async fn check_log_bounds(world: World) {
     let limit = config(0).limits.log_bytes;
-    // The applied index and the objects' bytes, by server and life, for the seconds in which its disk has been healthy.
+    // The key is a server and its `life`, a number that rises at each restart. The value has one
+    // sample per second since its disk was last slow or hung: the applied index, and the total size
+    // of the objects.
     let mut recent: BTreeMap<(u64, u64), VecDeque<(u64, u64)>> = BTreeMap::new();
     loop {
         sleep(Duration::from_secs(1)).await;
@@ -73,16 +80,17 @@ pub(super) async fn check_log_bounds(world: World) {
     }
 }
 
-/// One follower falls behind for longer than the log reaches, and then has to catch up over a slow link while the writes go on.
+/// Lets one follower fall so far behind that it needs a snapshot. It must then catch up over a slow
+/// link while the writes continue.
 pub(super) async fn check_sick_follower(world: &World, random: &mut StdRng) -> anyhow::Result<()> {
     let (leader, store) = world.leader().context("there is no leader")?;
     let mut followers = store.status().voters;
     followers.retain(|id| *id != leader);
-    // The others must be a quorum.
+    // The cluster must keep a quorum without that follower.
     let Some(sick) = any(random, &followers).filter(|_| followers.len() >= 2) else {
         return Ok(());
     };
-    // As between real servers.
+    // Send appends as streams, as real servers do.
     let streams = std::mem::replace(&mut world.network().streams, true);
     world.network().weather.lost = 0;
     let mut load = Load {
@@ -92,7 +100,7 @@ pub(super) async fn check_sick_follower(world: &World, random: &mut StdRng) -> a
     };
     let lasts = Duration::from_secs(15);
     let fault = random.random_range(0..3);
-    world.trace(format_args!("fault: {sick} falls behind in way {fault}"));
+    world.trace(format_args!("fault: {sick} falls behind (variant {fault})"));
     let falls_behind = async {
         match fault {
             0 => hang_disk(world.clone(), sick, lasts).await,
@@ -112,6 +120,8 @@ pub(super) async fn check_sick_follower(world: &World, random: &mut StdRng) -> a
     let (follower, _) = world.store(sick).context("the follower has stopped")?;
     let deadline = Instant::now() + CATCH_UP;
     let elections = world.totals().elections;
+    // The revision of the latest write. An election ends the check, because the load writes through
+    // the old leader.
     let mut revision = u64::MAX;
     while follower.snapshot().revision().0 < revision && world.totals().elections == elections {
         ensure!(Instant::now() < deadline, "server {sick} does not catch up");
@@ -121,7 +131,7 @@ pub(super) async fn check_sick_follower(world: &World, random: &mut StdRng) -> a
     world.count(|totals| totals.catch_ups += u64::from(has_caught_up));
     world.network().slow.clear();
     world.network().streams = streams;
-    // Small objects keep the rest of the run cheap.
+    // Shrink the objects again, so that the rest of the run is fast.
     for number in 0..OBJECTS {
         load.put(number, 0).await;
     }
@@ -141,7 +151,7 @@ impl Load<'_> {
         load::write(self.world, &self.store, ("secrets", &name), &value, bytes).await
     }
 
-    /// Returns the write's revision after a pause.
+    /// Overwrites the next object, and then waits for `pause`. Returns the write's revision.
     async fn write(&mut self, pause: Duration) -> Option<u64> {
         let revision = self.put(self.writes % OBJECTS, OBJECT_BYTES).await;
         sleep(pause).await;

@@ -1,4 +1,5 @@
-//! A leader whose messages wait and then arrive, as in the socket buffers of a process that is paused.
+//! A fault of the Raft simulation: the leader's messages are held back and then delivered, as in
+//! the socket buffers of a paused process. It tests that a deposed leader serves no stale read.
 
 use std::time::Duration;
 
@@ -7,13 +8,21 @@ use tokio::time::sleep;
 use crate::load::Client;
 use crate::world::World;
 
-/// Between two steps of a stall: long enough for a message and a flush.
+/// The time between two phases of the fault. It is enough for a message and a disk flush.
 const STEP: Duration = Duration::from_millis(100);
 
-/// Stalls leader `id` with a write under way. It resumes with a read waiting, and receives old answers before any to its newer
-/// requests. It has three clients of its own, numbered from `client`, because the others soon all wait for that leader.
-pub async fn stall(world: World, client: u64, id: u64, lasts: Duration) {
-    let client = |number: u64| Client::new(&world, client + number);
+/// Stalls the messages of leader `id` for about `lasts`.
+///
+/// It has three phases:
+/// - The leader replicates a write, but the followers' responses are held back.
+/// - Its outgoing messages are held back too. The others elect a leader, which accepts a write.
+/// - The old leader gets a consistent read, and then receives the old responses. It must not take
+///   them as proof that it is still the leader.
+///
+/// The regular clients soon all wait for the stalled leader, so this uses three clients of its own,
+/// numbered from `first_client`.
+pub async fn stall(world: World, first_client: u64, id: u64, lasts: Duration) {
+    let client = |number: u64| Client::new(&world, first_client + number);
     let messages = async {
         world.network().stalled_to.insert(id);
         sleep(STEP).await;
