@@ -1,4 +1,5 @@
-//! Lets the simulator's own source of entropy take the place of the system's (see `../src/entropy.rs`).
+//! Exports the simulator's seeded `getrandom` (`../src/entropy.rs`), so that it replaces the C
+//! library's.
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");

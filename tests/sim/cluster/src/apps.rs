@@ -1,4 +1,7 @@
-//! The applications that users run, from `apps.yaml`, and the kinds that a run follows.
+//! The applications that the simulated users deploy. An *application* (`app`) is the group of
+//! manifests in `apps.yaml` that have the same name: one workload, and objects such as its Service.
+//!
+//! That file is abbreviated, and this module adds labels, selectors and pod defaults.
 
 use std::sync::LazyLock;
 
@@ -8,11 +11,14 @@ use serde_json::{Value, json};
 use crate::database;
 use crate::objects::{Object, text};
 
+/// The application that has a HorizontalPodAutoscaler.
 pub const AUTOSCALED: &str = "elastic";
 /// This image cannot be pulled.
 pub const BROKEN_IMAGE: &str = "broken";
-/// The users' own NoExecute taint.
+/// The NoExecute taint that the simulated users put on nodes.
 pub const TAINT: &str = "example.com/maintenance";
+/// The annotation with which a pod opts in to *fencing*: it is stopped if its node cannot renew its
+/// Lease, so that it can safely be started elsewhere.
 pub const FENCING: &str = "caravel.io/fencing";
 /// How long pods tolerate any NoExecute taint.
 pub const TOLERATION_SECONDS: u64 = 30;
@@ -40,7 +46,7 @@ pub fn workload(app: &str) -> &'static Object {
     found.unwrap_or_else(|| panic!("apps.yaml has no application {app}"))
 }
 
-/// The application of the pod with this name.
+/// The application to which the pod with this name belongs.
 pub fn of_pod(name: &str) -> &str {
     name.split_once('-').map_or(name, |(app, _)| app)
 }
@@ -49,12 +55,12 @@ pub fn is_fenced(app: &str) -> bool {
     manifests(app).any(|object| opts_in(&object["spec"]["template"]))
 }
 
-/// Whether a pod or a template opts in to fencing.
+/// Whether a pod or a pod template opts in to fencing.
 pub fn opts_in(pod: &Value) -> bool {
     pod["metadata"]["annotations"][FENCING] == "lease"
 }
 
-/// Whether a pod or a template runs a [`database`].
+/// Whether a pod or a pod template runs the simulated [`database`].
 pub fn is_database(pod: &Value) -> bool {
     pod["spec"]["containers"][0]["command"][0] == database::PROGRAM
 }
@@ -67,6 +73,7 @@ pub fn resource_type(kind: &str) -> &'static ResourceType {
     found.unwrap_or_else(|| panic!("{kind} is not a built-in kind"))
 }
 
+/// Adds the label `app`, the selectors and the pod defaults to an abbreviated manifest.
 pub fn complete(mut manifest: Value) -> Object {
     let labels = json!({ "app": manifest["metadata"]["name"] });
     let kind = text(&manifest["kind"]).to_owned();
@@ -98,6 +105,8 @@ fn complete_pod(template: &mut Value, labels: Value, restart_policy: &str) {
     template["metadata"]["labels"] = labels;
     let spec = &mut template["spec"];
     let mut container = spec.pointer("/containers/0").cloned().unwrap_or_default();
+    // These are commands of the fake container runtime. `serve` runs until it is stopped, and
+    // `work` exits by itself.
     let program = if restart_policy == "Always" {
         "serve"
     } else {

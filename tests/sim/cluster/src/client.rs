@@ -1,4 +1,5 @@
-//! The administrator's API client. Requests pass through a server's whole handler chain, except authentication.
+//! The API client of the simulated cluster's administrator. Its requests cross the simulated
+//! network, and pass through a server's whole handler chain, except authentication.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,7 @@ pub struct Request {
 }
 
 impl Request {
-    /// `name` may be empty, or end in a subresource.
+    /// `name` is empty for a collection, and may end in a subresource, as in `web-0/eviction`.
     pub fn new(method: Method, kind: &str, name: &str, body: Value) -> Self {
         let resource = resource_type(kind);
         let root = if resource.group.is_empty() {
@@ -66,6 +67,8 @@ impl Request {
         Self::new(Method::DELETE, object.kind(), object.name(), options)
     }
 
+    /// Runs the request on a server. Returns `None` if the server failed, so that another should be
+    /// tried. A 400 or a 422 is a bug in the simulation, and panics.
     async fn handle(self, api: Arc<ApiServer>) -> Option<StatusCode> {
         let content_type = match self.method {
             Method::PATCH => "application/strategic-merge-patch+json",
@@ -92,7 +95,9 @@ impl Request {
 #[derive(Clone)]
 pub struct Client {
     pub world: World,
+    /// The number of servers.
     servers: u64,
+    /// The ID of the server that is tried first.
     server: u64,
 }
 

@@ -1,4 +1,8 @@
-//! All hosts on one thread. Time jumps to the next timer or message of any of them.
+//! The simulated cluster and its event loop.
+//!
+//! Each server, each node and the administrator's machine is a *host*: a Tokio runtime of its own.
+//! All hosts take turns on one thread. When none has work, simulated time jumps to the next timer
+//! or message. The [`World`] holds the state outside the hosts, such as the network.
 
 mod tick;
 
@@ -23,16 +27,21 @@ use crate::{node, server};
 
 pub struct Cluster {
     pub world: World,
+    /// Checks the invariants after each committed write.
     pub observer: Observer,
+    /// The hosts that are powered on.
     pub hosts: BTreeMap<HostId, Host>,
     setup: Setup,
+    /// The servers' disks, by server ID.
     disks: BTreeMap<u64, Disk>,
+    /// Checks that the pods of a failed node are stopped and replaced correctly.
     fencing: Fencing,
     next_tick: Duration,
 }
 
 impl Cluster {
-    /// The nodes keep their files in `directory`.
+    /// Boots all hosts. The nodes keep their files in `directory`. With `print`, the trace is
+    /// printed.
     pub fn new(setup: Setup, directory: &Path, print: bool) -> Self {
         set_clocks(Duration::ZERO, 0);
         let mut cluster = Self {
@@ -66,7 +75,7 @@ impl Cluster {
             .chain([HostId::User])
     }
 
-    /// Starts the host's daemon, and first its machine if that is off.
+    /// Starts the host's daemon. If the host is off, this powers it on first.
     pub fn boot(&mut self, id: HostId) {
         let world = self.world.clone();
         set_clock_of(&world, id);
@@ -94,7 +103,7 @@ impl Cluster {
         }));
     }
 
-    /// Cuts the power. A server's disk keeps a random part of what was not flushed.
+    /// Cuts a host's power. A server's disk keeps a random part of its unflushed writes.
     pub fn crash(&mut self, id: HostId) {
         match id {
             HostId::Server(number) => {
@@ -117,7 +126,8 @@ impl Cluster {
         }
     }
 
-    /// Kills a node's daemon. Its machine stays on, as a host without tasks.
+    /// Kills a host's daemon. A node stays on, as a host without tasks, so its containers keep
+    /// running. For a server, this is the same as a crash.
     pub fn kill(&mut self, id: HostId) {
         if let HostId::Server(_) = id {
             return self.crash(id);
@@ -166,6 +176,7 @@ impl Cluster {
         Ok(())
     }
 
+    /// Delivers the messages that have arrived. Those for a host that is off are dropped.
     fn deliver(&mut self) {
         let arrived = std::iter::from_fn(|| self.world.lock().network.take_arrived());
         for (to, message) in arrived {
@@ -176,12 +187,13 @@ impl Cluster {
         }
     }
 
-    /// Returns when the next one is due.
+    /// Runs each host that has work to do now. Returns the next time at which a host has work.
     fn run_due_hosts(&mut self) -> Result<Duration, Violation> {
         let now = now();
         let mut next = Duration::MAX;
         for (id, host) in &mut self.hosts {
-            // This runs at every instant, and most hosts wait for a timer.
+            // This loop runs at every simulated instant, and most hosts are waiting for a timer. So
+            // only a host that is due takes the lock to look up whether it is paused.
             let mut due = host.due();
             if due <= now {
                 due = *self.world.lock().paused_until.get(id).unwrap_or(&due);
@@ -206,6 +218,7 @@ impl Cluster {
     }
 }
 
+/// Sets the thread's wall clock to that of host `id`, which may be skewed.
 fn set_clock_of(world: &World, id: HostId) {
     set_clocks(
         now(),

@@ -1,6 +1,10 @@
-//! The program `commit`: a database that appends to a log on a shared volume, and trusts that it is the only writer.
+//! A simulated database, which the container command `commit` runs. It appends to a log on a shared
+//! volume, and assumes that it is the only writer. The simulation uses it to check that a failover
+//! never leaves two writers or loses a commit.
 //!
-//! A write waits in its mount's client until the storage is reachable, also after the process has died. Only an abort discards it.
+//! As with NFS, a write waits in the file system's client until the storage is reachable, even
+//! after the process has died. Only aborting that client discards the write. If it arrived late, it
+//! would overwrite a commit of the next writer.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -17,15 +21,16 @@ use crate::host::system::now;
 use crate::node::processes::{Process, Processes};
 
 pub const PROGRAM: &str = "commit";
-/// The file in its volume.
+/// The name of the log file in the volume.
 pub const LOG: &str = "log";
 
 #[derive(Default)]
 pub struct Database {
-    /// The log as its clients were promised it. Each commit is one byte: its writer's number.
+    /// The log up to the last acknowledged commit. Each commit is one byte: its writer's number.
     acknowledged: Vec<u8>,
-    /// Those that run, or have left a write behind.
+    /// The database's processes that are running, or that have died with a write still queued.
     writers: Vec<Writer>,
+    /// How often the database has started, which gives each writer its number.
     starts: u8,
 }
 
@@ -34,9 +39,9 @@ struct Writer {
     container: String,
     node: u64,
     mounter: Arc<FakeMounter>,
-    /// The ID of its mount's client, and the volume's directory.
+    /// The ID of the file system client that serves its volume, and the volume's directory.
     share: Option<(u64, PathBuf)>,
-    /// The offset of the write that waits in the client.
+    /// The offset in the log of the write that is queued in that client.
     queued: Option<usize>,
     committed_at: Option<Duration>,
 }
@@ -60,7 +65,7 @@ impl Database {
         self.writers.retain(|writer| writer.node != node);
     }
 
-    /// The node on which it has committed within the last second.
+    /// The node on which the database has committed within the last second.
     pub fn commits_on(&self) -> Option<u64> {
         let is_recent = |at| now() - at <= Duration::from_secs(1);
         let mut writers = self.writers.iter();
@@ -72,8 +77,8 @@ impl Database {
         let writers = self.writers.iter();
         let mut running = writers.filter_map(|writer| processes.running.get(&writer.container));
         if let (Some(one), Some(other)) = (running.next(), running.next()) {
-            let place = |process: &Process| format!("{} on node-{}", process.pod, process.node);
-            bail!("{} and {} both write", place(one), place(other));
+            let describe = |process: &Process| format!("{} on node-{}", process.pod, process.node);
+            bail!("{} and {} both write", describe(one), describe(other));
         }
         Ok(())
     }
@@ -84,15 +89,15 @@ impl Database {
         processes: &Processes,
         storage_lost_until: &BTreeMap<u64, Duration>,
     ) -> anyhow::Result<()> {
-        let runs = |writer: &Writer| processes.running.contains_key(&writer.container);
+        let has_process = |writer: &Writer| processes.running.contains_key(&writer.container);
         self.writers
-            .retain(|writer| runs(writer) || writer.queued.is_some());
+            .retain(|writer| has_process(writer) || writer.queued.is_some());
         for writer in &mut self.writers {
             let node = writer.node;
             let is_reachable = storage_lost_until.get(&node) <= Some(&now());
-            let runs = runs(writer);
+            let is_running = has_process(writer);
             writer
-                .advance(&mut self.acknowledged, runs, is_reachable)
+                .advance(&mut self.acknowledged, is_running, is_reachable)
                 .with_context(|| format!("the writer on node-{node}"))?;
         }
         Ok(())
@@ -100,10 +105,12 @@ impl Database {
 }
 
 impl Writer {
+    /// Completes the queued write if the storage is reachable, and queues the next one if the
+    /// process is still running.
     fn advance(
         &mut self,
         acknowledged: &mut Vec<u8>,
-        runs: bool,
+        is_running: bool,
         is_reachable: bool,
     ) -> anyhow::Result<()> {
         let (client, directory) = self.share.as_ref().context("its volume is not mounted")?;
@@ -111,7 +118,7 @@ impl Writer {
         match self.mounter.share_state(*client) {
             ShareState::Live if !is_reachable => return Ok(()),
             ShareState::Live => {}
-            ShareState::Unmounted => ensure!(!runs, "its volume was unmounted"),
+            ShareState::Unmounted => ensure!(!is_running, "its volume was unmounted"),
             ShareState::Aborted => {
                 self.queued = None;
                 return Ok(());
@@ -130,7 +137,7 @@ impl Writer {
             "the log no longer has all {} acknowledged commits",
             acknowledged.len()
         );
-        if runs {
+        if is_running {
             self.queued = Some(log.len());
             if written.is_some() {
                 self.committed_at = Some(now());

@@ -1,4 +1,5 @@
-//! Applies a story's faults to the cluster, and ends each at its time.
+//! Injects the faults of a *story*, the script of one simulated run, and boots hosts again when
+//! their downtime is over. A *host* is a simulated server or node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,15 +22,17 @@ use crate::{node, panics};
 pub struct Faults {
     /// When each host that is off boots again.
     reboots: BTreeMap<HostId, Duration>,
-    /// These stay off until their Node and its pods are gone. The value is the UID of the Node that was deleted.
+    /// The nodes that are being replaced, each with the UID of its deleted Node. They stay off
+    /// until that Node and its pods are gone.
     replaced: BTreeMap<u64, String>,
-    /// The end of the last fault that has a duration.
+    /// The time at which the last fault with a duration ends.
     pub end: Duration,
 }
 
 impl Faults {
     #[expect(clippy::too_many_lines, reason = "one arm for each fault")]
     pub fn begin(&mut self, cluster: &mut Cluster, fault: Fault) -> Result<(), Violation> {
+        // Returns the time at which a fault of this duration ends, and records it.
         let mut after = |seconds| {
             let end = now() + Duration::from_secs(seconds);
             self.end = self.end.max(end);
@@ -70,7 +73,8 @@ impl Faults {
             }
             Fault::Exit { app } => upset(&cluster.world, &app, |_| Some(1)),
             Fault::Hang { app } => upset(&cluster.world, &app, |process| {
-                // Init containers have no liveness probe.
+                // `setup` is the command of init containers. They have no liveness probe, so
+                // nothing would end their hang.
                 process.is_hung = process.program != "setup";
                 None
             }),
@@ -134,7 +138,8 @@ impl Faults {
         Ok(())
     }
 
-    /// Does the service manager's part. Only an injected panic may end a daemon.
+    /// Handles the daemons that have exited, as systemd would. A daemon may fail only because of an
+    /// injected panic, and is then restarted after two seconds.
     pub fn handle_exits(&mut self, cluster: &mut Cluster) -> Result<(), Violation> {
         let world = cluster.world.clone();
         for (id, exit) in std::iter::from_fn(|| world.lock().exits.pop()) {
@@ -160,9 +165,12 @@ impl Faults {
     }
 
     pub fn boot_due_hosts(&mut self, cluster: &mut Cluster) {
-        // A delayed registration can create the Node of a dead machine again.
+        // A delayed registration request can recreate the Node of a dead machine, so delete it
+        // again.
         for (node, deleted) in &mut self.replaced {
-            if let Some(object) = node_object(cluster, *node).filter(|it| it.uid() != deleted) {
+            if let Some(object) =
+                node_object(cluster, *node).filter(|object| object.uid() != deleted)
+            {
                 *deleted = delete(cluster, object);
             }
         }
@@ -194,7 +202,7 @@ fn node_object(cluster: &Cluster, node: u64) -> Option<Object> {
     world.objects.get("Node", &node::name(node)).cloned()
 }
 
-/// Returns the object's UID.
+/// Deletes `object` as the administrator, and returns its UID.
 fn delete(cluster: &mut Cluster, object: Object) -> String {
     let uid = object.uid().to_owned();
     cluster.spawn_user(|mut client| async move {
@@ -203,6 +211,7 @@ fn delete(cluster: &mut Cluster, object: Object) -> String {
     uid
 }
 
+/// Begins a graceful node shutdown: the node stops its pods, and then powers off for `downtime`.
 fn shut_down(cluster: &mut Cluster, node: u64, downtime: Duration) {
     let (world, id) = (cluster.world.clone(), HostId::Node(node));
     let Some(drain) = world.lock().drains.remove(&node) else {
@@ -215,7 +224,8 @@ fn shut_down(cluster: &mut Cluster, node: u64, downtime: Duration) {
     });
 }
 
-/// Applies `fault` to one of the application's processes, which exits if it returns a code.
+/// Applies `fault` to a random process of the application. If `fault` returns a code, the process
+/// exits with it.
 fn upset(world: &World, app: &str, fault: fn(&mut Process) -> Option<i32>) {
     let chosen = (world.lock().processes.running.iter())
         .filter(|(_, process)| process.pod.starts_with(app))
@@ -230,7 +240,7 @@ fn upset(world: &World, app: &str, fault: fn(&mut Process) -> Option<i32>) {
     }
 }
 
-/// The hosts that `victim` names, as far as they are on.
+/// The hosts that `victim` selects, without those that are off.
 fn victims(cluster: &Cluster, victim: Victim) -> Vec<HostId> {
     let mut hosts = match victim {
         Victim::Host(id) => vec![id],

@@ -1,4 +1,8 @@
-//! Writes a seed's story. Each has only a few applications and kinds of fault, so that rare sequences of them occur.
+//! Generates a *story* from a seed: the user operations and faults of one simulated run, each with
+//! the second at which it begins.
+//!
+//! Each story uses only a few applications and a few kinds of *disruption* (a fault, a drain, a
+//! taint or a quota). It repeats those often, so that even rare sequences of them occur.
 
 mod outage;
 
@@ -11,9 +15,12 @@ use crate::host::HostId;
 use crate::objects::Object;
 use crate::story::{Fault, NODES, Operation, Setup, Step, Story, Victim, WriteFault};
 
+/// The length of a story.
 const SECONDS: u64 = 360;
+/// [`Dice::disruption`] maps each number below this to a kind of disruption.
 const KINDS_OF_DISRUPTION: u8 = 15;
 
+/// Draws the random parts of a story.
 struct Dice(StdRng);
 
 pub fn story(seed: u64) -> Story {
@@ -51,7 +58,8 @@ pub fn story(seed: u64) -> Story {
             steps.push((at + dice.pick(&[1, 5, 20]), create(&workload).1));
         }
         steps.push((at, step));
-        // At a random second, a fault would seldom fall between two steps of a controller or a node.
+        // A fault at a random second would seldom fall between two related writes of a controller
+        // or a node. So some disruptions are timed to come a few writes after this step.
         if let Some(kind) = disruptions
             .choose(&mut dice.0)
             .filter(|_| dice.0.random_ratio(1, 4))
@@ -84,7 +92,8 @@ impl Dice {
         choices[self.0.random_range(0..choices.len())]
     }
 
-    /// These lie around the election timeout, the pods' toleration and the nodes' grace period.
+    /// A duration for a fault. The choices are on both sides of the election timeout, the pods'
+    /// toleration of 30 s and the nodes' grace period of 50 s.
     fn seconds(&mut self) -> u64 {
         self.pick(&[1, 4, 10, 25, 45, 60, 100])
     }
@@ -103,7 +112,8 @@ impl Dice {
             },
             ("CronJob", 1..=2) if app == "backup" => Operation::Protect { app },
             ("Deployment", 1..=4) if app == AUTOSCALED => Operation::Load { pods: replicas },
-            // A workload of one replica has an exclusive volume.
+            // A workload with one replica has a volume that only one pod may use, so it is not
+            // scaled.
             ("Deployment" | "StatefulSet", 1..=4) if workload["spec"]["replicas"] != 1 => {
                 Operation::Scale { app, replicas }
             }
@@ -137,7 +147,7 @@ impl Dice {
         }
     }
 
-    /// Half of the time, kills a node's daemon while it handles the disruption.
+    /// Half of the time, returns steps that kill a node's daemon while it handles `disruption`.
     fn interruption(&mut self, disruption: &Step) -> Vec<Step> {
         let host = match disruption {
             _ if self.0.random_ratio(1, 2) => return Vec::new(),
@@ -177,7 +187,7 @@ impl Dice {
                 one_way: self.0.random(),
                 seconds,
             }),
-            // Servers correct larger differences over their peer port, which is not simulated.
+            // Servers would correct a larger skew over their peer port, which is not simulated.
             7 => Step::Fault(Fault::Clock {
                 host,
                 ahead: self.pick(&[-25, -3, 0, 3, 25]),
@@ -191,6 +201,7 @@ impl Dice {
             11 => Step::Fault(Fault::Pressure { node, seconds }),
             12 => Step::Fault(Fault::Starts { seconds }),
             _ => Step::Fault(Fault::Writes {
+                // The fault affects the writers whose name contains this, so "" selects all.
                 of: self
                     .pick(&["", "", "", "set", "scheduler", "job", "node", "kubelet"])
                     .into(),
@@ -206,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_story_is_read_as_it_was_written() {
+    fn a_story_round_trips_through_its_text() {
         for story in (0..50).map(story) {
             assert_eq!(story.to_string().parse::<Story>().unwrap(), story);
         }

@@ -1,4 +1,5 @@
-//! A simulated host is a Tokio runtime of its own. Killing it is a crash, and not running it is a pause.
+//! A *host* is one simulated machine: a Tokio runtime of its own, on simulated time. Dropping the
+//! runtime simulates a crash, and not polling it simulates a pause.
 
 mod blocking;
 pub mod system;
@@ -14,7 +15,7 @@ use tokio::runtime::{Builder, EnterGuard, Runtime};
 
 use blocking::BlockingThread;
 
-/// A host that yields this often without ever waiting is in a busy loop.
+/// A host that yields this many times without ever waiting is in a busy loop.
 const MAX_YIELDS: u32 = 10_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -22,6 +23,7 @@ const MAX_YIELDS: u32 = 10_000;
 pub enum HostId {
     Server(u64),
     Node(u64),
+    /// The machine of the cluster's administrator.
     User,
 }
 
@@ -29,6 +31,7 @@ pub struct Host {
     runtime: Runtime,
     blocking: Arc<BlockingThread>,
     next_timer: Duration,
+    /// The clock and the randomness that the daemon's code gets from `caravel_host`.
     context: simulation::Host,
 }
 
@@ -45,30 +48,32 @@ impl Host {
         }
     }
 
-    /// When it next has something to do.
+    /// The simulated time at which the host next has work to do.
     pub fn due(&self) -> Duration {
         self.next_timer
     }
 
-    /// Lets the caller spawn or wake this host's tasks.
+    /// Lets the caller spawn or wake this host's tasks. The host is then due at once.
     pub fn enter(&mut self) -> (simulation::Entered, EnterGuard<'_>) {
         self.next_timer = Duration::ZERO;
         (self.context.enter(), self.runtime.enter())
     }
 
-    /// Drops its tasks. Their destructors still run on this host.
+    /// Drops the host's tasks. Their destructors still see this host's context.
     pub fn kill(self) {
         let _entered = self.context.enter();
         drop(self.runtime);
     }
 
-    /// Runs tasks until all of them wait. No time passes meanwhile.
+    /// Runs the host's tasks until all of them are waiting. No simulated time passes meanwhile.
     pub fn run(&mut self) {
         let _entered = self.context.enter();
         let mut yields = 0;
         let wait = self.runtime.block_on(poll_fn(|context| {
             yields += 1;
             assert!(yields < MAX_YIELDS, "a task is in a busy loop");
+            // Once Tokio wants to sleep and no blocking work is queued, the host is idle. `wait` is
+            // the time until its next timer.
             match system::take_wait(context.waker()) {
                 Some(wait) if !wait.is_zero() && !self.blocking.run() => Poll::Ready(wait),
                 _ => Poll::Pending,
@@ -102,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn no_socket_opens() {
+    fn a_real_socket_cannot_be_opened() {
         assert!(std::net::TcpListener::bind("127.0.0.1:0").is_err());
     }
 }

@@ -1,4 +1,5 @@
-//! The invariants that are checked after each write. [`settled`] has those that hold once the faults have stopped.
+//! The invariants that the simulation checks after each committed write. [`settled`] has those that
+//! must hold once the faults have stopped.
 
 mod availability;
 mod bounds;
@@ -40,7 +41,7 @@ pub fn require(invariant: Invariant, check: anyhow::Result<()>) -> Result<(), Vi
 }
 
 impl Invariants {
-    /// `state` includes the change.
+    /// Checks one write. `state` already includes `change`.
     pub fn check(&mut self, state: &State, change: &Change) -> Result<(), Violation> {
         let objects = &state.objects;
         require(
@@ -52,6 +53,7 @@ impl Invariants {
             self.drains.check(Disruption::Drain, state, change),
         )?;
         require(Invariant::Surge, self.surge.check(objects, change))?;
+        // No pod may be fenced (stopped because its node's Lease expired) unless it has opted in.
         require(Invariant::Bystander, fencing::check_write(state, change))?;
         for database in state.databases.values() {
             require(
@@ -64,7 +66,8 @@ impl Invariants {
             Invariant::Lifecycle,
             lifecycle::check(&state.processes, &change.object),
         )?;
-        if !state.forged.contains(change.object.name()) {
+        // A test that overwrites a pod's status may set it back.
+        if !state.forged_statuses.contains(change.object.name()) {
             require(Invariant::Lifecycle, lifecycle::never_regresses(change))?;
         }
         require(Invariant::JobCount, self.jobs.check(change))?;

@@ -1,6 +1,9 @@
-//! Real servers and node agents in one process, on simulated time, under seeded users and faults (ADR 82).
+//! A deterministic simulation of a whole cluster. Real servers and node agents run in one process,
+//! on simulated time.
 //!
-//! `generate` writes a `story`, `play` runs it on a `cluster` of `host`s, and the `observer` checks the `invariants` after each write.
+//! A *story* is the script of one run: user operations and faults, each with its time. `generate`
+//! derives a story from a seed, and `play` runs it on a `cluster` of simulated machines (`host`).
+//! The `observer` checks the `invariants` after each write.
 
 mod apps;
 mod client;
@@ -36,9 +39,11 @@ use tracing_subscriber::EnvFilter;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// As on a server's own threads in a debug build.
+/// The stack size of the simulation's thread, the same as that of a server's threads in a debug
+/// build.
 const STACK: usize = 32 << 20;
-/// It is long, because `make test` gives the simulation only idle CPU.
+/// The real time after which a run is killed. It is long, because `make test` gives the simulation
+/// only idle CPU time.
 const MAX_REAL_SECONDS: u32 = 3600;
 
 /// Plays a cluster on simulated time.
@@ -108,6 +113,7 @@ fn main() -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(u8::from(!passed)))
 }
 
+/// Runs `story` in this process, and prints its outcome as JSON. Returns whether it passed.
 fn play_here(story: Story, trace: bool) -> anyhow::Result<bool> {
     if trace {
         let logs = tracing_subscriber::fmt().with_ansi(false);
@@ -118,7 +124,7 @@ fn play_here(story: Story, trace: bool) -> anyhow::Result<bool> {
     }
     let scratch = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?;
     let (directory, leftover) = (scratch.path().canonicalize()?, scratch.path().to_owned());
-    // A panic fails the run even if a daemon would catch it.
+    // A panic fails the run even if a daemon would catch it, unless the story has injected it.
     let print_panic = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if panic.payload_as_str() != Some(story::INJECTED) {
@@ -129,7 +135,7 @@ fn play_here(story: Story, trace: bool) -> anyhow::Result<bool> {
     }));
     host::system::kill_after(MAX_REAL_SECONDS);
     caravel_sim::entropy::begin(story.setup.seed);
-    // A new thread has drawn no randomness yet.
+    // Random generators are cached per thread, so the run needs a thread that has not used any yet.
     let thread = std::thread::Builder::new().stack_size(STACK);
     let outcome = thread
         .spawn(move || play::play(story, &directory, trace))?

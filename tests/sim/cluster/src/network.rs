@@ -1,29 +1,33 @@
-//! Messages in flight between hosts, in the order of their arrival.
+//! The simulated network: the messages in flight between machines, and the links that are cut.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::host::{HostId, system::now};
 
-/// It runs on the receiving host.
+/// A message is a closure that runs on the receiving machine when it arrives.
 pub type Message = Box<dyn FnOnce() + Send>;
 
 #[derive(Default)]
 pub struct Network {
+    /// The messages and their receivers. The key is the arrival time, and then a sequence number.
     in_flight: BTreeMap<(Duration, u64), (HostId, Message)>,
+    /// The number of messages sent so far.
     sent: u64,
+    /// For each (sender, receiver), the time until which that link is cut.
     cut_until: BTreeMap<(HostId, HostId), Duration>,
 }
 
 impl Network {
-    /// A cut link drops the message.
+    /// Sends a message like a datagram: it is dropped if the link is cut.
     pub fn send(&mut self, from: HostId, to: HostId, message: Message) {
         if self.heals_at(from, to) == now() {
             self.send_after(now(), from, to, message);
         }
     }
 
-    /// A cut link delays the message. It arrives no earlier than `previous`, at the returned time.
+    /// Sends a message as on a TCP connection: a cut link only delays it, and it does not overtake
+    /// the message that arrives at `previous`. Returns its arrival time.
     pub fn send_after(
         &mut self,
         previous: Duration,
@@ -47,6 +51,7 @@ impl Network {
         self.heals_at(one, other).max(self.heals_at(other, one)) == now()
     }
 
+    /// The time from which the link works. That is now, unless it is cut.
     fn heals_at(&self, from: HostId, to: HostId) -> Duration {
         self.cut_until
             .get(&(from, to))

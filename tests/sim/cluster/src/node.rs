@@ -1,4 +1,4 @@
-//! A real node agent on a simulated host, over a fake kernel.
+//! Runs a real node agent on a simulated machine, with fakes for everything that needs a kernel.
 
 mod balancer;
 mod config;
@@ -27,14 +27,15 @@ use crate::story::{Invariant, Setup};
 use crate::world::World;
 pub use machine::name;
 
-/// A server's own timeouts are shorter.
+/// The timeout of a request to the kubelet API. It is longer than the server's own timeouts.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Runs until its host crashes, or an essential component ends.
+/// Runs the node's daemon until the machine crashes, or until a task fails that the daemon cannot
+/// restart.
 pub async fn run(world: World, id: u64, setup: Setup) -> anyhow::Result<()> {
     let host = HostId::Node(id);
-    let (chosen, connection) = watch::channel(None);
-    tokio::spawn(balancer::run(world.clone(), host, chosen));
+    let (connection_sender, connection) = watch::channel(None);
+    tokio::spawn(balancer::run(world.clone(), host, connection_sender));
     let transport = transport::NodeTransport {
         world: world.clone(),
         host,
@@ -42,6 +43,8 @@ pub async fn run(world: World, id: u64, setup: Setup) -> anyhow::Result<()> {
         connection,
     };
     let mut config = config::of(id, world.lock().machines[&id].root())?;
+    // This deliberate defect shows that the invariant can fail: with so short a lease, the node
+    // stops its pods during any brief outage.
     if setup.sabotage == Some(Invariant::NeedlessFencing) {
         config.fencing.lease = Duration::from_secs(3);
     }

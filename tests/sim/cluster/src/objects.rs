@@ -1,4 +1,5 @@
-//! The committed objects, as plain JSON, so that checks share no code with the controllers that they check.
+//! The simulation's copy of the committed API objects. They are plain JSON, so that the checks
+//! share no code with the controllers that they check.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -7,7 +8,7 @@ use std::sync::Arc;
 use caravel_store::Entry;
 use serde_json::Value;
 
-/// The users' namespace.
+/// The namespace in which the simulated users work.
 pub const NAMESPACE: &str = "shop";
 
 #[derive(Clone, Debug)]
@@ -66,6 +67,7 @@ impl Object {
         text(&self["metadata"]["uid"])
     }
 
+    /// The label `app`, which names the test application to which the object belongs.
     pub fn app(&self) -> &str {
         text(&self["metadata"]["labels"]["app"])
     }
@@ -87,6 +89,7 @@ impl Object {
         found.unwrap_or(&Value::Null)
     }
 
+    /// Whether the condition of this type is true.
     pub fn is(&self, condition: &str) -> bool {
         self.condition(condition)["status"] == "True"
     }
@@ -109,7 +112,7 @@ impl Object {
     }
 }
 
-/// One write. For a deletion, `object` is the last state.
+/// One committed write. For a deletion, `object` is the object's last state.
 pub struct Change {
     pub before: Option<Object>,
     pub object: Object,

@@ -1,4 +1,5 @@
-//! Follows the committed writes in their order, traces them, and checks the invariants after each.
+//! Follows the simulated cluster's committed writes in revision order. It adds each write to the
+//! trace, and then checks the invariants.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -20,15 +21,21 @@ use crate::world::State;
 
 pub struct Observer {
     pub trace: Trace,
+    /// The revision of the last write that was checked.
     pub revision: Revision,
+    /// The node of the pod or the PersistentVolumeClaim that was written last. Faults can target
+    /// it.
     pub busy_node: Option<u64>,
+    /// The additional assertions of a saved test scenario.
     pub expectations: Expectations,
     /// The time and the description of the last write that was not a heartbeat.
     pub last_write: (Duration, String),
-    /// Each kind's keys, with the most recently written kind first.
+    /// The key range of each kind. The most recently written kind comes first, because the search
+    /// for new writes stops once it has found them all.
     ranges: Vec<KeyRange>,
     invariants: Invariants,
-    /// The nodes' temporary directory, whose name does not follow the seed.
+    /// The nodes' temporary directory. Its name differs between runs, so it is removed from the
+    /// trace.
     directory: String,
 }
 
@@ -50,7 +57,7 @@ impl Observer {
         }
     }
 
-    /// Checks the writes that `store` is the first to apply.
+    /// Checks the writes that `store` has applied and that no other replica had applied before.
     pub fn follow(&mut self, store: &Store, state: &mut State) -> Result<(), Violation> {
         for event in self.new_events(store) {
             let change = state.objects.apply(
@@ -67,7 +74,8 @@ impl Observer {
                 let line = describe(&change).replace(&self.directory, "");
                 self.trace
                     .line(now(), format_args!("{} {line}", event.revision));
-                // A node's periodic status report changes only timestamps.
+                // A node's periodic status report changes only timestamps, which `describe` omits.
+                // It counts as a heartbeat.
                 if line != format!("Node {}", change.object.name()) {
                     self.last_write = (now(), line);
                 }
@@ -111,6 +119,8 @@ impl Observer {
     }
 }
 
+/// The number of the node to which a pod is bound, or that was selected for a
+/// PersistentVolumeClaim.
 pub fn node_of(object: &Object) -> Option<u64> {
     let selected = &object["metadata"]["annotations"]["volume.kubernetes.io/selected-node"];
     selected
@@ -124,7 +134,7 @@ pub fn node_of(object: &Object) -> Option<u64> {
 fn describe(change: &Change) -> String {
     let object = &change.object;
     let mut line = format!("{} {}", object.kind(), object.name());
-    // A trust bundle is named after a key, and keys do not follow the seed.
+    // A trust bundle's name derives from a key, and keys differ between runs of one seed.
     if object.kind() == "ClusterTrustBundle" {
         return object.kind().to_owned();
     }
@@ -139,7 +149,7 @@ fn describe(change: &Change) -> String {
     line
 }
 
-/// Appends each changed field with its new value.
+/// Appends each changed field to `line`, with its new value. Timestamps are omitted.
 fn differences(name: &str, before: &Value, after: &Value, line: &mut String) {
     if before == after || name == "resourceVersion" || name.ends_with("Time") {
         return;

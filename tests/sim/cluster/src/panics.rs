@@ -1,4 +1,5 @@
-//! Makes a component panic, and checks that its supervisor notices.
+//! Injects a panic into a *component*, one of a daemon's supervised loops, and checks that the
+//! supervisor notices it.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use crate::host::{Host, HostId, system::now};
 use crate::invariants::{Violation, require};
 use crate::story::Invariant;
 
-/// Does nothing if the component is not running.
+/// `component` is an index into the daemon's list of components, and wraps around. This does
+/// nothing if that component is not running or the daemon is paused.
 pub fn inject(cluster: &mut Cluster, host: HostId, component: usize) -> Result<(), Violation> {
     let statuses = cluster
         .world
@@ -34,7 +36,8 @@ pub fn inject(cluster: &mut Cluster, host: HostId, component: usize) -> Result<(
     let entered = cluster.hosts.get_mut(&host).map(Host::enter);
     statuses.inject_panic(name);
     drop(entered);
-    // Before a daemon exits, its other components have ten seconds to stop.
+    // The failure of an essential component makes the daemon exit, but its other components first
+    // get ten seconds to stop.
     cluster.run_for(Duration::from_millis(if before.essential {
         10_100
     } else {

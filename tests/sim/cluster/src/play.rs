@@ -1,4 +1,8 @@
-//! Plays one story: its steps, and then the checks that the cluster converges, stops writing and cleans up.
+//! Runs one *story*: a list of user operations and faults, each with its time.
+//!
+//! Afterwards it checks that the cluster converges, stops writing, and leaves nothing behind when
+//! the applications are deleted. A story that has expectations (assertions of its own) waits for
+//! those instead.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,11 +20,11 @@ use crate::objects::{NAMESPACE, Objects};
 use crate::story::{Fault, Invariant, Operation, Step, Story};
 use crate::user;
 
-/// This exceeds the longest back-off of any controller.
-const PATIENCE: Duration = Duration::from_secs(1200);
-/// How long nothing but heartbeats must be written.
+/// How long each final check waits for success. It exceeds the longest back-off of any controller.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1200);
+/// A cluster is quiet once it has written nothing but heartbeats for this long.
 const QUIET: Duration = Duration::from_secs(70);
-/// Until the users' last operations have ended.
+/// The wait after the last fault, in which the users' last operations, such as drains, finish.
 const LINGER: Duration = Duration::from_secs(110);
 
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -34,6 +38,7 @@ pub struct Outcome {
 struct Run {
     cluster: Cluster,
     faults: Faults,
+    /// The names of the applications that the story has created.
     apps: BTreeSet<String>,
 }
 
@@ -68,22 +73,23 @@ pub fn play(story: Story, directory: &Path, print: bool) -> Outcome {
 impl Run {
     fn steps(&mut self, steps: Vec<(u64, Step)>) -> Result<(), Violation> {
         self.eventually(Invariant::Convergence, |run| {
-            run.request(|objects| user::create(objects, NAMESPACE))?;
+            run.send_needed(|objects| user::create(objects, NAMESPACE))?;
             settled::converged(&run.cluster.world.lock())
         })?;
         let start = now();
         for (at, step) in steps {
             self.run_until(start + Duration::from_secs(at))?;
-            // Steps of one second fall into each other's chains of writes.
-            let latest = if rand::random() { 100 } else { 5 };
+            // A small random delay lets the steps of one second land between the writes that the
+            // previous step has caused.
+            let max_jitter = if rand::random() { 100 } else { 5 };
             self.cluster
-                .run_for(Duration::from_millis(rand::random_range(0..latest)))?;
+                .run_for(Duration::from_millis(rand::random_range(0..max_jitter)))?;
             self.cluster
                 .observer
                 .trace
                 .line(now(), format_args!("STEP {step:?}"));
             if !matches!(step, Step::Expect(_) | Step::Fault(Fault::Clock { .. })) {
-                self.cluster.world.lock().last_step = now();
+                self.cluster.world.lock().last_step_at = now();
             }
             match step {
                 Step::Wait { writes } => self.wait_for_writes(writes)?,
@@ -130,7 +136,7 @@ impl Run {
         self.run_until(self.faults.end.max(now()) + LINGER)?;
         let apps = self.apps.clone();
         self.eventually(Invariant::Convergence, |run| {
-            run.request(|objects| {
+            run.send_needed(|objects| {
                 let missing = apps.iter().flat_map(|app| user::create(objects, app));
                 let repairs = objects
                     .all()
@@ -140,13 +146,13 @@ impl Run {
             settled::converged(&run.cluster.world.lock())
         })?;
         self.eventually(Invariant::Quiet, |run| {
-            run.request(user::stop_schedules)?;
+            run.send_needed(user::stop_schedules)?;
             let (at, write) = &run.cluster.observer.last_write;
             ensure!(now() - *at >= QUIET, "writes go on: {write}");
             Ok(())
         })?;
         self.eventually(Invariant::Leak, |run| {
-            run.request(|objects| {
+            run.send_needed(|objects| {
                 apps.iter()
                     .flat_map(|app| user::delete(objects, app, "Background"))
                     .collect()
@@ -154,7 +160,7 @@ impl Run {
             settled::collected(&run.cluster.world.lock())
         })?;
         self.eventually(Invariant::Leak, |run| {
-            run.request(|objects| {
+            run.send_needed(|objects| {
                 let namespace = objects
                     .get("Namespace", NAMESPACE)
                     .filter(|found| found.is_active());
@@ -164,8 +170,9 @@ impl Run {
         })
     }
 
-    /// Sends the requests that are still needed, and fails if there are any.
-    fn request(&mut self, needed: impl FnOnce(&Objects) -> Vec<Request>) -> anyhow::Result<()> {
+    /// Sends the requests that `needed` returns. Returns an error if there are any, so that
+    /// `eventually` repeats the check until they have taken effect.
+    fn send_needed(&mut self, needed: impl FnOnce(&Objects) -> Vec<Request>) -> anyhow::Result<()> {
         let requests = needed(&self.cluster.world.lock().objects);
         let Some(first) = requests.first().cloned() else {
             return Ok(());
@@ -175,12 +182,14 @@ impl Run {
         anyhow::bail!("{} {} has no effect", first.method, first.path)
     }
 
+    /// Repeats `check` every five seconds until it passes. At the timeout, its error violates
+    /// `invariant`.
     fn eventually(
         &mut self,
         invariant: Invariant,
         check: impl Fn(&mut Self) -> anyhow::Result<()>,
     ) -> Result<(), Violation> {
-        let deadline = now() + PATIENCE;
+        let deadline = now() + CHECK_TIMEOUT;
         self.cluster
             .observer
             .trace

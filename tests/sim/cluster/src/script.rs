@@ -1,6 +1,7 @@
-//! The steps that only saved stories have: writes of given objects, and expectations of what follows and when.
+//! The steps that only saved stories have: writes of given objects, and *expectations*, which
+//! assert that objects reach a state at some time. A *story* is the script of one simulated run.
 //!
-//! An object is named `Kind/name`. Seconds count from the start of the story, as those of its steps do.
+//! An object is named `Kind/name`. All times are seconds since the start of the story.
 
 use std::time::Duration;
 
@@ -15,34 +16,37 @@ use crate::objects::{Object, Objects, items};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged, deny_unknown_fields)]
 pub enum Write {
-    /// The manifest gets the same defaults as those of `apps.yaml`.
+    /// Creates an object. The manifest gets the same labels and defaults as those in `apps.yaml`.
     Create { create: Value },
-    /// A strategic merge patch. The name may end in a subresource.
+    /// Applies `with` as a strategic merge patch to the object that `patch` names. The name may end
+    /// in a subresource.
     Patch { patch: String, with: Value },
-    /// A deletion in the foreground.
+    /// Deletes an object, with foreground propagation.
     Delete { delete: String },
 }
 
-/// Without `by` and `until`, it must hold at the time of its step.
+/// An assertion about the number of matching objects. Without `by` and `until`, it must hold at the
+/// time of its step.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Expectation {
-    /// A name that ends in `*` is a prefix.
+    /// The objects to count, as `Kind/name`. A name that ends in `*` is a prefix.
     expect: String,
     /// Only objects that contain these fields are counted.
     has: Option<Value>,
-    /// The exact number of objects. The default is one.
+    /// The exact number of objects that must match. The default is one.
     count: Option<usize>,
-    /// It must begin to hold by this second.
+    /// The second by which the expectation must begin to hold.
     by: Option<u64>,
-    /// It must then hold after each write until this second.
+    /// The second until which it must then hold after each write.
     until: Option<u64>,
 }
 
 impl Expectation {
     fn named<'a>(&'a self, objects: &'a Objects) -> impl Iterator<Item = &'a Object> {
         let (kind, name) = kind_and_name(&self.expect);
-        // A misspelt kind must not pass for an absence.
+        // This panics on a misspelled kind, which would otherwise match nothing and pass a count of
+        // 0.
         let kind = &apps::resource_type(kind).kind;
         objects
             .list(kind)
@@ -65,7 +69,7 @@ impl Expectation {
 /// The expectations that are still being checked.
 #[derive(Default)]
 pub struct Expectations {
-    /// When the story began.
+    /// The simulated time at which the story began.
     start: Duration,
     open: Vec<Expectation>,
 }
@@ -111,7 +115,8 @@ pub fn kind_and_name(target: &str) -> (&str, &str) {
         .expect("an object is named Kind/name")
 }
 
-/// A wanted item may be anywhere in its list, and `null` stands for an absent field.
+/// Whether `actual` has all fields of `wanted`. A wanted list item may be at any position, an empty
+/// list requires an empty list, and `null` requires an absent field.
 fn contains(actual: &Value, wanted: &Value) -> bool {
     match wanted {
         Value::Object(fields) => fields

@@ -1,4 +1,5 @@
-//! Plays many stories, each in a process of its own, since randomness and some caches belong to the process.
+//! Runs many *stories*, the scripts of simulated runs, and reports those that fail. Each runs in a
+//! process of its own, because the seeded randomness and some caches are global to a process.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -32,7 +33,8 @@ struct Totals {
     seconds: u64,
 }
 
-/// Returns whether each story ended as it must: caught by its sabotaged invariant, or otherwise without a violation.
+/// Returns whether all stories passed. A story passes if it violates no invariant. A story with a
+/// *sabotage*, a deliberate defect, must instead violate the invariant that it names.
 pub fn run(stories: impl Iterator<Item = (String, Story)> + Send, options: &Options) -> bool {
     let (stories, totals) = (
         Mutex::new(stories.enumerate()),
@@ -69,9 +71,11 @@ pub fn run(stories: impl Iterator<Item = (String, Story)> + Send, options: &Opti
     failed == 0
 }
 
+/// Describes the failure, if the story has failed. With `shrinks`, this adds a shorter story that
+/// violates the same invariant.
 fn judge(story: &Story, outcome: &Outcome, shrinks: bool) -> Option<String> {
-    let broken = |outcome: &Outcome| outcome.violation.as_ref().map(|found| found.invariant);
-    if broken(outcome) == story.setup.sabotage {
+    let violated = |outcome: &Outcome| outcome.violation.as_ref().map(|found| found.invariant);
+    if violated(outcome) == story.setup.sabotage {
         return None;
     }
     let Some(Violation { invariant, message }) = &outcome.violation else {
@@ -79,12 +83,12 @@ fn judge(story: &Story, outcome: &Outcome, shrinks: bool) -> Option<String> {
     };
     let mut failure = format!("{invariant:?} at {} s: {message}", outcome.seconds);
     if shrinks {
-        let with = |steps: &[_]| Story {
+        let story_with = |steps: &[_]| Story {
             setup: story.setup,
             steps: steps.to_vec(),
         };
-        let fails = |steps: &[_]| broken(&play(&with(steps))) == Some(*invariant);
-        failure += &format!("\n{}", with(&shrink(story.steps.clone(), fails)));
+        let fails = |steps: &[_]| violated(&play(&story_with(steps))) == Some(*invariant);
+        failure += &format!("\n{}", story_with(&shrink(story.steps.clone(), fails)));
     }
     Some(failure)
 }
@@ -102,7 +106,8 @@ fn play(story: &Story) -> Outcome {
 fn play_in_child(story: &Story) -> anyhow::Result<Outcome> {
     let mut child = Command::new("/proc/self/exe")
         .arg("play")
-        // Huge pages that are never returned save a tenth of the time.
+        // These jemalloc options use huge pages and never return memory, which saves a tenth of the
+        // time.
         .env("_RJEM_MALLOC_CONF", "thp:always,dirty_decay_ms:-1")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

@@ -1,4 +1,5 @@
-//! A real server on a simulated host: its replica, API, controllers, scheduler, metrics and autoscaler.
+//! Runs a real server on a simulated machine: its Raft replica, API server, controllers, scheduler,
+//! metrics and autoscaler.
 
 mod executor;
 mod sabotage;
@@ -16,7 +17,7 @@ use crate::node;
 use crate::story::Setup;
 use crate::world::World;
 
-/// Runs until its host crashes.
+/// Runs until the machine crashes.
 pub async fn run(world: World, id: u64, disk: Disk, setup: Setup) -> anyhow::Result<()> {
     let address = |id| format!("server-{id}");
     let config = StoreConfig {
@@ -35,11 +36,13 @@ pub async fn run(world: World, id: u64, disk: Disk, setup: Setup) -> anyhow::Res
     let latency = Arc::new(|| Duration::from_millis(rand::random_range(1..4)));
     let store = Box::pin(Store::open_simulated(config, peers, &disk, latency)).await?;
     world.lock().stores.insert(id, store.clone());
+    // The first server forms the cluster, unless its log shows that it has done so before a
+    // restart.
     if id == 1 && store.place().last.is_none() {
         let members = (1..=setup.servers).map(|id| (id, address(id)));
         store.form(members.collect()).await?;
     }
-    // As on real machines, the others start when the first has created the built-in objects.
+    // As on real machines, the other servers start once the first has created the built-in objects.
     while id != 1 && world.lock().objects.list("StorageClass").count() == 0 {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }

@@ -1,6 +1,7 @@
-//! Shortens a failing story by leaving out ever smaller runs of steps, for as long as it still fails.
+//! Shrinks a failing list of test steps. It tries to remove ever smaller blocks of steps, and keeps
+//! each removal after which the test still fails.
 
-/// Each attempt plays a whole story.
+/// The number of attempts is limited, because each one is a whole simulated run.
 const MAX_ATTEMPTS: usize = 120;
 
 pub fn shrink<T: Clone>(mut steps: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {

@@ -1,4 +1,9 @@
-//! A story is everything that users and faults do in one run. Its text is one JSON line for the setup, and one for each step.
+//! A *story* is the script of one simulated run: everything that users do, and all faults. Its text
+//! has one JSON line for the setup, and one for each step.
+//!
+//! An `app` is the name of a test application in `apps.yaml`. `seconds` is how long an operation or
+//! a fault lasts. A pod that is *fenced* has opted in to be stopped when its node cannot renew its
+//! Lease, so that it can safely be started elsewhere.
 
 mod parse;
 
@@ -23,10 +28,10 @@ pub struct Story {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Setup {
-    /// It decides all that the steps leave open, such as delays and generated names.
+    /// The seed decides everything that the steps leave open, such as delays and generated names.
     pub seed: u64,
     pub servers: u64,
-    /// A deliberate defect that this invariant must catch.
+    /// If set, the run has a deliberate defect that this invariant must catch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sabotage: Option<Invariant>,
 }
@@ -34,24 +39,43 @@ pub struct Setup {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Invariant {
+    /// A rollout leaves as many ready pods as its strategy requires.
     Rollout,
+    /// A Deployment stays within its surge, and a Job within its parallelism.
     Surge,
+    /// A drain respects the PodDisruptionBudget.
     Drain,
+    /// No two running pods have the same name or address.
     Identity,
+    /// A pod's status matches its processes.
     Lifecycle,
+    /// A Job counts each pod once.
     JobCount,
+    /// No address, port or exclusive volume is given to two objects.
     Exclusive,
+    /// The pods stay within the ResourceQuota.
     Quota,
+    /// No pod is evicted before its toleration has expired.
     Eviction,
+    /// A test database never runs twice at once.
     SingleWriter,
+    /// A test database never loses an acknowledged commit.
     Durability,
+    /// A fenced database moves to another node in time.
     Failover,
+    /// No pod is fenced that has not opted in.
     Bystander,
+    /// No pod is fenced while its node could renew its Lease.
     NeedlessFencing,
+    /// After the faults, every workload reaches its spec.
     Convergence,
+    /// After that, the cluster stops writing.
     Quiet,
+    /// Deleted applications leave nothing behind.
     Leak,
+    /// The story's own assertions hold.
     Expectation,
+    /// No task panics and no daemon exits, except through an injected panic.
     Panic,
 }
 
@@ -94,18 +118,21 @@ pub enum Operation {
     DeletePod {
         app: String,
     },
-    /// Has an admission policy refuse the deletion of the application's finished Jobs.
+    /// Makes an admission policy refuse the deletion of the application's finished Jobs.
     Protect {
         app: String,
     },
-    /// Removes the fencing annotation from the application's pods for this time.
+    /// Removes the annotation that opts in to fencing from the application's pods, and later
+    /// restores it.
     OptOut {
         app: String,
         seconds: u64,
     },
+    /// Sets the traffic of the autoscaled application to what this many pods can serve.
     Load {
         pods: i64,
     },
+    /// Sets the namespace's quota of pods.
     Quota {
         pods: i64,
     },
@@ -123,74 +150,46 @@ pub enum Operation {
 #[serde(rename_all = "kebab-case", tag = "fault")]
 pub enum Fault {
     /// The host loses power, and boots again after this time.
-    Crash {
-        host: Victim,
-        seconds: u64,
-    },
-    /// The machine dies and its Node is deleted. It joins again when its pods are gone.
-    Replace {
-        node: u64,
-    },
+    Crash { host: Victim, seconds: u64 },
+    /// The machine dies, and its Node is deleted. It joins again once its pods have been removed.
+    Replace { node: u64 },
     /// The node stops its pods and powers off, and boots again after this time.
-    Shutdown {
-        node: u64,
-        seconds: u64,
-    },
-    /// The daemon is killed, and starts again after this time. A node's containers go on.
-    Kill {
-        host: Victim,
-        seconds: u64,
-    },
-    /// One of the daemon's components panics. The number is its place in the list, counted around.
-    Panic {
-        host: Victim,
-        component: usize,
-    },
+    Shutdown { node: u64, seconds: u64 },
+    /// The daemon is killed, and starts again after this time. A node's containers keep running.
+    Kill { host: Victim, seconds: u64 },
+    /// One of the daemon's supervised loops panics. `component` is its index, and wraps around.
+    Panic { host: Victim, component: usize },
     /// One of the application's processes exits with an error.
-    Exit {
-        app: String,
-    },
+    Exit { app: String },
     /// One of the application's processes fails its probes, and does no more work.
-    Hang {
-        app: String,
-    },
-    /// Half of all starts of containers fail or time out.
-    Starts {
-        seconds: u64,
-    },
-    /// Reading a container's state hangs, or else it panics and listing the containers fails.
+    Hang { app: String },
+    /// Half of all container starts fail or time out.
+    Starts { seconds: u64 },
+    /// The container runtime misbehaves. With `hangs`, reading a container's state hangs. Otherwise
+    /// that panics, and listing the containers fails.
     Runtime {
         node: u64,
         hangs: bool,
         seconds: u64,
     },
     /// The machine has almost no free memory.
-    Pressure {
-        node: u64,
-        seconds: u64,
-    },
-    /// The daemon is frozen. Containers go on.
-    Pause {
-        host: Victim,
-        seconds: u64,
-    },
-    /// The host loses its links, or only its incoming messages.
+    Pressure { node: u64, seconds: u64 },
+    /// The daemon is frozen. A node's containers keep running.
+    Pause { host: Victim, seconds: u64 },
+    /// The host is partitioned from all others. With `one_way`, only its incoming messages are
+    /// lost.
     Cut {
         host: Victim,
         one_way: bool,
         seconds: u64,
     },
-    /// The node cannot reach the shared file system. A cut alone leaves that link.
-    Storage {
-        host: Victim,
-        seconds: u64,
-    },
-    Clock {
-        host: Victim,
-        ahead: i64,
-    },
-    /// It affects half of the writes of the controllers whose name contains `of`. Nodes have the name `kubelet`,
-    /// and `lease` for their renewals.
+    /// The node cannot reach the shared file system. `Cut` does not affect that connection.
+    Storage { host: Victim, seconds: u64 },
+    /// From now on, the host's wall clock is `ahead` by this many seconds.
+    Clock { host: Victim, ahead: i64 },
+    /// Half of the writes of each writer whose name contains `of` have the fault `are`. A
+    /// controller writes under its own name. A node writes as `lease` for its Lease, and otherwise
+    /// as `kubelet`.
     Writes {
         of: String,
         are: WriteFault,
@@ -198,12 +197,13 @@ pub enum Fault {
     },
 }
 
+/// The servers or nodes that a fault affects.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Victim {
     Leader,
     AllServers,
-    /// The node of the pod or the claim that was written last.
+    /// The node of the pod or the PersistentVolumeClaim that was written last.
     BusyNode,
     /// The node of one of this application's unfinished pods.
     NodeOf(String),

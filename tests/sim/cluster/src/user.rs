@@ -1,4 +1,6 @@
-//! What users do, as the requests that kubectl would send. They decide by the committed objects.
+//! Turns the operations of the simulated users into the requests that kubectl would send. The users
+//! read the simulation's copy of the committed objects, and not the API. An `app` is a group of
+//! manifests in `apps.yaml` that have the same name.
 
 use std::time::Duration;
 
@@ -15,7 +17,7 @@ use crate::script::{Write, kind_and_name};
 use crate::story::Operation;
 use crate::world::State;
 
-/// A quota that no story reaches.
+/// A pod quota that no run reaches.
 const AMPLE_PODS: i64 = 500;
 
 pub async fn send_all(client: &mut Client, requests: Vec<Request>) {
@@ -24,13 +26,17 @@ pub async fn send_all(client: &mut Client, requests: Vec<Request>) {
     }
 }
 
+/// Sends a write that a saved test scenario spells out.
+///
 /// # Panics
-/// The API refuses the write.
+///
+/// Panics if the API refuses the write.
 pub async fn write(mut client: Client, write: Write) {
     let request = |method, target: &str, body| {
         let (kind, name) = kind_and_name(target);
-        let forged = name.strip_suffix("/status").map(str::to_owned);
-        client.world.lock().forged.extend(forged);
+        // The checks must know that this status was not written by the node.
+        let forged_name = name.strip_suffix("/status").map(str::to_owned);
+        client.world.lock().forged_statuses.extend(forged_name);
         Request::new(method, kind, name, body)
     };
     let request = match &write {
@@ -46,6 +52,7 @@ pub async fn write(mut client: Client, write: Write) {
     assert!(status.is_success(), "{write:?}: {status}");
 }
 
+/// Performs `operation`. One that has a duration is undone after that time.
 pub async fn perform(mut client: Client, operation: Operation) {
     let requests = begin(&operation, &mut client.world.lock());
     send_all(&mut client, requests).await;
@@ -73,6 +80,7 @@ pub async fn perform(mut client: Client, operation: Operation) {
     send_all(&mut client, Vec::from_iter(undo)).await;
 }
 
+/// Returns the requests that begin `operation`, and records in `state` what the checks must know.
 fn begin(operation: &Operation, state: &mut State) -> Vec<Request> {
     let objects = &state.objects;
     match operation {
@@ -111,7 +119,8 @@ fn begin(operation: &Operation, state: &mut State) -> Vec<Request> {
     }
 }
 
-/// Undoes whatever users did to `object` that would keep a correct cluster from converging.
+/// Returns a request that undoes a user's change to `object`, if that change would keep even a
+/// correct cluster from converging.
 pub fn repair(objects: &Objects, object: &Object) -> Option<Request> {
     let spec = &object["spec"];
     match object.kind() {
@@ -130,7 +139,8 @@ pub fn repair(objects: &Objects, object: &Object) -> Option<Request> {
     }
 }
 
-/// Ends the two legitimate sources of endless writes: schedules, and retries of refused deletions.
+/// Stops the two legitimate sources of endless writes: CronJobs, and the retries of Job deletions
+/// that an admission policy refuses.
 pub fn stop_schedules(objects: &Objects) -> Vec<Request> {
     let scheduled = objects
         .list("CronJob")
@@ -150,13 +160,14 @@ pub fn create(objects: &Objects, app: &str) -> Vec<Request> {
     missing.map(Request::create).collect()
 }
 
-/// Leaves the application's claims, as `helm uninstall` leaves a StatefulSet's.
+/// Deletes an application's objects except its PersistentVolumeClaims, just as `helm uninstall`
+/// leaves those of a StatefulSet.
 pub fn delete(objects: &Objects, app: &str, propagation: &str) -> Vec<Request> {
     apps::manifests(app)
         .filter_map(|manifest| objects.get(manifest.kind(), app))
         .filter(|object| object.kind() != "PersistentVolumeClaim")
         .map(|object| match object.kind() {
-            // Nothing adopts a Service's orphans.
+            // Nothing would adopt the orphaned EndpointSlices of a Service.
             "Service" => Request::delete(object, "Background"),
             _ => Request::delete(object, propagation),
         })
@@ -172,6 +183,7 @@ fn suspend(workload: &Object, on: bool) -> Request {
     patch_spec(workload, json!({ field: on }))
 }
 
+/// Sets or removes the label for which an admission policy refuses to delete the Job.
 fn protect(job: &Object, on: bool) -> Request {
     let labels = json!({ "protected": on.then_some("true") });
     Request::patch(
@@ -181,10 +193,12 @@ fn protect(job: &Object, on: bool) -> Request {
     )
 }
 
+/// Opts the application's pods in to or out of fencing, which stops a pod if its node cannot renew
+/// its Lease.
 fn set_fencing(objects: &Objects, app: &str, on: bool) -> Vec<Request> {
     let patch = |pod: &Object| {
         let annotations = json!({ apps::FENCING: on.then_some("lease") });
-        // The version keeps a late request from a successor of the same name.
+        // The resourceVersion keeps a delayed request from patching a newer pod of the same name.
         let version = &pod["metadata"]["resourceVersion"];
         let metadata = json!({ "resourceVersion": version, "annotations": annotations });
         Request::patch("Pod", pod.name(), json!({ "metadata": metadata }))
@@ -210,6 +224,7 @@ fn cordon(node: &str, on: bool) -> Request {
     Request::patch("Node", node, json!({ "spec": { "unschedulable": on } }))
 }
 
+/// Adds or removes the users' taint. Returns `None` if there is nothing to change.
 fn taint(objects: &Objects, node: &str, on: bool) -> Option<Request> {
     let node = objects.get("Node", node)?;
     let (own, mut taints): (Vec<_>, Vec<_>) = items(&node["spec"]["taints"])
@@ -221,7 +236,7 @@ fn taint(objects: &Objects, node: &str, on: bool) -> Option<Request> {
     (own.is_empty() == on).then(|| Request::patch("Node", node.name(), patch))
 }
 
-/// Evicts the node's pods side by side, and retries for ever.
+/// Evicts the node's pods concurrently, and retries forever.
 async fn evict_all(client: &mut Client, node: &str) {
     loop {
         let pods = Vec::from_iter(client.world.lock().objects.list("Pod").cloned());

@@ -1,4 +1,8 @@
-//! The state that lies outside every host: the network, the active faults, and the facts that the invariants check.
+//! The shared state of the simulated cluster: the network, the active faults, and the facts that
+//! the invariants check.
+//!
+//! A *host* is one simulated machine. Maps with a `u64` key are by the number of a server or a
+//! node. A `Duration` that marks a point in time counts from the start of the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -21,9 +25,10 @@ use crate::node::processes::Processes;
 use crate::objects::Objects;
 use crate::story::WriteFault;
 
-/// The name under which nodes' renewals suffer faults.
+/// A write fault selects its writers by name. This is the name for the nodes' Lease renewals.
 pub const LEASE_WRITER: &str = "lease";
 
+/// The reason why a daemon has exited.
 pub enum Exit {
     Failed(anyhow::Error),
     /// The node has stopped its pods, and stays off for this long.
@@ -40,34 +45,42 @@ pub struct State {
     pub stores: BTreeMap<u64, Store>,
     /// The APIs of the servers that have finished starting.
     pub apis: BTreeMap<u64, Arc<ApiServer>>,
+    /// The committed API objects.
     pub objects: Objects,
+    /// The parts of each node that outlive its daemon.
     pub machines: BTreeMap<u64, Machine>,
-    /// The HTTPS handlers of the running node daemons.
+    /// The kubelet APIs of the running node daemons.
     pub node_apis: BTreeMap<u64, caravel_node_server::Server>,
+    /// The handles that begin each node's graceful shutdown.
     pub drains: BTreeMap<u64, caravel_agent::Drain>,
     /// The directories that a PersistentVolume has ever named.
     pub volumes: BTreeSet<PathBuf>,
-    /// The objects whose status a story has overwritten.
-    pub forged: BTreeSet<String>,
+    /// The names of the objects whose status the test itself has overwritten.
+    pub forged_statuses: BTreeSet<String>,
     pub processes: Processes,
-    /// The key is the application.
+    /// The test databases, by the name of their application.
     pub databases: BTreeMap<String, Database>,
-    /// The UIDs of the pods that have ever opted out of fencing.
+    /// The UIDs of the pods that have ever opted out of fencing, which stops a pod if its node
+    /// cannot renew its Lease.
     pub opted_out: BTreeSet<String>,
+    /// The statuses of each running daemon's supervised loops.
     pub components: BTreeMap<HostId, Statuses>,
     /// The hosts whose daemons have exited by themselves.
     pub exits: Vec<(HostId, Exit)>,
+    /// Until this time, half of all container starts fail.
     pub starts_fail_until: Duration,
-    /// For each node, whether its runtime hangs or fails, and until when.
+    /// For each node, whether its container runtime hangs (or else fails), and until when.
     pub runtime_faults: BTreeMap<u64, (bool, Duration)>,
+    /// For each node, the time until which it cannot reach the shared file system.
     pub storage_lost_until: BTreeMap<u64, Duration>,
+    /// The time of the last injected panic.
     pub panicked_at: Option<Duration>,
     /// When a user last acted, or a fault other than a wrong clock began.
-    pub last_step: Duration,
+    pub last_step_at: Duration,
     pub paused_until: BTreeMap<HostId, Duration>,
-    /// The controller that last tried to delete each UID, or `user`.
+    /// For each object's UID, the controller that last tried to delete it, or `user`.
     pub deleters: BTreeMap<String, String>,
-    /// Each is a part of writers' names, the fault of their writes, and its end.
+    /// The write faults: a substring of the affected writers' names, the fault, and its end.
     pub write_faults: Vec<(String, WriteFault, Duration)>,
     /// The seconds by which a host's wall clock is ahead.
     pub skews: BTreeMap<HostId, i64>,
@@ -76,8 +89,9 @@ pub struct State {
 }
 
 impl State {
-    /// Whether this write of a controller or a node is one that an active fault affects.
-    pub fn suffers(&self, writer: &str, fault: WriteFault) -> bool {
+    /// Decides whether to inject `fault` into one write of `writer`. While the fault is active,
+    /// half of the writes get it.
+    pub fn injects(&self, writer: &str, fault: WriteFault) -> bool {
         let mut faults = self.write_faults.iter();
         faults.any(|(name, active, until)| {
             *active == fault && now() < *until && writer.contains(name)
@@ -90,7 +104,8 @@ impl World {
         self.0.try_lock().expect("only one host runs at a time")
     }
 
-    /// Runs `handler` on another host. `None` means that no response came in time; the handler may have run, or may yet.
+    /// Runs `handler` on host `to`, as a remote call. Returns `None` if no response arrives in
+    /// time. The handler may then have run, or may still run.
     pub async fn call<T: Send + 'static>(
         &self,
         from: HostId,
@@ -111,7 +126,7 @@ impl World {
         if let Ok(Ok(output)) = timeout_at(deadline, response).await {
             return Some(output);
         }
-        // The caller cannot know that its message was dropped.
+        // A real caller cannot know that a message was dropped, so wait for the whole timeout.
         sleep_until(deadline).await;
         None
     }

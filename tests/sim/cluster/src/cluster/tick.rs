@@ -1,4 +1,9 @@
-//! Runs what needs no daemon on a node: its fence enforcer, its databases and the clients of its shared volumes.
+//! Every half second of simulated time, runs the parts of each node that work without its daemon,
+//! and checks their invariants. These parts are:
+//! - The *enforcer*, which *fences* pods: it stops those that have opted in to run only while their
+//!   node renews its Lease, once their deadline has passed.
+//! - The test databases, each of which appends to a log on a shared volume.
+//! - The clients of the shared file system, which may lose their connection.
 
 use std::time::Duration;
 
@@ -7,7 +12,7 @@ use crate::host::{HostId, system::now};
 use crate::invariants::{Violation, fencing, require};
 use crate::story::{Invariant, NODES};
 
-/// The longest that an enforcer may take to notice a deadline.
+/// The interval between ticks, which is the longest that an enforcer takes to notice a deadline.
 pub const PERIOD: Duration = Duration::from_millis(500);
 
 impl Cluster {
@@ -26,12 +31,15 @@ impl Cluster {
                 Invariant::SingleWriter,
                 database.has_single_writer(processes),
             )?;
-            let before = database.commits_on();
+            let previous_node = database.commits_on();
             require(
                 Invariant::Durability,
                 database.advance(processes, &state.storage_lost_until),
             )?;
-            if let Some(node) = database.commits_on().filter(|node| Some(*node) != before) {
+            if let Some(node) = database
+                .commits_on()
+                .filter(|node| Some(*node) != previous_node)
+            {
                 let trace = &mut self.observer.trace;
                 trace.line(now(), format_args!("{app} commits on node-{node}"));
             }
@@ -42,6 +50,8 @@ impl Cluster {
         })
     }
 
+    /// Runs a node's enforcer if a deadline has passed. Checks that each pod that it stops has
+    /// opted in, and that the node really could not renew its Lease.
     fn enforce(&mut self, node: u64) -> Result<(), Violation> {
         let id = HostId::Node(node);
         let enforcer = self.world.lock().machines[&node].enforcer.clone();
@@ -49,6 +59,7 @@ impl Cluster {
         let Some(host) = self.hosts.get_mut(&id).filter(|_| is_due) else {
             return Ok(());
         };
+        // Begin with all running containers, and keep below those that the enforcer has stopped.
         let mut stopped = Vec::from_iter(
             (self.world.lock().processes.running.iter())
                 .map(|(container, process)| (container.clone(), process.pod.clone())),

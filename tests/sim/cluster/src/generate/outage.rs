@@ -1,4 +1,8 @@
-//! Faults that are aimed at a database's node, and at the moments of its failover.
+//! Generates an outage of the node that runs a test database, often with a second fault during the
+//! failover. The steps become part of a *story*, the script of one simulated run.
+//!
+//! A database may be *fenced*: its node stops it if the node cannot renew its Lease. The leader
+//! then *revokes* the pod after about 20 s, which lets it start on another node.
 
 use rand::RngExt as _;
 
@@ -8,12 +12,14 @@ use crate::story::{Fault, Operation, Step, Victim, WriteFault};
 use crate::world::LEASE_WRITER;
 
 impl Dice {
-    /// The steps, each with its delay, and the seconds until the story goes on.
+    /// Returns the steps of an outage, each with its delay in seconds, and the number of seconds
+    /// after which the story continues.
     pub(super) fn outage(&mut self, app: &str, servers: u64) -> (Vec<(u64, Step)>, u64) {
         let host = Victim::NodeOf(app.to_owned());
-        // In the middle range, the node returns as its lease ends, or as the leader revokes it.
-        let close = self.0.random_range(10..25);
-        let seconds = self.pick(&[4, close, close, 45, 90]);
+        // After 10 to 25 s, the node returns just as it has to stop the pod, or as the leader
+        // revokes it.
+        let critical = self.0.random_range(10..25);
+        let seconds = self.pick(&[4, critical, critical, 45, 90]);
         let mut steps = Vec::new();
         if self.0.random_ratio(1, 3) {
             let storage = Fault::Storage {
@@ -22,17 +28,18 @@ impl Dice {
             };
             steps.push((0, Step::Fault(storage)));
         }
-        let begins = self.pick(&[0, 2]);
-        steps.push((begins, Step::Fault(self.silence(host, seconds))));
+        let delay = self.pick(&[0, 2]);
+        steps.push((delay, Step::Fault(self.make_unresponsive(host, seconds))));
         if self.0.random_ratio(2, 3) {
             let later = self.0.random_range(1..25);
             steps.push((self.pick(&[0, later]), self.complication(app, servers)));
         }
-        // Other steps postpone the deadline of a failover.
+        // Each further step extends the time that the checks allow for a failover. So the story
+        // usually waits until the outage is over.
         (steps, self.pick(&[0, seconds, seconds]))
     }
 
-    fn silence(&mut self, host: Victim, seconds: u64) -> Fault {
+    fn make_unresponsive(&mut self, host: Victim, seconds: u64) -> Fault {
         match self.0.random_range(0..4) {
             0 => Fault::Crash { host, seconds },
             1 => Fault::Kill { host, seconds },
@@ -45,11 +52,12 @@ impl Dice {
         }
     }
 
+    /// Returns a second fault, or a user's operation, to happen during the failover.
     fn complication(&mut self, app: &str, servers: u64) -> Step {
         let (node, seconds) = (Victim::NodeOf(app.to_owned()), self.seconds());
         Step::Fault(match self.0.random_range(0..8) {
-            0 => self.silence(Victim::Leader, seconds),
-            1 => self.silence(node, seconds),
+            0 => self.make_unresponsive(Victim::Leader, seconds),
+            1 => self.make_unresponsive(node, seconds),
             2 => Fault::Clock {
                 host: if self.0.random() {
                     node

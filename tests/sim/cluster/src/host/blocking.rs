@@ -1,4 +1,5 @@
-//! Makes `spawn_blocking` deterministic: its thread runs only while the simulation waits for it.
+//! Makes `spawn_blocking` deterministic. A runtime gets one blocking thread, which runs only while
+//! the simulation's thread waits for it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};
@@ -7,37 +8,40 @@ use std::time::Duration;
 use tokio::runtime::Builder;
 
 pub struct BlockingThread {
+    /// Whether Tokio has spawned the thread, which then waits to be run.
     is_spawned: AtomicBool,
-    /// Both threads meet here before the work, and after it.
-    turn: Barrier,
+    /// The simulation's thread and the blocking thread meet here before the work, and again after
+    /// it.
+    barrier: Barrier,
 }
 
 impl BlockingThread {
     pub fn install(builder: &mut Builder) -> Arc<Self> {
         let thread = Arc::new(Self {
             is_spawned: AtomicBool::new(false),
-            turn: Barrier::new(2),
+            barrier: Barrier::new(2),
         });
         let (spawning, starting, stopping) = (thread.clone(), thread.clone(), thread.clone());
         builder
             .max_blocking_threads(1)
+            // The thread exits as soon as its queue is empty, which runs the stop hook.
             .thread_keep_alive(Duration::ZERO)
             // This is the only hook that runs on the spawning thread.
             .thread_name_fn(move || {
                 spawning.is_spawned.store(true, Ordering::SeqCst);
                 "blocking".to_owned()
             })
-            .on_thread_start(move || _ = starting.turn.wait())
-            .on_thread_stop(move || _ = stopping.turn.wait());
+            .on_thread_start(move || _ = starting.barrier.wait())
+            .on_thread_stop(move || _ = stopping.barrier.wait());
         thread
     }
 
-    /// Runs the queued work to its end, and returns whether there was any.
+    /// Runs all queued blocking work, and returns whether there was any.
     pub fn run(&self) -> bool {
         let is_spawned = self.is_spawned.swap(false, Ordering::SeqCst);
         if is_spawned {
-            self.turn.wait();
-            self.turn.wait();
+            self.barrier.wait();
+            self.barrier.wait();
         }
         is_spawned
     }

@@ -1,6 +1,5 @@
-//! Replaces the C library's clock, wait for events and sockets, so that libraries follow simulated time too (ADR 82).
-//!
-//! Only a thread that has called [`set_clocks`] sees simulated time.
+//! Replaces the C library's `clock_gettime`, `epoll_wait` and `socket`, so that Tokio and all other
+//! libraries follow simulated time and cannot reach a real network.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -12,9 +11,11 @@ use std::time::Duration;
 const START: i64 = 1_893_456_000;
 
 thread_local! {
-    /// The time since the start, and the seconds by which the wall clock is ahead.
+    /// The simulated time since the start, and the seconds by which the wall clock is ahead.
     static CLOCKS: Cell<Option<(Duration, i64)>> = const { Cell::new(None) };
+    /// The waker that the next `epoll_wait` wakes.
     static ON_WAIT: Cell<Option<Waker>> = const { Cell::new(None) };
+    /// The timeout of the last `epoll_wait`.
     static WAIT: Cell<Option<Duration>> = const { Cell::new(None) };
 }
 
@@ -22,7 +23,8 @@ pub fn set_clocks(elapsed: Duration, skew_seconds: i64) {
     CLOCKS.set(Some((elapsed, skew_seconds)));
 }
 
-/// Has the kernel kill the process after this much real time, since a hung host would stop simulated time.
+/// Makes the kernel kill the process after this much real time. A timeout in simulated time would
+/// not work, because a hung task stops that clock.
 pub fn kill_after(seconds: u32) {
     // SAFETY: the call only sets a timer.
     unsafe { libc::alarm(seconds) };
@@ -39,12 +41,13 @@ pub fn cpu_of_children() -> Duration {
     Duration::from_secs((usage.ru_utime.tv_sec + usage.ru_stime.tv_sec).unsigned_abs())
 }
 
-/// The true time since the start of the run.
+/// The simulated time since the start of the run, without any clock skew.
 pub fn now() -> Duration {
     CLOCKS.get().map_or(Duration::ZERO, |(elapsed, _)| elapsed)
 }
 
-/// How long the runtime wanted to wait, if it did since the last call. Its next wait wakes `waker`.
+/// Returns how long Tokio wanted to sleep, if it has called `epoll_wait` since the last call of
+/// this function. Its next `epoll_wait` wakes `waker`.
 pub fn take_wait(waker: &Waker) -> Option<Duration> {
     ON_WAIT.set(Some(waker.clone()));
     WAIT.take()
@@ -70,7 +73,8 @@ unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::time
     0
 }
 
-/// Tokio's timeout is the time until its next timer. This records it, and returns at once without events.
+/// Tokio passes the time until its next timer as `timeout`. This records that time, and returns at
+/// once without events.
 // SAFETY: it has the signature of the C library's function, which it replaces.
 #[unsafe(no_mangle)]
 extern "C" fn epoll_wait(_: c_int, _: *mut libc::epoll_event, _: c_int, timeout: c_int) -> c_int {
@@ -82,7 +86,7 @@ extern "C" fn epoll_wait(_: c_int, _: *mut libc::epoll_event, _: c_int, timeout:
     0
 }
 
-/// No simulated host may reach a real one.
+/// Always fails, so that the simulation cannot reach a real machine.
 // SAFETY: it has the signature of the C library's function, which it replaces.
 #[unsafe(no_mangle)]
 extern "C" fn socket(_: c_int, _: c_int, _: c_int) -> c_int {

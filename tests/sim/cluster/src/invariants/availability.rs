@@ -1,7 +1,13 @@
-//! A rollout or a drain never leaves fewer ready pods than its strategy or its budget allows.
+//! Checks that a rollout or a drain never leaves an application fewer ready pods than its update
+//! strategy or its PodDisruptionBudget allows.
 //!
-//! A controller may act on a state that has just changed. So the check goes by the lowest minimum since the application was last
-//! at rest, and excuses the pods that were missing then or were lost to other causes since.
+//! A controller may act on a state that has just changed, so a strict check would fail on correct
+//! behavior. An application is *at rest* when its statuses are current and it has not changed for
+//! [`REST`]. The check uses the lowest minimum that applied since the application was last at rest.
+//! It also *excuses* the pods that were already missing then, or were since lost to other causes.
+//!
+//! For example, take a minimum of 3 with 4 ready pods. If one pod crashes just as the rollout
+//! deletes another, 2 are ready and 1 is excused, which passes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +18,7 @@ use crate::host::system::now;
 use crate::objects::{Change, Object, Objects, count, number, text};
 use crate::world::State;
 
-/// After this long without a change, no decision is still in flight.
+/// After this long without a change, no controller still acts on an older state.
 const REST: Duration = Duration::from_secs(8);
 
 #[derive(Clone, Copy)]
@@ -21,19 +27,23 @@ pub enum Disruption {
     Drain,
 }
 
+/// The state of the check for each application.
 #[derive(Default)]
-pub struct Availability(BTreeMap<String, Ledger>);
+pub struct Availability(BTreeMap<String, AppState>);
 
 #[derive(Clone, Copy, Default)]
 struct Allowance {
+    /// The number of pods that must be ready.
     minimum: i64,
+    /// The number of missing pods that count as ready, because this disruption did not cause them.
     excused: i64,
 }
 
 #[derive(Default)]
-struct Ledger {
+struct AppState {
     allowance: Allowance,
-    /// The allowance that applies from this time on, unless the application changes first.
+    /// The time at which the application will be at rest unless it changes first, and the allowance
+    /// that then replaces the current one.
     at_rest: Option<(Duration, Allowance)>,
 }
 
@@ -45,23 +55,26 @@ impl Availability {
         change: &Change,
     ) -> anyhow::Result<()> {
         let (objects, app) = (&state.objects, change.object.app());
-        // A heartbeat shows that writes are committed, so time without a quorum does not count as rest.
+        // An application comes to rest only at a write of a Lease. That write shows that the
+        // cluster has a quorum, without which the controllers could not have caught up.
         if change.object.kind() == "Lease" {
-            for ledger in self.0.values_mut() {
-                if let Some((_, allowance)) = ledger.at_rest.take_if(|(since, _)| *since <= now()) {
-                    ledger.allowance = allowance;
+            for app_state in self.0.values_mut() {
+                if let Some((_, allowance)) =
+                    app_state.at_rest.take_if(|(since, _)| *since <= now())
+                {
+                    app_state.allowance = allowance;
                 }
             }
         }
         if app.is_empty() {
             return Ok(());
         }
-        let ledger = self.0.entry(app.to_owned()).or_default();
+        let app_state = self.0.entry(app.to_owned()).or_default();
         let (ready, minimum) = (ready(objects, app), disruption.minimum(objects, app));
         let excused = (minimum - ready).max(0);
-        ledger.at_rest = statuses_are_current(objects, app)
+        app_state.at_rest = statuses_are_current(objects, app)
             .then(|| (now() + REST, Allowance { minimum, excused }));
-        let allowance = &mut ledger.allowance;
+        let allowance = &mut app_state.allowance;
         allowance.minimum = allowance.minimum.min(minimum);
 
         let pod = &change.object;
@@ -69,7 +82,7 @@ impl Availability {
         if !was_serving || (pod.is_serving() && !change.is_deletion) {
             return Ok(());
         }
-        if !pod.is_terminating() || !disruption.deleted(state, pod) {
+        if !pod.is_terminating() || !disruption.has_deleted(state, pod) {
             allowance.excused += 1;
             return Ok(());
         }
@@ -112,9 +125,11 @@ impl Disruption {
         }
     }
 
-    fn deleted(self, state: &State, pod: &Object) -> bool {
+    /// Whether this kind of disruption is what deleted `pod`.
+    fn has_deleted(self, state: &State, pod: &Object) -> bool {
         let is_evicted = pod.condition("DisruptionTarget")["reason"] == "EvictionByEvictionAPI";
         match (self, state.deleters.get(pod.uid())) {
+            // This matches the ReplicaSet, StatefulSet and DaemonSet controllers.
             (Self::Rollout, Some(deleter)) => !is_evicted && deleter.ends_with("set-controller"),
             (Self::Drain, None) => is_evicted,
             _ => false,
@@ -122,17 +137,19 @@ impl Disruption {
     }
 }
 
-/// A DaemonSet counts once on each node, since a surge pod does not replace the pod of another node.
+/// Counts an application's ready pods. A DaemonSet counts at most once per node, because a surge
+/// pod on one node does not make up for a missing pod on another.
 fn ready(objects: &Objects, app: &str) -> i64 {
-    let place = match objects.get("DaemonSet", app) {
+    let key = match objects.get("DaemonSet", app) {
         Some(_) => Object::node,
         None => Object::name,
     };
-    let places: BTreeSet<_> = objects.serving(app).map(place).collect();
-    count(places.iter())
+    let distinct: BTreeSet<_> = objects.serving(app).map(key).collect();
+    count(distinct.iter())
 }
 
-/// As upstream, a `Parallel` StatefulSet deletes a surplus ordinal even if it is the only ready pod. That is no rollout.
+/// Whether `pod` is deleted by the scale-down of a `Parallel` StatefulSet, which is not a rollout.
+/// As in Kubernetes, that deletes a surplus ordinal even if it is the only ready pod.
 fn is_scaled_away(objects: &Objects, pod: &Object) -> bool {
     let ordinal = text(&pod["metadata"]["labels"]["apps.kubernetes.io/pod-index"]).parse::<i64>();
     objects.get("StatefulSet", pod.app()).is_some_and(|set| {
@@ -141,7 +158,8 @@ fn is_scaled_away(objects: &Objects, pod: &Object) -> bool {
     })
 }
 
-/// Whether the controllers have caught up. A refused write can delay that for any time.
+/// Whether the controllers have caught up with the application's pods. Injected write failures can
+/// delay that for any length of time.
 fn statuses_are_current(objects: &Objects, app: &str) -> bool {
     let is_observed = |object: &Object| {
         object["status"]["observedGeneration"] == object["metadata"]["generation"]

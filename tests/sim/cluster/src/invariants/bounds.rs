@@ -1,4 +1,5 @@
-//! Upper bounds on pods: a Deployment's surge, a Job's parallelism, and the namespace's quota.
+//! Checks the upper bounds on the number of pods: a Deployment's surge, a Job's parallelism, and
+//! the namespace's quota.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,8 @@ use anyhow::ensure;
 
 use crate::objects::{Change, Object, Objects, count, number, text};
 
-/// The most replicas that each Deployment has had since its controller last observed it, by UID.
+/// For each Deployment's UID, the highest `spec.replicas` since its controller last observed it.
+/// The controller may still be acting on that value.
 #[derive(Default)]
 pub struct Surge(BTreeMap<String, i64>);
 
@@ -34,10 +36,10 @@ impl Surge {
                 (sets.map(replicas).sum(), self.0[owner.uid()] + surge)
             }
             "Job" if change.before.is_none() => {
-                let waits = owner["spec"]["podReplacementPolicy"] == "Failed";
+                let counts_terminating = owner["spec"]["podReplacementPolicy"] == "Failed";
                 let pods = objects
                     .pods_of(owner)
-                    .filter(|pod| pod.is_active() || (waits && !pod.is_finished()));
+                    .filter(|pod| pod.is_active() || (counts_terminating && !pod.is_finished()));
                 (count(pods), number(&owner["spec"]["parallelism"]))
             }
             _ => return Ok(()),
@@ -52,7 +54,8 @@ impl Surge {
     }
 }
 
-/// The limit on pods. As in Kubernetes, a lower one need not apply until the quota's controller has seen it.
+/// The quota's limit on pods that must be enforced by now. As in Kubernetes, a lower limit need not
+/// apply until the quota controller has copied it to the status.
 #[derive(Default)]
 pub struct Quota(Option<i64>);
 

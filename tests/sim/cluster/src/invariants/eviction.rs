@@ -1,4 +1,5 @@
-//! Eviction is never early: a node is unreachable only after its grace period, and a pod is deleted only after its toleration.
+//! Checks that no eviction is early: a node is marked unreachable only after its grace period, and
+//! a pod is evicted for a taint only after its toleration has expired.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,18 +12,20 @@ use crate::objects::{Change, Object, items};
 use crate::world::State;
 
 const GRACE: Duration = Duration::from_secs(50);
-/// A correct decision may be committed this long after its reason has passed.
+/// A controller's write may be delayed. It is still correct if its reason held this long ago.
 const IN_FLIGHT: Duration = Duration::from_secs(15);
 
 #[derive(Default)]
 pub struct Evictions {
+    /// For each node, the periods between its heartbeats.
     silent: BTreeMap<String, Periods>,
+    /// For each node, the periods in which it had a NoExecute taint.
     tainted: BTreeMap<String, Periods>,
-    /// When a server's clock was last ahead by each number of seconds.
+    /// For each clock skew in seconds, the last time at which a server had it.
     skews: BTreeMap<i64, Duration>,
 }
 
-/// The times at which a condition began and ended.
+/// The periods in which a condition held, as (start, end). The current one has no end.
 #[derive(Default)]
 struct Periods(Vec<(Duration, Option<Duration>)>);
 
@@ -35,6 +38,7 @@ impl Periods {
         }
     }
 
+    /// The length of the longest period that lasts, or that ended within [`IN_FLIGHT`].
     fn longest_recent(&self) -> Duration {
         let periods = self
             .0
@@ -50,6 +54,7 @@ impl Periods {
 
 impl Evictions {
     pub fn check(&mut self, state: &State, change: &Change) -> anyhow::Result<()> {
+        // Servers sort before nodes, so this range selects the servers.
         for (_, skew) in state.skews.range(..HostId::Node(0)) {
             self.skews.insert(*skew, now());
         }
@@ -58,14 +63,15 @@ impl Evictions {
             test(object) && !change.before.as_ref().is_some_and(test)
         };
         match object.kind() {
-            // The leader's revocation clears the holder, and is not a heartbeat.
+            // When the leader gives up on a node's pods, it writes the Lease without a holder. That
+            // write is not a heartbeat.
             "Lease" if object["spec"]["holderIdentity"].is_string() => {
                 let silent = self.silent.entry(name.to_owned()).or_default();
                 silent.set(false);
                 silent.set(true);
             }
             "Node" => {
-                // Its creation counts as a heartbeat, since it may never get a Lease.
+                // A Node's creation counts as a heartbeat, because it may never get a Lease.
                 self.silent.entry(name.to_owned()).or_default().set(true);
                 let is_tainted =
                     items(&object["spec"]["taints"]).any(|taint| taint["effect"] == "NoExecute");
@@ -88,7 +94,9 @@ impl Evictions {
                         .get(object.uid())
                         .is_some_and(|deleter| deleter == "taint-eviction-controller") =>
             {
-                // A new leader takes the timer's start from its predecessor's clock (ADR 16).
+                // A new leader uses the start time that its predecessor recorded by its own clock
+                // (ADR 16). So the eviction may be early by the difference between the servers'
+                // clocks.
                 let tainted = self.tainted[object.node()].longest_recent();
                 let recent = self
                     .skews

@@ -1,4 +1,5 @@
-//! No address, port, pod range, exclusive volume or StatefulSet identity has two holders.
+//! Checks that nothing exclusive is given out twice: an IP address, a port, a pod CIDR, a volume
+//! for a single user, or the name of a StatefulSet's pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,6 +9,7 @@ use crate::apps;
 use crate::objects::{Object, Objects, items};
 use crate::world::State;
 
+/// Checks that `changed` shares nothing exclusive with another object of its kind.
 pub fn check(objects: &Objects, changed: &Object) -> anyhow::Result<()> {
     let held = holdings(changed);
     if held.is_empty() {
@@ -24,6 +26,7 @@ pub fn check(objects: &Objects, changed: &Object) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Describes each exclusive resource that `object` holds.
 fn holdings(object: &Object) -> Vec<String> {
     let spec = &object["spec"];
     let mut held = Vec::new();
@@ -42,7 +45,8 @@ fn holdings(object: &Object) -> Vec<String> {
         "Pod" if !object.node().is_empty() && !object.is_finished() => {
             let ports = items(&spec["containers"][0]["ports"]);
             held.extend(ports.map(|port| (format!("{}'s port", object.node()), &port["hostPort"])));
-            // Every claim in apps.yaml but a database's is ReadWriteOncePod.
+            // In `apps.yaml`, every PersistentVolumeClaim is ReadWriteOncePod, except those of
+            // databases.
             let volumes = items(&spec["volumes"]).filter(|_| !apps::is_database(object));
             let claims = volumes.map(|volume| &volume["persistentVolumeClaim"]);
             held.extend(claims.map(|claim| ("the claim".into(), &claim["claimName"])));
@@ -55,7 +59,9 @@ fn holdings(object: &Object) -> Vec<String> {
         .collect()
 }
 
-/// This goes by the processes on the nodes, since the API cannot hold two pods of one name, and may show an old address.
+/// Checks that no two running pods have the same name or address, and that no container runs twice.
+/// This reads the processes on the nodes, because the API cannot show two pods of one name, and may
+/// show an old address.
 pub fn identities(state: &State) -> anyhow::Result<()> {
     let mut holders = BTreeMap::new();
     let mut containers = BTreeSet::new();
@@ -84,8 +90,9 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn two_objects_may_not_hold_the_same() {
+    fn two_objects_must_not_share_an_exclusive_resource() {
         let volumes = json!([{ "persistentVolumeClaim": { "claimName": "data" } }]);
+        // Two objects get the same `spec`. The last column says whether that is a conflict.
         for (kind, spec, is_shared) in [
             ("Service", json!({ "clusterIP": "10.43.0.9" }), true),
             ("Service", json!({ "clusterIP": "None" }), false),

@@ -1,6 +1,10 @@
-//! Fencing moves a database while its node is still down, and stops no pod without need or without its consent.
+//! Checks fencing. A *fenced* pod has opted in to be stopped when its node cannot renew its Lease,
+//! so that it can safely be started elsewhere. There are three invariants:
+//! - A fenced test database commits on another node in time, while its own node is still down.
+//! - No pod is stopped while its node could have renewed its Lease.
+//! - No pod is stopped that has not opted in.
 //!
-//! The checks go by which hosts really are down, not by what the cluster believes.
+//! The checks use the simulation's knowledge of which machines are down, not the cluster's view.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,25 +19,28 @@ use crate::objects::{Change, Objects, text};
 use crate::story::NODES;
 use crate::world::{LEASE_WRITER, State};
 
-/// The lease, its margin and a pod's start, with a few seconds to spare.
+/// The time that a failover may take: the Lease's duration, its safety margin and a pod's start,
+/// with a few seconds to spare.
 const FAILOVER: Duration = Duration::from_secs(35);
+/// The time that an election may take after a server goes down.
 const ELECTION: Duration = Duration::from_secs(8);
-/// A lease must outlast a node's outage of this length, such as a restart of its daemon.
-const BRIEF: Duration = Duration::from_secs(6);
-/// For this long, a fault can be the reason why a lease expires.
+/// A node's outage of this length, such as a restart of its daemon, must not stop its pods.
+const BRIEF_OUTAGE: Duration = Duration::from_secs(6);
+/// A fault counts as a possible cause of an expired Lease for this long after it has ended.
 const AFTERMATH: Duration = Duration::from_secs(25);
 
 #[derive(Default)]
 pub struct Fencing {
-    /// The current and recent ones.
+    /// The current outages of servers and nodes, and the recent ones.
     outages: Vec<Outage>,
+    /// The last time at which the servers had no quorum.
     quorum_lost_at: Option<Duration>,
-    /// The databases that must move, each with its node and the time at which that went down.
+    /// The databases that must fail over, each with its node and the time at which that went down.
     stranded: BTreeMap<String, (u64, Duration)>,
     /// The node on which each database committed at the previous check.
-    homes: BTreeMap<String, u64>,
-    /// The last time at which a failover could not be expected to progress.
-    hindered_at: BTreeMap<String, Duration>,
+    last_nodes: BTreeMap<String, u64>,
+    /// For each database, the last time at which something kept its failover from progressing.
+    blocked_at: BTreeMap<String, Duration>,
 }
 
 struct Outage {
@@ -43,6 +50,7 @@ struct Outage {
 }
 
 impl Fencing {
+    /// Records which servers and nodes are down, paused or partitioned now.
     pub fn observe_hosts(&mut self, state: &State, servers: u64) {
         let all_servers = || (1..=servers).map(HostId::Server);
         let runs = |host: &HostId| {
@@ -75,46 +83,58 @@ impl Fencing {
         }
     }
 
-    /// One election, or one brief outage of the node, is no reason to stop `pod`.
+    /// Checks that `node` had a reason to stop `pod`. A single election, or a single brief outage
+    /// of the node, is not one.
     pub fn check_need(&self, state: &State, node: u64, pod: &str) -> anyhow::Result<()> {
-        let is_own = |outage: &&Outage| outage.host == HostId::Node(node);
-        let is_long = |outage: &Outage| outage.end.unwrap_or_else(now) - outage.start > BRIEF;
+        let is_of_node = |outage: &&Outage| outage.host == HostId::Node(node);
+        let is_long =
+            |outage: &Outage| outage.end.unwrap_or_else(now) - outage.start > BRIEF_OUTAGE;
         let incidents = self.outages.iter().filter(|outage| {
-            is_own(outage) || (matches!(outage.host, HostId::Server(_)) && is_recent(outage.start))
+            is_of_node(outage)
+                || (matches!(outage.host, HostId::Server(_)) && is_recent(outage.start))
         });
         let mut write_faults = state.write_faults.iter();
         ensure!(
             incidents.count() > 1
-                || self.outages.iter().filter(is_own).any(is_long)
+                || self.outages.iter().filter(is_of_node).any(is_long)
                 || self.quorum_lost_at.is_some_and(is_recent)
                 || state.panicked_at.is_some_and(is_recent)
-                || write_faults.any(|(of, _, end)| LEASE_WRITER.contains(of) && is_recent(*end)),
+                || write_faults
+                    .any(|(writer, _, end)| LEASE_WRITER.contains(writer) && is_recent(*end)),
             "{pod} is fenced, although node-{node} could have renewed its lease"
         );
         Ok(())
     }
 
+    /// Checks that the database `app` commits on another node in time, if its node is down.
     pub fn check_failover(&mut self, state: &State, app: &str) -> anyhow::Result<()> {
         let down = Vec::from_iter(self.outages.iter().filter_map(|outage| match outage.host {
             HostId::Node(node) if outage.end.is_none() => Some(node),
             _ => None,
         }));
-        let home = state.databases[app].commits_on();
-        if let Some(node) = self.homes.remove(app).filter(|node| down.contains(node))
-            && is_established(state, app, node)
+        let commit_node = state.databases[app].commits_on();
+        if let Some(node) = self
+            .last_nodes
+            .remove(app)
+            .filter(|node| down.contains(node))
+            && has_active_pod_on(state, app, node)
         {
             self.stranded.insert(app.to_owned(), (node, now()));
         }
-        let home = home.filter(|node| !down.contains(node));
-        self.homes.extend(home.map(|node| (app.to_owned(), node)));
+        let commit_node = commit_node.filter(|node| !down.contains(node));
+        self.last_nodes
+            .extend(commit_node.map(|node| (app.to_owned(), node)));
         let Some(&(node, since)) = self.stranded.get(app) else {
             return Ok(());
         };
-        if home.is_some() || !down.contains(&node) || !is_promised(state, app, node) {
+        if commit_node.is_some()
+            || !down.contains(&node)
+            || !is_failover_guaranteed(state, app, node)
+        {
             self.stranded.remove(app);
             return Ok(());
         }
-        let hindered_at = self.hindered_at.entry(app.to_owned()).or_default();
+        let blocked_at = self.blocked_at.entry(app.to_owned()).or_default();
         let is_electing = self.outages.iter().any(|outage| {
             matches!(outage.host, HostId::Server(_)) && now() <= outage.start + ELECTION
         });
@@ -123,18 +143,19 @@ impl Fencing {
             || self.quorum_lost_at == Some(now())
             || !can_run(&state.objects, app)
         {
-            *hindered_at = now();
+            *blocked_at = now();
         }
-        let free_at = (state.write_faults.iter().map(|(_, _, end)| *end))
-            .chain([*hindered_at, state.last_step, state.starts_fail_until])
+        let unblocked_at = (state.write_faults.iter().map(|(_, _, end)| *end))
+            .chain([*blocked_at, state.last_step_at, state.starts_fail_until])
             .chain(
                 (state.storage_lost_until.iter())
                     .filter_map(|(other, end)| (*other != node).then_some(*end)),
             )
             .fold(since, Duration::max);
-        // A back-off can last as long as the failures before it.
+        // The failover gets extra time for as long as it was blocked, because a controller's
+        // back-off can last as long as the failures before it.
         ensure!(
-            now() <= free_at + (free_at - since) + FAILOVER,
+            now() <= unblocked_at + (unblocked_at - since) + FAILOVER,
             "{app} commits nowhere else, {:?} after node-{node} went down",
             now() - since
         );
@@ -146,22 +167,27 @@ fn is_recent(at: Duration) -> bool {
     now() <= at + AFTERMATH
 }
 
-/// The successor of a pod that was ending anyway may be bound to the dead node, where no lease covers it.
-fn is_established(state: &State, app: &str, node: u64) -> bool {
+/// Whether the database runs on `node` in a pod that is not being stopped. Otherwise no failover is
+/// guaranteed: the pod's replacement may be bound to the dead node, and that node's last Lease
+/// renewal does not cover the new pod.
+fn has_active_pod_on(state: &State, app: &str, node: u64) -> bool {
     state.objects.of_app("Pod", app).any(|pod| {
         let mut runs = state.processes.runs(pod.uid(), database::PROGRAM);
         pod.is_active() && runs.any(|run| run.node == node && !run.is_stopping)
     })
 }
 
-/// A Node's deletion takes its Lease along.
-fn is_promised(state: &State, app: &str, node: u64) -> bool {
+/// Whether fencing applies to the database. It does not if a pod has opted out, or if the Node was
+/// deleted, which deletes its Lease too.
+fn is_failover_guaranteed(state: &State, app: &str, node: u64) -> bool {
     let mut pods = state.objects.of_app("Pod", app);
     apps::is_fenced(app)
         && state.objects.get("Node", &node::name(node)).is_some()
         && !pods.any(|pod| state.opted_out.contains(pod.uid()))
 }
 
+/// Whether a replacement pod could start: the quota has room, another node is untainted, and the
+/// workload is not deleted, paused or using a broken image.
 fn can_run(objects: &Objects, app: &str) -> bool {
     let has_room = objects.list("ResourceQuota").all(|quota| {
         let limit = text(&quota["spec"]["hard"]["pods"]).parse();
@@ -180,7 +206,8 @@ fn can_run(objects: &Objects, app: &str) -> bool {
         })
 }
 
-/// `pod` is the name of one that a node has stopped, or that the leader gives up.
+/// Checks that the pod with this name has opted in to fencing. Its node has stopped it, or the
+/// leader is deleting it because the node's Lease has expired.
 pub fn check_consent(state: &State, pod: &str) -> anyhow::Result<()> {
     let object = state.objects.get("Pod", pod);
     ensure!(
@@ -190,6 +217,7 @@ pub fn check_consent(state: &State, pod: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// If `change` shows that the leader has fenced a pod, checks that the pod has opted in.
 pub fn check_write(state: &State, change: &Change) -> anyhow::Result<()> {
     let pod = &change.object;
     let deleter = state.deleters.get(pod.uid());

@@ -1,4 +1,5 @@
-//! A Job counts each pod once: never more than have finished, and in the end no fewer.
+//! Checks that a Job's status counts each pod once. It never counts more pods than have finished,
+//! and a complete Job counts no fewer.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,8 @@ use anyhow::ensure;
 
 use crate::objects::{Change, Object, count, items, number, text};
 
-/// Each Job's pods, by UID, in the last state in which they had its finalizer.
+/// The pods of each Job, by the Job's UID and then the pod's. Each pod is in the last state in
+/// which it had the job-tracking finalizer.
 #[derive(Default)]
 pub struct Jobs(BTreeMap<String, BTreeMap<String, Object>>);
 
@@ -23,24 +25,27 @@ impl Jobs {
             return Ok(());
         }
         let pods = self.0.entry(object.uid().to_owned()).or_default();
-        let those = |test: &dyn Fn(&Object) -> bool| count(pods.values().filter(|pod| test(pod)));
+        let count_pods =
+            |test: &dyn Fn(&Object) -> bool| count(pods.values().filter(|pod| test(pod)));
         let (name, status) = (object.name(), &object["status"]);
         let (succeeded, failed) = (number(&status["succeeded"]), number(&status["failed"]));
 
-        let successes = those(&|pod| pod.phase() == "Succeeded");
+        let successes = count_pods(&|pod| pod.phase() == "Succeeded");
         ensure!(
             succeeded <= successes,
             "{name} counts {succeeded} successes, but had {successes}"
         );
         // A Job that has failed counts its active pods as failures.
-        let ended = those(&|pod| !pod.is_active() || object.is("FailureTarget"));
+        let ended = count_pods(&|pod| !pod.is_active() || object.is("FailureTarget"));
         ensure!(
             succeeded + failed <= ended,
             "{name} counts {succeeded} successes and {failed} failures of {ended} pods"
         );
         if object.is("Complete") && !object.is_terminating() {
             for (phase, counted) in [("Succeeded", succeeded), ("Failed", failed)] {
-                let certain = those(&|pod| {
+                // A pod that was deleted or disrupted may not have been counted with its final
+                // phase.
+                let certain = count_pods(&|pod| {
                     pod.phase() == phase && !pod.is_terminating() && !pod.is("DisruptionTarget")
                 });
                 ensure!(

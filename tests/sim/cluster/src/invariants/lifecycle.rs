@@ -1,4 +1,5 @@
-//! A pod's status is true of its processes, and its containers run in the promised order, and no more often than promised.
+//! Checks pods against the simulated processes on the nodes. A pod's status must match its
+//! processes, and its containers must obey the init order and the restart policy.
 
 use anyhow::ensure;
 use serde_json::Value;
@@ -12,9 +13,11 @@ pub fn check(processes: &Processes, pod: &Object) -> anyhow::Result<()> {
     }
     let (name, spec) = (pod.name(), &pod["spec"]);
     let main = &spec["containers"][0];
+    // A container's processes are found by its command, which is unique within the pod.
     let runs = |container: &Value| {
         Vec::from_iter(processes.runs(pod.uid(), text(&container["command"][0])))
     };
+    // A process is done if it has finished its work, and was not merely stopped.
     let is_done = |container: &Value| runs(container).iter().any(|run| run.is_done);
     let main_runs = runs(main);
 
@@ -50,7 +53,7 @@ pub fn check(processes: &Processes, pod: &Object) -> anyhow::Result<()> {
         .and_then(|(_, id)| processes.running.get(id));
     if let Some(process) = reported.filter(|_| pod.is_serving()) {
         ensure!(
-            process.is_warm || main["lifecycle"]["postStart"].is_null(),
+            process.has_run_post_start || main["lifecycle"]["postStart"].is_null(),
             "{name} is ready without its postStart hook"
         );
         ensure!(
@@ -62,7 +65,7 @@ pub fn check(processes: &Processes, pod: &Object) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A pod's phase, its initialization and its restart counts never go back.
+/// Checks that a pod's phase, its Initialized condition and its restart counts never go backwards.
 pub fn never_regresses(change: &Change) -> anyhow::Result<()> {
     let pod = &change.object;
     let Some(before) = change.before.as_ref().filter(|_| pod.kind() == "Pod") else {

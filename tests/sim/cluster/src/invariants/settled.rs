@@ -1,4 +1,5 @@
-//! The state that a cluster must reach by itself once faults have stopped, and what may remain after users delete their objects.
+//! The checks at the end of a simulated run: the state that the cluster must reach by itself once
+//! the faults have stopped, and what may remain after users have deleted their objects.
 
 use anyhow::{Context as _, bail, ensure};
 use caravel_api::time;
@@ -8,9 +9,13 @@ use crate::objects::{NAMESPACE, Object, Objects, count, items, number, text};
 use crate::story::{INJECTED, NODES};
 use crate::world::State;
 
+/// Checks that all daemons are healthy, all test databases commit, and every object's status has
+/// reached its spec.
 pub fn converged(state: &State) -> anyhow::Result<()> {
     let nodes = count(state.objects.list("Node"));
     ensure!(nodes == NODES.cast_signed(), "there are {nodes} nodes");
+    // A component is a supervised loop of a daemon, such as the scheduler. Only an injected panic
+    // may have made one fail.
     for (host, statuses) in &state.components {
         for status in statuses.list() {
             let failure = status
@@ -70,6 +75,7 @@ fn check(state: &State, object: &Object) -> anyhow::Result<()> {
         "CronJob" => {
             *text(&status["lastScheduleTime"]) >= *time::rfc3339(time::after(time::now(), -60))
         }
+        // `state.load` is the number of pods that the simulated traffic needs.
         "HorizontalPodAutoscaler" => {
             status["currentReplicas"] == state.load.max(1)
                 && status["desiredReplicas"] == state.load.max(1)
@@ -86,6 +92,8 @@ fn check(state: &State, object: &Object) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Checks that `workload` has `wanted` pods that are ready and up to date. Returns whether its
+/// status agrees. `counts` names the status fields that must equal `wanted`.
 fn is_rolled_out(
     objects: &Objects,
     workload: &Object,
@@ -128,7 +136,7 @@ fn routes_to_its_pods(objects: &Objects, service: &Object) -> anyhow::Result<()>
     Ok(())
 }
 
-/// After the applications are deleted, nothing that was created for them remains, except their data.
+/// Checks that nothing remains of the deleted applications, except their data.
 pub fn collected(state: &State) -> anyhow::Result<()> {
     let kept = [
         "Event",
@@ -142,14 +150,14 @@ pub fn collected(state: &State) -> anyhow::Result<()> {
         let left = machine.pod_resources();
         ensure!(left.is_empty(), "node-{node} still has {left:?}");
     }
-    none(state, |object| {
+    check_no_object(state, |object| {
         object.namespace() == NAMESPACE && !kept.contains(&object.kind())
     })
 }
 
-/// After the namespace is deleted, neither its volumes nor its addresses remain.
+/// Checks that the deleted namespace has left no objects, volumes or IPAddresses behind.
 pub fn emptied(state: &State) -> anyhow::Result<()> {
-    // Nobody can delete a directory on a machine that is out of the cluster.
+    // The cluster cannot delete the directories of a machine whose Node was deleted.
     for (node, machine) in state
         .machines
         .iter()
@@ -158,7 +166,7 @@ pub fn emptied(state: &State) -> anyhow::Result<()> {
         let left = machine.volumes(&state.volumes);
         ensure!(left.is_empty(), "node-{node} still has {left:?}");
     }
-    none(state, |object| {
+    check_no_object(state, |object| {
         [
             object.namespace(),
             object.name(),
@@ -169,7 +177,7 @@ pub fn emptied(state: &State) -> anyhow::Result<()> {
     })
 }
 
-fn none(state: &State, is_leaked: impl Fn(&&Object) -> bool) -> anyhow::Result<()> {
+fn check_no_object(state: &State, is_leaked: impl Fn(&&Object) -> bool) -> anyhow::Result<()> {
     match state.objects.all().find(is_leaked) {
         Some(object) => bail!(
             "{} {} remains: {}",

@@ -1,4 +1,5 @@
-//! Stands in for a node's API load balancer: it chooses a ready server, and closes the connections to one that no longer responds.
+//! Stands in for the load balancer through which a node reaches the API. It chooses a ready server,
+//! and closes the connection when that server is no longer ready.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +13,9 @@ use tokio_util::sync::CancellationToken;
 use crate::host::{HostId, system::now};
 use crate::world::{State, World};
 
-/// The real one needs about as long for two missed health checks.
-const CHECK: Duration = Duration::from_secs(4);
+/// The interval between health checks. The real load balancer takes about as long to give up on a
+/// server, after two failed checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
 #[derive(Clone)]
 pub struct Connection {
@@ -23,8 +25,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Whether the server's process is still the one that accepted it.
-    pub fn is_known(&self, state: &State) -> bool {
+    /// Whether the server still runs the process that accepted this connection.
+    pub fn is_same_process(&self, state: &State) -> bool {
         state
             .apis
             .get(&self.server)
@@ -33,7 +35,8 @@ impl Connection {
 
     fn is_ready(&self, state: &State, node: HostId) -> bool {
         let server = HostId::Server(self.server);
-        self.is_known(state)
+        self.is_same_process(state)
+            // This is true while the server is in contact with a leader that has a quorum.
             && *self.api.store().contact().borrow()
             && state.network.connects(node, server)
             && state
@@ -43,6 +46,7 @@ impl Connection {
     }
 }
 
+/// Keeps a connection to a ready server in `current`, or `None` if there is no such server.
 pub async fn run(world: World, node: HostId, current: watch::Sender<Option<Connection>>) {
     loop {
         current.send_modify(|current| {
@@ -58,6 +62,6 @@ pub async fn run(world: World, node: HostId, current: watch::Sender<Option<Conne
             let ready = all.filter(|connection| connection.is_ready(&state, node));
             *current = current.take().or_else(|| ready.choose(&mut rand::rng()));
         });
-        sleep(CHECK).await;
+        sleep(CHECK_INTERVAL).await;
     }
 }

@@ -1,4 +1,5 @@
-//! A simulated node's configuration: the program's defaults, with every path below the machine's directory.
+//! The configuration of a simulated node: the daemon's defaults, with all paths moved into the
+//! node's temporary directory.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -11,6 +12,7 @@ use caravel_agent::{
 use caravel_client::Credential;
 use caravel_network::services::DnsPorts;
 
+/// Returns the configuration of node `id`, whose files are below `root`.
 pub fn of(id: u64, root: &Path) -> anyhow::Result<NodeConfig> {
     let node_ip = IpAddr::from([192, 0, 2, id.try_into()?]);
     let cluster_dns = IpAddr::from([10, 43, 0, 10]);
@@ -84,7 +86,8 @@ pub fn of(id: u64, root: &Path) -> anyhow::Result<NodeConfig> {
             url: None,
             decode: |_| unreachable!("the directory is empty"),
         },
-        // With the default, each shortage of memory would lengthen a run by five minutes.
+        // With the default transition period, each episode of memory pressure would lengthen a run
+        // by five minutes.
         eviction: EvictionPolicy {
             transition: Duration::from_secs(30),
             ..EvictionPolicy::default()

@@ -43,6 +43,7 @@ impl MachineInfo for Hardware {
         }
     }
 
+    /// The available and the total memory, in bytes.
     fn memory(&self) -> Option<(i64, i64)> {
         let is_short = now() < *self.short_of_memory_until.lock();
         Some((if is_short { 1 << 20 } else { MEMORY / 2 }, MEMORY))
@@ -52,6 +53,7 @@ impl MachineInfo for Hardware {
         0
     }
 
+    /// The available and the total number of process IDs.
     fn pids(&self) -> Option<(i64, i64)> {
         Some((PIDS / 2, PIDS))
     }

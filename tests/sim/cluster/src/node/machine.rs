@@ -1,4 +1,5 @@
-//! The parts of a node that outlive its daemon: a fake kernel, and a temporary directory as its disk.
+//! The parts of a simulated node that outlive its daemon: fakes of the container runtime, images,
+//! network and mounts, and a temporary directory as its disk.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -21,8 +22,9 @@ use crate::apps::BROKEN_IMAGE;
 use crate::database;
 use crate::story::Invariant;
 
-const SHARE: &str = "../share";
-const PULL: Duration = Duration::from_secs(2);
+/// The directory of the file system that all nodes share, relative to a node's root.
+const SHARED_DIR: &str = "../share";
+const PULL_TIME: Duration = Duration::from_secs(2);
 
 pub fn name(id: u64) -> String {
     format!("node-{id}")
@@ -30,10 +32,12 @@ pub fn name(id: u64) -> String {
 
 pub struct Machine {
     pub runtime: Arc<Fake>,
+    /// Stops the pods that may run only while the node renews its Lease, even if the daemon is
+    /// dead.
     pub enforcer: Arc<FakeEnforcer>,
     pub mounter: Arc<FakeMounter>,
     pub hardware: Arc<Hardware>,
-    /// Its Node has been deleted at some time.
+    /// Whether its Node has ever been deleted.
     pub was_removed: bool,
     node: u64,
     root: PathBuf,
@@ -42,7 +46,9 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Its disk, and the shared file system of all nodes, are in `parent`.
+    /// Creates the node's disk in `parent`, next to the shared file system. `programs` simulates
+    /// the containers' processes. `sabotage` names an invariant that a deliberate defect must
+    /// violate.
     pub fn new(
         node: u64,
         parent: &Path,
@@ -50,12 +56,14 @@ impl Machine {
         sabotage: Option<Invariant>,
     ) -> Self {
         let root = parent.join(name(node));
-        for directory in ["data", "kubelet", "run", "log/pods", SHARE] {
+        for directory in ["data", "kubelet", "run", "log/pods", SHARED_DIR] {
             fs::create_dir_all(root.join(directory)).expect("the temporary directory is writable");
         }
         let runtime = Arc::new(Fake::new(programs));
-        let mounter = Arc::new(FakeMounter::with_shares(root.join(SHARE)));
-        let abortable = match sabotage {
+        let mounter = Arc::new(FakeMounter::with_shares(root.join(SHARED_DIR)));
+        // The defect gives the enforcer an empty mount table. It then cannot abort the mounts of a
+        // pod that it stops, and that pod's queued writes can still reach the storage.
+        let enforcer_mounter = match sabotage {
             Some(Invariant::Durability) => Arc::default(),
             _ => mounter.clone(),
         };
@@ -63,7 +71,7 @@ impl Machine {
             root.join("run"),
             root.join("kubelet"),
             runtime.clone(),
-            abortable,
+            enforcer_mounter,
         );
         Self {
             runtime,
@@ -72,7 +80,9 @@ impl Machine {
             was_removed: false,
             node,
             root,
-            images: Arc::new(FakeImages::new(PULL, |name| !name.contains(BROKEN_IMAGE))),
+            images: Arc::new(FakeImages::new(PULL_TIME, |name| {
+                !name.contains(BROKEN_IMAGE)
+            })),
             network: FakeNetwork::default(),
             mounter,
         }
@@ -99,7 +109,7 @@ impl Machine {
         }
     }
 
-    /// Loses everything that is not on the disk.
+    /// Discards everything that is not on the disk.
     pub fn reboot(&mut self) {
         self.hardware = Arc::new(Hardware::boot(self.node));
         self.runtime.reboot();
@@ -114,7 +124,7 @@ impl Machine {
             .expect("the temporary directory is writable");
     }
 
-    /// Everything that the node holds for pods.
+    /// Describes everything that the node still holds for pods, for the check for leaks.
     pub fn pod_resources(&self) -> Vec<String> {
         let containers = self
             .runtime
@@ -156,12 +166,15 @@ impl Machine {
         held
     }
 
-    /// The directories of volumes, including those that await deletion. Only `named` or written ones count, since a failed
-    /// provisioning may leave an empty one (docs/status.md).
+    /// Lists the directories of volumes, including those that await deletion in `.going`.
+    ///
+    /// A failed provisioning may leave an empty directory (docs/status.md). So a local directory
+    /// counts only if it is in `named`, the paths that PersistentVolumes have had, and a shared one
+    /// only if the test database has written to it.
     pub fn volumes(&self, named: &BTreeSet<PathBuf>) -> Vec<String> {
         let mut volumes = self.entries("data/volumes");
         volumes.retain(|volume| named.contains(&self.root.join(volume)));
-        let mut shared = self.entries(SHARE);
+        let mut shared = self.entries(SHARED_DIR);
         shared.retain(|volume| self.root.join(volume).join(database::LOG).exists());
         [volumes, shared, self.entries("data/volumes/.going")].concat()
     }

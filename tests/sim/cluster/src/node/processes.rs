@@ -1,4 +1,5 @@
-//! Every container process that has run in the cluster. Invariants compare this with what the API says.
+//! A record of every container process that has run in the simulated cluster. The invariants
+//! compare it with what the API reports.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,28 +8,31 @@ use std::time::Duration;
 pub struct Process {
     pub node: u64,
     pub pod_uid: String,
-    /// The pod's name and address, as the process reads them from its environment.
+    /// The pod's name, as the process reads it from its environment.
     pub pod: String,
+    /// The pod's IP address, also from the environment.
     pub address: String,
-    /// Its command, which no other container of the pod has.
+    /// The container's command, which is unique within the pod.
     pub program: String,
+    /// The time from which it passes its probes.
     pub ready_at: Duration,
-    /// It fails its probes, and does no more work.
+    /// Whether it hangs, and so fails its probes and does no more work.
     pub is_hung: bool,
+    /// Whether it has received a signal to terminate.
     pub is_stopping: bool,
-    /// Its `postStart` hook has run to the end.
-    pub is_warm: bool,
-    /// It has finished its work, and was not merely stopped.
+    pub has_run_post_start: bool,
+    /// Whether it has finished its work, and was not merely stopped.
     pub is_done: bool,
+    /// The CPU time that it had used at `cpu_counted_at`.
     pub cpu: Duration,
     pub cpu_counted_at: Duration,
 }
 
 #[derive(Default)]
 pub struct Processes {
-    /// The key is the container's ID.
+    /// The running processes, by container ID.
     pub running: BTreeMap<String, Process>,
-    /// The key is the pod's UID.
+    /// The processes that have exited, by pod UID.
     exited: BTreeMap<String, Vec<Process>>,
 }
 
@@ -58,7 +62,7 @@ impl Processes {
             .filter(move |process| process.pod_uid == pod_uid)
     }
 
-    /// The runs of one of a pod's containers, oldest first.
+    /// All processes that one container of a pod has had, oldest first.
     pub fn runs(&self, pod_uid: &str, program: &str) -> impl Iterator<Item = &Process> {
         let exited = self.exited.get(pod_uid).into_iter().flatten();
         exited

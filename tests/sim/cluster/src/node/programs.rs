@@ -1,6 +1,9 @@
-//! The programs in the containers of `apps.yaml`. They take random times, and go on while their node's daemon is dead or frozen.
+//! Simulates the processes in containers, for the fake container runtime. They take random times,
+//! and keep running while their node's daemon is dead or paused.
 //!
-//! `setup` and `work` exit when they are done, and `flaky` fails instead every third time. Others run until they are stopped.
+//! A container's command selects its behavior. `setup` and `work` exit with 0 when they are done.
+//! `flaky` does too, but fails one time in three. All others run until they are stopped. Of the
+//! commands that are executed in a container, `check` is a probe and `warm` is a `postStart` hook.
 
 use std::time::Duration;
 
@@ -24,12 +27,14 @@ pub struct NodePrograms {
     pub node: u64,
 }
 
+/// A random duration of at most `seconds`.
 fn up_to(seconds: u64) -> Duration {
     Duration::from_millis(rand::random_range(20..seconds * 1000))
 }
 
 impl NodePrograms {
-    /// After `delay`, the process exits with the code that `decide` gives, if any.
+    /// Calls `decide` on the process of container `id` after `delay`. If it returns a code, the
+    /// process exits with it.
     pub fn exit_after(&self, id: &str, delay: Duration, decide: fn(&mut Process) -> Option<i32>) {
         let (Self { world, node }, id) = (self.clone(), id.to_owned());
         let exit = Box::new(move || {
@@ -45,8 +50,11 @@ impl NodePrograms {
             .schedule(now() + delay, HostId::Node(node), exit);
     }
 
+    /// The active fault of this node's runtime, if any: whether it hangs (or else fails), and when
+    /// the fault ends.
     fn runtime_fault(&self) -> Option<(bool, Duration)> {
-        // The invariants read the runtime too, from outside any host.
+        // The invariant checks also call the runtime, from outside any simulated machine. They must
+        // not be affected.
         if !caravel_host::is_simulated() {
             return None;
         }
@@ -54,7 +62,7 @@ impl NodePrograms {
         fault.filter(|(_, end)| now() < *end)
     }
 
-    fn with<T>(&self, id: &str, change: impl FnOnce(&mut Process) -> T) -> Option<T> {
+    fn with_process<T>(&self, id: &str, change: impl FnOnce(&mut Process) -> T) -> Option<T> {
         self.world.lock().processes.running.get_mut(id).map(change)
     }
 }
@@ -135,8 +143,9 @@ impl Programs for NodePrograms {
         if signal == libc::SIGKILL {
             return self.world.lock().processes.exit(id);
         }
-        self.with(id, |process| process.is_stopping = true);
-        // Some outlast their grace period, and most exit with 0 whether or not they were done.
+        self.with_process(id, |process| process.is_stopping = true);
+        // Some processes outlast their grace period. Most exit with 0, even if their work was not
+        // done.
         let slowest = if rand::random_ratio(1, 10) { 40 } else { 4 };
         self.exit_after(id, up_to(slowest), |_| {
             Some(rand::random_ratio(1, 3).into())
@@ -149,8 +158,8 @@ impl Programs for NodePrograms {
             if command != "check" {
                 sleep(up_to(5)).await;
             }
-            let code = programs.with(&id, |process| {
-                process.is_warm |= command == "warm";
+            let code = programs.with_process(&id, |process| {
+                process.has_run_post_start |= command == "warm";
                 i32::from(command == "check" && (process.is_hung || now() < process.ready_at))
             });
             Ok(code.unwrap_or(128 + libc::SIGKILL))
@@ -158,12 +167,13 @@ impl Programs for NodePrograms {
     }
 
     fn stats(&self, id: &str) -> Stats {
-        // Each unit of load is a little below the autoscaler's target, so that rounding adds no pod.
+        // `load` is the number of pods that the traffic needs. Each unit uses a little less CPU
+        // than the autoscaler's target, so that rounding up adds no pod.
         let cores = {
             let state = self.world.lock();
             0.095 * state.load as f64 / count(state.objects.serving(AUTOSCALED)).max(1) as f64
         };
-        let cpu = self.with(id, |process| {
+        let cpu = self.with_process(id, |process| {
             process.cpu += (now() - process.cpu_counted_at).mul_f64(cores.max(0.001));
             process.cpu_counted_at = now();
             process.cpu

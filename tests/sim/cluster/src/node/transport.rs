@@ -1,4 +1,5 @@
-//! A node's `kube::Client` over the simulated network. As over TCP, a response arrives in order, and a cut link delays it.
+//! The transport of a node's `kube::Client` over the simulated network, which also injects faults
+//! into the node's writes. As over TCP, a response arrives in order, and a cut link delays it.
 
 use std::io;
 use std::time::Duration;
@@ -24,11 +25,13 @@ use crate::host::HostId;
 use crate::story::WriteFault;
 use crate::world::{LEASE_WRITER, World};
 
-/// The name under which nodes' writes suffer faults, except those of Leases.
+/// A write fault selects its writers by name. This is the name for all of a node's writes, except
+/// those of Leases.
 const WRITER: &str = "kubelet";
 
 type Body = StreamBody<BoxStream<'static, io::Result<Frame<Bytes>>>>;
 
+/// One message of a streamed response.
 enum Part {
     Head(http::response::Parts),
     Data(Bytes),
@@ -40,6 +43,7 @@ pub struct NodeTransport {
     pub world: World,
     pub host: HostId,
     pub user: UserInfo,
+    /// The server that the node's load balancer has currently chosen.
     pub connection: watch::Receiver<Option<Connection>>,
 }
 
@@ -51,7 +55,7 @@ impl Connector for NodeTransport {
         Ok(kube::Client::new(service, "default"))
     }
 
-    /// The agent knows only its load balancer.
+    /// The node agent sees only one address, that of its load balancer.
     fn has_several_servers(&self) -> bool {
         false
     }
@@ -66,20 +70,20 @@ impl NodeTransport {
         } else {
             WRITER
         };
-        let suffers = |fault| is_write && self.world.lock().suffers(writer, fault);
+        let injects = |fault| is_write && self.world.lock().injects(writer, fault);
         head.extensions.insert(self.user.clone());
         let request = Request::from_parts(head, body.collect_bytes().await?);
         let connection = self.connection.borrow().clone();
-        let Some(connection) = connection.filter(|_| !suffers(WriteFault::RequestLost)) else {
+        let Some(connection) = connection.filter(|_| !injects(WriteFault::RequestLost)) else {
             tokio::time::sleep(Duration::from_secs(1)).await;
             return Err(reset().into());
         };
-        if suffers(WriteFault::Refused) {
+        if injects(WriteFault::Refused) {
             tokio::time::sleep(Duration::from_millis(20)).await;
             return Ok(refusal()?);
         }
         let delay =
-            suffers(WriteFault::Slow).then(|| Duration::from_millis(rand::random_range(1..20_000)));
+            injects(WriteFault::Slow).then(|| Duration::from_millis(rand::random_range(1..20_000)));
         let (sender, parts) = mpsc::unbounded_channel();
         let mut incoming = Incoming {
             parts,
@@ -96,14 +100,14 @@ impl NodeTransport {
             .network
             .send_after(Duration::ZERO, self.host, server, message);
         match incoming.next().await {
-            Some(Part::Head(head)) if !suffers(WriteFault::ResponseLost) => {
+            Some(Part::Head(head)) if !injects(WriteFault::ResponseLost) => {
                 Ok(Response::from_parts(head, incoming.into_body()))
             }
             _ => Err(reset().into()),
         }
     }
 
-    /// Runs on the server, also if the node has given up meanwhile.
+    /// Handles the request on the server, even if the node has stopped waiting for the response.
     async fn serve(
         self,
         connection: Connection,
@@ -111,7 +115,7 @@ impl NodeTransport {
         delay: Option<Duration>,
         node: mpsc::UnboundedSender<Part>,
     ) {
-        if !connection.is_known(&self.world.lock()) {
+        if !connection.is_same_process(&self.world.lock()) {
             return;
         }
         if let Some(delay) = delay {

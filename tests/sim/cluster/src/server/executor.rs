@@ -1,4 +1,5 @@
-//! Stands between the controllers and the API, and injects faults into their writes.
+//! Injects faults into the controllers' writes. It wraps the executor, through which all
+//! controllers write to the API.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,31 +19,33 @@ use crate::world::World;
 pub struct FaultyExecutor<E> {
     pub real: Arc<E>,
     pub world: World,
+    /// If set, some writes are corrupted on purpose, to show that this invariant can fail.
     pub sabotage: Option<Invariant>,
 }
 
 impl<E> FaultyExecutor<E> {
+    /// Runs `write` under the active faults. `identity` is the name of the controller that writes.
     async fn with_faults<T>(
         &self,
         identity: &str,
         write: impl Future<Output = Result<T, ApiError>>,
     ) -> Result<T, ApiError> {
-        let suffers = |fault| self.world.lock().suffers(identity, fault);
+        let injects = |fault| self.world.lock().injects(identity, fault);
         // Computing takes no simulated time, so without a delay controllers would always run in the same order.
-        let slowest = if suffers(WriteFault::Slow) { 2000 } else { 20 };
+        let slowest = if injects(WriteFault::Slow) { 2000 } else { 20 };
         sleep(Duration::from_millis(rand::random_range(1..=slowest))).await;
-        if suffers(WriteFault::Refused) {
+        if injects(WriteFault::Refused) {
             return Err(ApiError::new(
                 403,
                 "Forbidden",
                 "a webhook denied the request",
             ));
         }
-        if suffers(WriteFault::RequestLost) {
+        if injects(WriteFault::RequestLost) {
             return Err(ApiError::timeout_unknown());
         }
         let result = write.await;
-        if suffers(WriteFault::ResponseLost) {
+        if injects(WriteFault::ResponseLost) {
             return Err(ApiError::timeout_unknown());
         }
         result
@@ -65,6 +68,7 @@ impl<E: Executor> Executor for FaultyExecutor<E> {
             if let Some(invariant) = self.sabotage {
                 sabotage::corrupt(&self.world, invariant, identity, &mut action).await?;
             }
+            // Some invariants need to know which controller deleted a pod.
             if let Action::Delete { how, .. } = &action {
                 let deleters = &mut self.world.lock().deleters;
                 deleters.insert(how.uid.to_string(), identity.to_owned());

@@ -1,4 +1,5 @@
-//! Deliberate defects in the controllers' writes, to show that each invariant can fail. Two more are in a node's setup.
+//! Deliberate defects in the controllers' writes. Each shows that one invariant of the simulation
+//! can fail. The defects for `Durability` and `NeedlessFencing` are in the nodes' setup instead.
 
 use std::time::Duration;
 
@@ -11,6 +12,8 @@ use crate::objects::{Object, number, text};
 use crate::story::Invariant;
 use crate::world::World;
 
+/// Corrupts or refuses `action`, a write of the controller `identity`, so as to violate
+/// `invariant`.
 #[expect(clippy::too_many_lines, reason = "one arm for each invariant")]
 pub async fn corrupt(
     world: &World,
@@ -24,6 +27,7 @@ pub async fn corrupt(
         *object = Json(object.to_value());
     }
     match (invariant, controller, &mut *action) {
+        // A rollout removes all pods of the old ReplicaSet at once.
         (
             Invariant::Rollout,
             "deployment",
@@ -56,6 +60,7 @@ pub async fn corrupt(
         ) => {
             object["status"]["disruptionsAllowed"] = 9.into();
         }
+        // Pods are deleted by force, so a StatefulSet's pod can run twice.
         (Invariant::Identity, _, Delete { how, .. }) => how.grace_seconds = Some(0),
         (
             Invariant::JobCount,
@@ -67,6 +72,7 @@ pub async fn corrupt(
         ) => {
             object["status"]["succeeded"] = (2 * number(&object["status"]["succeeded"])).into();
         }
+        // A pod is reported as failed while its containers run.
         (
             Invariant::Lifecycle,
             "taint-eviction",
@@ -75,6 +81,7 @@ pub async fn corrupt(
                 ..
             },
         ) => object["status"]["phase"] = "Failed".into(),
+        // Pods with the same host port are bound to one node.
         (Invariant::Exclusive, _, Bind { node, .. }) => *node = "node-1".into(),
         (
             Invariant::Quota,
@@ -86,6 +93,7 @@ pub async fn corrupt(
         ) => {
             object["status"]["used"]["pods"] = "0".into();
         }
+        // A pod is deleted without waiting for its toleration to expire.
         (
             Invariant::Eviction,
             "taint-eviction",
@@ -106,6 +114,7 @@ pub async fn corrupt(
                 note: None,
             };
         }
+        // A volume that is meant for one node can be mounted on two.
         (
             Invariant::SingleWriter,
             _,
@@ -116,6 +125,8 @@ pub async fn corrupt(
         ) if object["kind"] == "PersistentVolume" => {
             object["spec"]["accessModes"] = json!(["ReadWriteOnce", "ReadWriteMany"]);
         }
+        // When a node's Lease expires, the leader gives up on every pod, and not only on those that
+        // have opted in to that.
         (
             Invariant::Bystander,
             "fencing",
@@ -134,6 +145,7 @@ pub async fn corrupt(
         | (Invariant::Leak, "generic-garbage-collector", Delete { .. }) => {
             return Err(ApiError::internal("sabotaged"));
         }
+        // The status changes with every write, so the controller never stops writing.
         (
             Invariant::Quiet,
             "disruption",

@@ -1,4 +1,5 @@
-//! Raft's requests over the simulated network. The quorum's own simulation covers streams and encoding.
+//! Carries Raft's requests between servers over the simulated network. It neither encodes nor
+//! streams them, because the separate Raft simulation (`tests/sim`) covers that.
 
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct Peers {
     pub world: World,
+    /// The ID of the server that sends.
     pub own: u64,
 }
 

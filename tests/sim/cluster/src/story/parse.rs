@@ -1,4 +1,6 @@
-//! Reads a story, and refuses a step that could have no effect.
+//! Parses a *story*, the script of one simulated run. The first line is its setup, and each further
+//! line is `[second, step]` in JSON. A step that could have no effect is rejected, such as one that
+//! names an unknown node.
 
 use std::str::FromStr;
 
@@ -57,7 +59,8 @@ fn step(line: &str, setup: Setup) -> anyhow::Result<(u64, Step)> {
             "`{deadline}` is before the step"
         );
     }
-    // The error of an untagged enum would not name the field.
+    // `Step` is an untagged enum, whose parse error would not name the wrong field. So the variant
+    // is chosen here.
     let step = if fields.get("user").is_some() {
         Step::User(from_value(fields)?)
     } else if fields.get("fault").is_some() {
@@ -75,7 +78,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mistake_is_named() {
+    fn the_error_names_the_mistake() {
+        // The columns are the number of servers, a step at second 10, and a part of the error.
         #[rustfmt::skip]
         let cases = [
             (0, r#"{"writes":1}"#, "1 to 5 servers"),
@@ -93,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_generated_story_is_read_back() {
+    fn a_generated_story_round_trips_through_its_text() {
         for story in (1..=500).map(crate::generate::story) {
             assert_eq!(story.to_string().parse::<Story>().unwrap(), story);
         }
