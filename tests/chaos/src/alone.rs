@@ -1,7 +1,8 @@
-//! A store in a process of its own that writes without a pause, for a test that takes its power away: short objects and long ones.
+//! A single store that writes continuously, in a process of its own, for the tests that cut its
+//! disk's power (`tests/power_cut.rs`). Each object holds a number that rises with every write.
 //!
-//! On standard output: `has NAME NUMBER` for each object that it found, `open`, then `wrote NAME NUMBER` for each write that was
-//! acknowledged.
+//! The process prints `has NAME NUMBER` for each object that it finds at its start, then `open`,
+//! and then `wrote NAME NUMBER` for each acknowledged write.
 
 use anyhow::Context as _;
 use caravel_api::{Encoded, Key, KeyRange};
@@ -10,16 +11,22 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-/// Of these some write long objects, with a pause, lest there is nothing else.
 const WRITERS: u64 = 8;
-const LONG: u64 = 3;
+/// The number of writers that write large objects. They pause between writes, or they would crowd
+/// out the small ones.
+const LARGE_WRITERS: u64 = 3;
 const PAUSE: Duration = Duration::from_millis(20);
+/// The number of objects of each writer of small objects.
 const NAMES: u64 = 2000;
 
+/// Runs until the process is killed. With `eager`, changes are moved from the log to the database
+/// almost at once. `reclaim` does that too, and also overwrites a few objects again and again, so
+/// that the store keeps defragmenting itself.
 pub async fn run(dir: PathBuf, keys: PathBuf, reclaim: bool, eager: bool) -> anyhow::Result<()> {
     let mut config = StoreConfig::single(dir, keys);
     let limits = &mut config.limits;
-    // A life is too short for the default lag.
+    // With the default delay, the process would be killed before any change is moved from the log
+    // to the database.
     limits.behind.span = Duration::from_secs(5);
     limits.behind.lag = Duration::ZERO;
     if reclaim || eager {
@@ -40,27 +47,30 @@ pub async fn run(dir: PathBuf, keys: PathBuf, reclaim: bool, eager: bool) -> any
             object["metadata"]["name"].as_str(),
             object["data"]["n"].as_str(),
         ) {
-            say(&format!("has {name} {number}"))?;
+            print_line(&format!("has {name} {number}"))?;
         }
     }
-    say("open")?;
-    // Greater than in any earlier life.
-    let begun = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
-    let begun = u64::try_from(begun.as_micros())?;
+    print_line("open")?;
+    // Counting from the current time gives greater numbers than any earlier process wrote.
+    let first_number = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
+    let first_number = u64::try_from(first_number.as_micros())?;
     if reclaim {
-        return overwrite(store, begun).await;
+        return overwrite(store, first_number).await;
     }
     let mut writers = tokio::task::JoinSet::new();
     for writer in 0..WRITERS {
-        writers.spawn(write(store.clone(), writer, begun));
+        writers.spawn(write(store.clone(), writer, first_number));
     }
-    writers.join_next().await.context("nobody writes")??
+    writers
+        .join_next()
+        .await
+        .context("there are no writers")??
 }
 
-async fn write(store: Store, writer: u64, begun: u64) -> anyhow::Result<()> {
+async fn write(store: Store, writer: u64, first_number: u64) -> anyhow::Result<()> {
     for count in 0.. {
-        let number = begun + count;
-        let (name, length) = if writer < LONG {
+        let number = first_number + count;
+        let (name, length) = if writer < LARGE_WRITERS {
             tokio::time::sleep(PAUSE).await;
             let length = 100_000 + number * 7919 % 1_000_000;
             (format!("long-{writer}-{}", count % 4), length)
@@ -68,16 +78,16 @@ async fn write(store: Store, writer: u64, begun: u64) -> anyhow::Result<()> {
             (format!("short-{writer}-{}", count * 7919 % NAMES), 900)
         };
         store.commit(object(&name, number, length)?).await?;
-        say(&format!("wrote {name} {number}"))?;
+        print_line(&format!("wrote {name} {number}"))?;
     }
     Ok(())
 }
 
-async fn overwrite(store: Store, begun: u64) -> anyhow::Result<()> {
-    for number in begun.. {
+async fn overwrite(store: Store, first_number: u64) -> anyhow::Result<()> {
+    for number in first_number.. {
         let name = format!("few-{}", number * 7 % 20);
         store.commit(object(&name, number, 5000)?).await?;
-        say(&format!("wrote {name} {number}"))?;
+        print_line(&format!("wrote {name} {number}"))?;
     }
     Ok(())
 }
@@ -95,8 +105,8 @@ fn object(name: &str, number: u64, length: u64) -> anyhow::Result<Txn> {
     }))
 }
 
-/// A line at once, whole.
-fn say(line: &str) -> std::io::Result<()> {
+/// Prints a line with a single write, so that killing the process cannot leave half a line.
+fn print_line(line: &str) -> std::io::Result<()> {
     std::io::stdout()
         .lock()
         .write_all(format!("{line}\n").as_bytes())

@@ -1,4 +1,9 @@
-//! HTTPS to one server, with what is known of an outcome said exactly. It never retries and never goes elsewhere.
+//! The API client of the chaos tests, for one server. It reports exactly what is known about a
+//! write: that it succeeded, that it had no effect, or that its outcome is unknown. It therefore
+//! never retries a write or fails over to another server.
+//!
+//! The *load* is the tests' background traffic. It writes ConfigMaps, and its operations are
+//! recorded in a *history*, which is checked afterwards.
 
 use crate::history::Outcome;
 use anyhow::Context as _;
@@ -11,24 +16,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Every object of the load has it.
+/// The label of every object that the load writes.
 pub const LABEL: &str = "chaos=load";
-/// Bytes that a large object has besides.
+/// The bytes of filler in a large object.
 const PADDING: usize = 30_000;
-const CONNECT: Duration = Duration::from_secs(3);
-/// Connections that are kept for later, at the most worth trying.
-const KEPT: usize = 3;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The most pooled connections that may turn out to be dead after a server's restart.
+const MAX_STALE_CONNECTIONS: usize = 3;
 
 #[derive(Clone)]
 pub struct Client {
-    /// The server's name in the lab.
+    /// The server's host name in the test cluster.
     pub server: String,
     http: kube::Client,
-    /// Writes refused because a disk is full.
-    full: Arc<AtomicU64>,
+    /// The number of writes that were refused because a disk was full.
+    disk_full_refusals: Arc<AtomicU64>,
 }
 
-/// An object as it was read: the values written to it, in order, and its revision.
+/// A ConfigMap of the load. Each update appends a value, so `values` lists all its writes in order.
 #[derive(Clone, Debug)]
 pub struct Register {
     pub values: Vec<String>,
@@ -36,43 +41,43 @@ pub struct Register {
 }
 
 impl Client {
-    /// `kubeconfig` is a file's text; of its server only the credentials are used.
+    /// `kubeconfig` is the text of a kubeconfig file. Its server address is replaced by `url`.
     pub async fn new(kubeconfig: &str, server: &str, url: &str) -> anyhow::Result<Self> {
         caravel_client::connect::install_crypto();
         let kubeconfig = Kubeconfig::from_yaml(kubeconfig)?;
         let options = kube::config::KubeConfigOptions::default();
         let mut config = kube::Config::from_custom_kubeconfig(kubeconfig, &options).await?;
         config.cluster_url = url.parse()?;
-        config.connect_timeout = Some(CONNECT);
-        // A request that is sent again by itself is two operations, of which the history would show one.
+        config.connect_timeout = Some(CONNECT_TIMEOUT);
+        // An automatic retry would be a second operation, which the history would not record.
         config.default_retry = false;
         Ok(Self {
             server: server.to_owned(),
             http: kube::Client::try_from(config)?,
-            full: Arc::default(),
+            disk_full_refusals: Arc::default(),
         })
     }
 
-    /// An answer of any status.
-    async fn send(&self, request: Request<Body>) -> Result<(StatusCode, Vec<u8>), Unanswered> {
-        let answer = self
+    /// Sends a request, and returns the response whatever its status is.
+    async fn send(&self, request: Request<Body>) -> Result<(StatusCode, Vec<u8>), NoResponse> {
+        let response = self
             .http
             .send(request)
             .await
-            .map_err(|error| Unanswered::from(&error))?;
-        let status = answer.status();
-        let body = answer.into_body().collect().await;
-        let body = body.map_err(|error| Unanswered::from(&error))?;
+            .map_err(|error| NoResponse::from(&error))?;
+        let status = response.status();
+        let body = response.into_body().collect().await;
+        let body = body.map_err(|error| NoResponse::from(&error))?;
         Ok((status, body.to_bytes().to_vec()))
     }
 
-    async fn ask(
+    async fn request(
         &self,
         method: &str,
         path: &str,
         body: Option<&Value>,
-        within: Duration,
-    ) -> Result<(StatusCode, Value), Unanswered> {
+        time_limit: Duration,
+    ) -> Result<(StatusCode, Value), NoResponse> {
         let body = body.map_or_else(Body::empty, |value| {
             Body::from(value.to_string().into_bytes())
         });
@@ -81,30 +86,31 @@ impl Client {
             .uri(path)
             .header("content-type", "application/json")
             .body(body)
-            .expect("a method and a path of ours");
-        let answer = tokio::time::timeout(within, self.send(request)).await;
-        let (status, body) = answer.map_err(|late| Unanswered::from(&late))??;
+            .expect("the method and the path are valid");
+        let response = tokio::time::timeout(time_limit, self.send(request)).await;
+        let (status, body) = response.map_err(|elapsed| NoResponse::from(&elapsed))??;
         Ok((status, serde_json::from_slice(&body).unwrap_or_default()))
     }
 
-    /// A request of the test itself, which must succeed.
-    pub async fn must(
+    /// Sends a request that is not part of the load, and fails unless it succeeds.
+    pub async fn request_ok(
         &self,
         method: &str,
         path: &str,
         body: Option<&Value>,
     ) -> anyhow::Result<Value> {
-        let within = Duration::from_secs(20);
-        let mut answer = self.ask(method, path, body, within).await;
-        // A connection that was kept may be one to the server of before a restart.
-        for _ in 0..KEPT {
-            if method != "GET" || answer.is_ok() {
+        let time_limit = Duration::from_secs(20);
+        let mut response = self.request(method, path, body, time_limit).await;
+        // A pooled connection may date from before the server's restart, so a failed GET is
+        // repeated.
+        for _ in 0..MAX_STALE_CONNECTIONS {
+            if method != "GET" || response.is_ok() {
                 break;
             }
-            answer = self.ask(method, path, body, within).await;
+            response = self.request(method, path, body, time_limit).await;
         }
-        let (status, value) =
-            answer.with_context(|| format!("{method} {path}: {} does not answer", self.server))?;
+        let (status, value) = response
+            .with_context(|| format!("{method} {path}: {} does not respond", self.server))?;
         anyhow::ensure!(
             status.is_success(),
             "{method} {path} at {}: {status} {value}",
@@ -113,35 +119,35 @@ impl Client {
         Ok(value)
     }
 
-    /// An answer as it is: its status and its bytes.
-    pub async fn raw(&self, path: &str) -> anyhow::Result<(u16, Vec<u8>)> {
+    /// Sends a GET, and returns the status and the unparsed body.
+    pub async fn get_raw(&self, path: &str) -> anyhow::Result<(u16, Vec<u8>)> {
         let request = Request::get(path).body(Body::empty())?;
-        let answer = tokio::time::timeout(Duration::from_secs(20), self.send(request)).await?;
+        let response = tokio::time::timeout(Duration::from_secs(20), self.send(request)).await?;
         let (status, body) =
-            answer.with_context(|| format!("GET {path}: {} does not answer", self.server))?;
+            response.with_context(|| format!("GET {path}: {} does not respond", self.server))?;
         Ok((status.as_u16(), body))
     }
 
-    /// One of the server's figures.
+    /// Scrapes one of the server's metrics.
     pub async fn metric(&self, name: &str) -> anyhow::Result<u64> {
-        let (status, body) = self.raw("/metrics").await?;
+        let (status, body) = self.get_raw("/metrics").await?;
         anyhow::ensure!(status == 200, "GET /metrics: {status}");
         let text = String::from_utf8_lossy(&body).into_owned();
         let value = text.lines().find_map(|line| {
-            let (named, value) = line.split_once(' ')?;
-            (named == name).then_some(value)
+            let (metric, value) = line.split_once(' ')?;
+            (metric == name).then_some(value)
         });
         let value: f64 = value.with_context(|| format!("no {name}"))?.parse()?;
         Ok(value as u64)
     }
 
-    /// Is a watch that would go on after this revision told that it cannot, so that its client lists again?
-    pub async fn is_gone(&self, namespace: &str, after: u64) -> anyhow::Result<bool> {
-        let mut answer = self.watch(namespace, after).await?;
-        if answer.status() != StatusCode::OK {
-            return Ok(answer.status() == StatusCode::GONE);
+    /// Whether a watch from revision `after` gets 410 Gone, which makes a client relist.
+    pub async fn is_expired(&self, namespace: &str, after: u64) -> anyhow::Result<bool> {
+        let mut response = self.watch(namespace, after).await?;
+        if response.status() != StatusCode::OK {
+            return Ok(response.status() == StatusCode::GONE);
         }
-        let first = tokio::time::timeout(CONNECT, answer.body_mut().frame()).await;
+        let first = tokio::time::timeout(CONNECT_TIMEOUT, response.body_mut().frame()).await;
         let Ok(Some(Ok(frame))) = first else {
             return Ok(false);
         };
@@ -151,41 +157,46 @@ impl Client {
     }
 
     pub async fn ready(&self) -> bool {
-        let answer = self.ask("GET", "/readyz", None, CONNECT).await;
-        answer.is_ok_and(|(status, _)| status == StatusCode::OK)
+        let response = self.request("GET", "/readyz", None, CONNECT_TIMEOUT).await;
+        response.is_ok_and(|(status, _)| status == StatusCode::OK)
     }
 
     pub fn refused_as_full(&self) -> u64 {
-        self.full.load(Ordering::Relaxed)
+        self.disk_full_refusals.load(Ordering::Relaxed)
     }
 
-    /// How a consistent read is answered.
-    pub async fn status_of(&self, namespace: &str) -> Option<u16> {
-        let answer = self
-            .ask("GET", &path(namespace, ""), None, Duration::from_secs(20))
+    /// The HTTP status of a consistent list of ConfigMaps, or `None` if there is no response.
+    pub async fn list_status(&self, namespace: &str) -> Option<u16> {
+        let response = self
+            .request("GET", &path(namespace, ""), None, Duration::from_secs(20))
             .await;
-        answer.ok().map(|(status, _)| status.as_u16())
+        response.ok().map(|(status, _)| status.as_u16())
     }
 
-    /// Writes a large object, so that a disk or a log fills. Not part of the history.
-    pub async fn bulk(&self, namespace: &str, name: &str, bytes: usize) {
+    /// Writes a large object, to fill a disk or the Raft log. The write is not part of the history.
+    pub async fn write_large(&self, namespace: &str, name: &str, bytes: usize) {
         let mut body = object(namespace, name, &["x".repeat(bytes)], None);
         body["metadata"]["labels"] = json!({"chaos": "bulk"});
-        let within = Duration::from_secs(5);
-        let all = path(namespace, "");
-        let mut sent = self.ask("POST", &all, Some(&body), within).await;
+        let time_limit = Duration::from_secs(5);
+        let collection = path(namespace, "");
+        let mut sent = self
+            .request("POST", &collection, Some(&body), time_limit)
+            .await;
         if matches!(sent, Ok((StatusCode::CONFLICT, _))) {
-            let one = path(namespace, name);
-            sent = self.ask("PUT", &one, Some(&body), within).await;
+            let object_path = path(namespace, name);
+            sent = self
+                .request("PUT", &object_path, Some(&body), time_limit)
+                .await;
         }
-        // What becomes of it is seen by others.
+        // The result does not matter. The caller checks whether the disk or the log has filled.
         drop(sent);
     }
 
-    /// The clock of the server's machine, in seconds since 1970. Objects are dated by the cluster's time instead.
+    /// Reads the wall clock of the server's machine, in seconds since 1970. It uses the `Date`
+    /// header, because the timestamps of objects use the cluster's agreed time instead.
     pub async fn clock(&self) -> anyhow::Result<i64> {
         let request = Request::get("/livez").body(Body::empty())?;
-        let response = tokio::time::timeout(CONNECT * 5, self.http.send(request)).await??;
+        let response = tokio::time::timeout(CONNECT_TIMEOUT * 5, self.http.send(request)).await??;
         let date = response.headers().get(http::header::DATE);
         let date = date.context("a response without a date")?;
         let time = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(date)?;
@@ -196,9 +207,12 @@ impl Client {
         &self,
         namespace: &str,
         key: &str,
-        within: Duration,
+        time_limit: Duration,
     ) -> (Outcome, Option<Register>) {
-        match self.ask("GET", &path(namespace, key), None, within).await {
+        match self
+            .request("GET", &path(namespace, key), None, time_limit)
+            .await
+        {
             Ok((StatusCode::OK, value)) => match register(&value) {
                 Some(register) => (done(&register), Some(register)),
                 None => (Outcome::Unknown, None),
@@ -213,57 +227,59 @@ impl Client {
         namespace: &str,
         key: &str,
         value: &str,
-        within: Duration,
+        time_limit: Duration,
     ) -> Outcome {
         let body = object(namespace, key, &[value.to_owned()], None);
-        let answer = self
-            .ask("POST", &path(namespace, ""), Some(&body), within)
+        let response = self
+            .request("POST", &path(namespace, ""), Some(&body), time_limit)
             .await;
-        self.written(answer)
+        self.write_outcome(response)
     }
 
-    /// Appends a value to what was read.
+    /// Appends `value` to the object, on the condition that it is unchanged since `read`.
     pub async fn update(
         &self,
         namespace: &str,
         key: &str,
         read: &Register,
         value: &str,
-        within: Duration,
+        time_limit: Duration,
     ) -> Outcome {
         let mut values = read.values.clone();
         values.push(value.to_owned());
         let body = object(namespace, key, &values, Some(read.revision));
-        let answer = self
-            .ask("PUT", &path(namespace, key), Some(&body), within)
+        let response = self
+            .request("PUT", &path(namespace, key), Some(&body), time_limit)
             .await;
-        self.written(answer)
+        self.write_outcome(response)
     }
 
-    /// As the API's conventions have it: 401, 429, 503 and 507 are said before anything is done; 504 and 500 may have been done.
-    fn written(&self, answer: Result<(StatusCode, Value), Unanswered>) -> Outcome {
-        match answer {
+    /// Classifies the response to a write. By the API's conventions, 401, 429, 503 and 507 mean
+    /// that the write had no effect. After 500 or 504 it may have had one.
+    fn write_outcome(&self, response: Result<(StatusCode, Value), NoResponse>) -> Outcome {
+        match response {
             Ok((StatusCode::OK | StatusCode::CREATED, value)) => {
-                register(&value).map_or(Outcome::Unknown, |r| done(&r))
+                register(&value).map_or(Outcome::Unknown, |register_state| done(&register_state))
             }
             Ok((StatusCode::NOT_FOUND, _)) => Outcome::Absent,
             Ok((StatusCode::CONFLICT, _)) => Outcome::Conflict,
-            // A server whose clock is an hour behind takes a new certificate for one that is not valid yet.
+            // A 401 is expected from a server whose clock is an hour behind, because it sees the
+            // client's certificate as not yet valid.
             Ok((
                 StatusCode::SERVICE_UNAVAILABLE
                 | StatusCode::TOO_MANY_REQUESTS
                 | StatusCode::UNAUTHORIZED,
                 _,
             ))
-            | Err(Unanswered { unsent: true, .. }) => Outcome::Refused,
+            | Err(NoResponse { unsent: true, .. }) => Outcome::Refused,
             Ok((StatusCode::INSUFFICIENT_STORAGE, _)) => {
-                self.full.fetch_add(1, Ordering::Relaxed);
+                self.disk_full_refusals.fetch_add(1, Ordering::Relaxed);
                 Outcome::Refused
             }
             Ok((status, value)) => {
-                // Neither is a fault's doing: somebody should see it.
+                // No fault explains a status other than 500 or 504, so report it.
                 if !matches!(status.as_u16(), 500 | 504) {
-                    eprintln!("     a write was answered with {status}: {value}");
+                    eprintln!("     a write got the status {status}: {value}");
                 }
                 Outcome::Unknown
             }
@@ -271,10 +287,10 @@ impl Client {
         }
     }
 
-    /// All objects of the load, consistently, and the revision of the list.
+    /// Lists the load's objects consistently. Returns the list's revision, and the objects by name.
     pub async fn list(&self, namespace: &str) -> anyhow::Result<(u64, Vec<(String, Register)>)> {
         let list = self
-            .must(
+            .request_ok(
                 "GET",
                 &format!("{}?labelSelector={LABEL}", path(namespace, "")),
                 None,
@@ -287,36 +303,36 @@ impl Client {
                 .context("an object without a name")?;
             Ok((
                 name.to_owned(),
-                register(item).context("an object that is not ours")?,
+                register(item).context("an object that the load did not write")?,
             ))
         });
         let revision = revision(&list).context("a list without a revision")?;
         Ok((revision, items.collect::<anyhow::Result<_>>()?))
     }
 
-    /// A watch of the load's objects: lines of JSON.
+    /// Watches the load's objects. The response has one JSON event per line.
     pub async fn watch(&self, namespace: &str, after: u64) -> anyhow::Result<http::Response<Body>> {
-        let what =
+        let query =
             format!("allowWatchBookmarks=true&resourceVersion={after}&labelSelector={LABEL}");
-        self.begin_watch(namespace, &what).await
+        self.begin_watch(namespace, &query).await
     }
 
-    /// A watch that shows nothing and ends only with the server's will.
+    /// Opens a watch that matches no object, so that nothing arrives until the server closes it.
     pub async fn silent_watch(&self, namespace: &str) -> anyhow::Result<http::Response<Body>> {
-        let none = "resourceVersion=0&labelSelector=chaos=none";
-        self.begin_watch(namespace, none).await
+        let query = "resourceVersion=0&labelSelector=chaos=none";
+        self.begin_watch(namespace, query).await
     }
 
     async fn begin_watch(
         &self,
         namespace: &str,
-        what: &str,
+        query: &str,
     ) -> anyhow::Result<http::Response<Body>> {
-        let uri = format!("{}?watch=1&{what}", path(namespace, ""));
+        let uri = format!("{}?watch=1&{query}", path(namespace, ""));
         let request = Request::get(uri).body(Body::empty())?;
-        let answer =
+        let response =
             tokio::time::timeout(Duration::from_secs(10), self.http.send(request)).await??;
-        Ok(answer)
+        Ok(response)
     }
 }
 
@@ -334,7 +350,8 @@ fn object(namespace: &str, name: &str, values: &[String], revision: Option<u64>)
     if let Some(revision) = revision {
         metadata["resourceVersion"] = json!(revision.to_string());
     }
-    // Some are large: what databases do with those is a matter of its own.
+    // Objects whose name starts with `w` are large, to cover the store's handling of large values
+    // too.
     let padding = if name.starts_with('w') { PADDING } else { 0 };
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata,
         "data": {"values": values.join(" "), "padding": "x".repeat(padding)}})
@@ -362,19 +379,18 @@ fn done(register: &Register) -> Outcome {
     }
 }
 
-/// Was no connection made?
-/// A request without an answer.
+/// The error of a request that got no response.
 #[derive(Debug, thiserror::Error)]
-#[error("{why}")]
-struct Unanswered {
-    /// It surely did not reach the server.
+#[error("{message}")]
+struct NoResponse {
+    /// Whether the request certainly did not reach the server, because no connection was made.
     unsent: bool,
-    why: String,
+    message: String,
 }
 
-impl<E: std::error::Error + 'static> From<&E> for Unanswered {
+impl<E: std::error::Error + 'static> From<&E> for NoResponse {
     fn from(error: &E) -> Self {
-        let (mut unsent, mut why) = (false, error.to_string());
+        let (mut unsent, mut message) = (false, error.to_string());
         let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(error);
         while let Some(error) = cause {
             if let Some(error) = error.downcast_ref::<hyper_util::client::legacy::Error>() {
@@ -382,9 +398,9 @@ impl<E: std::error::Error + 'static> From<&E> for Unanswered {
             }
             cause = error.source();
             if let Some(cause) = cause {
-                why = format!("{why}: {cause}");
+                message = format!("{message}: {cause}");
             }
         }
-        Unanswered { unsent, why }
+        NoResponse { unsent, message }
     }
 }

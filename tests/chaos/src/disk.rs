@@ -1,10 +1,14 @@
-//! A disk that can lose its power: a small tree of files in memory that knows what `fsync` has made durable.
+//! An in-memory file system that simulates power failures. It tracks what `fsync` has made durable,
+//! and `fuse.rs` mounts it. Files and directories are identified by their inode numbers.
 //!
-//! Pure: `fuse.rs` shows it to the kernel. A write is seen by readers at once. When the power goes, each 512-byte sector that was
-//! written since the last `fsync` of its file is as any of the writes left it, or as it was before all of them, each sector by
-//! its own. A file that grew keeps any part of the growth, and a truncation is atomic. Names that no `fsync` covered are undone from some
-//! point on, newest first. As POSIX allows: of what was not synced nothing is promised.
-//! `fsync` of a file makes the name under which it was made durable too, as ext4 does.
+//! Readers see a write at once. As in POSIX, nothing is guaranteed for data that was not synced. At
+//! a power failure:
+//! - Each 512-byte sector that was written since its file's last `fsync` independently reverts to
+//!   any of the contents that it has had since then.
+//! - A file that has grown keeps any part of the growth. A truncation is atomic.
+//! - The unsynced changes to directory entries are undone, from the newest back to a random point.
+//!
+//! As on ext4, an `fsync` of a file also makes its directory entry durable.
 
 pub mod fuse;
 
@@ -19,9 +23,11 @@ const SECTOR: usize = 512;
 #[derive(Debug, Default)]
 pub struct File {
     pub bytes: Vec<u8>,
-    /// Of each sector written since the last sync: what it held before each of the writes.
-    older: BTreeMap<usize, Vec<[u8; SECTOR]>>,
-    durable: usize,
+    /// For each sector that was written since the last sync, its contents before each of those
+    /// writes.
+    versions: BTreeMap<usize, Vec<[u8; SECTOR]>>,
+    /// The file's length at the last sync.
+    durable_len: usize,
 }
 
 #[derive(Debug)]
@@ -30,33 +36,38 @@ pub enum Node {
     Dir(BTreeMap<String, u64>),
 }
 
-/// A change of a name that is not durable: what it meant before.
+/// A change of a directory entry that is not durable yet. `before` and `after` are the inodes to
+/// which the name refers, or `None` if it does not exist.
 #[derive(Debug)]
-struct Renamed {
+struct EntryChange {
     dir: u64,
     name: String,
     before: Option<u64>,
-    now: Option<u64>,
-    /// The second half of an exchange: it is undone only with the first.
+    after: Option<u64>,
+    /// Whether this is the second half of an atomic exchange, and is undone only together with the
+    /// first.
     is_joined: bool,
 }
 
-/// What a power cut took.
+/// The effects of a power failure.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Taken {
-    /// Sectors that no sync covered, and those of them that are not as the last write left them.
-    pub loose: usize,
+pub struct Losses {
+    /// The number of sectors that were not synced.
+    pub unsynced: usize,
+    /// The number of those sectors that have lost their last write.
     pub lost: usize,
+    /// The number of changes to directory entries that were undone.
     pub names: usize,
 }
 
 #[derive(Debug)]
 pub struct Disk {
     nodes: BTreeMap<u64, Node>,
+    /// The next unused inode number.
     next: u64,
-    names: Vec<Renamed>,
-    /// A sync keeps nothing: what a test must notice.
-    pub lies: bool,
+    unsynced_entries: Vec<EntryChange>,
+    /// Whether `fsync` does nothing. This is a deliberate defect, which a test must detect.
+    pub ignores_sync: bool,
 }
 
 impl Default for Disk {
@@ -64,18 +75,18 @@ impl Default for Disk {
         Disk {
             nodes: BTreeMap::from([(ROOT, Node::Dir(BTreeMap::new()))]),
             next: ROOT + 1,
-            names: Vec::new(),
-            lies: false,
+            unsynced_entries: Vec::new(),
+            ignores_sync: false,
         }
     }
 }
 
 impl Disk {
-    /// With what lies in a directory, all of it durable.
+    /// Creates a disk with a durable copy of the directory `from`.
     pub fn load(from: &Path) -> std::io::Result<Self> {
         let mut disk = Disk::default();
         disk.load_into(ROOT, from)?;
-        disk.names.clear();
+        disk.unsynced_entries.clear();
         Ok(disk)
     }
 
@@ -84,17 +95,17 @@ impl Disk {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             if entry.file_type()?.is_dir() {
-                let made = self.make(dir, &name, Node::Dir(BTreeMap::new()));
-                self.load_into(made, &entry.path())?;
+                let inode = self.create(dir, &name, Node::Dir(BTreeMap::new()));
+                self.load_into(inode, &entry.path())?;
             } else {
                 let bytes = std::fs::read(entry.path())?;
-                let durable = bytes.len();
+                let durable_len = bytes.len();
                 let file = File {
                     bytes,
-                    durable,
+                    durable_len,
                     ..File::default()
                 };
-                self.make(dir, &name, Node::File(file));
+                self.create(dir, &name, Node::File(file));
             }
         }
         Ok(())
@@ -111,41 +122,41 @@ impl Disk {
         }
     }
 
-    pub fn make(&mut self, dir: u64, name: &str, node: Node) -> u64 {
+    pub fn create(&mut self, dir: u64, name: &str, node: Node) -> u64 {
         let number = self.next;
         self.next += 1;
         self.nodes.insert(number, node);
-        self.name(dir, name, Some(number));
+        self.set_entry(dir, name, Some(number));
         number
     }
 
-    /// Gives a name to another node, or takes it away. What it meant is kept until that is durable.
-    pub fn name(&mut self, dir: u64, name: &str, now: Option<u64>) {
-        let before = self.set_name(dir, name, now);
-        self.names.push(Renamed {
+    /// Points `name` to another inode, or removes it. The change can be undone until it is synced.
+    pub fn set_entry(&mut self, dir: u64, name: &str, after: Option<u64>) {
+        let before = self.set_name(dir, name, after);
+        self.unsynced_entries.push(EntryChange {
             dir,
             name: name.to_owned(),
             before,
-            now,
+            after,
             is_joined: false,
         });
     }
 
-    /// Atomically, as `RENAME_EXCHANGE`.
+    /// Swaps two entries atomically, as `RENAME_EXCHANGE` does.
     pub fn exchange(&mut self, dir: u64, first: &str, second: &str) {
         let (of_first, of_second) = (self.child(dir, first), self.child(dir, second));
-        self.name(dir, first, of_second);
-        self.name(dir, second, of_first);
-        if let Some(last) = self.names.last_mut() {
+        self.set_entry(dir, first, of_second);
+        self.set_entry(dir, second, of_first);
+        if let Some(last) = self.unsynced_entries.last_mut() {
             last.is_joined = true;
         }
     }
 
-    fn set_name(&mut self, dir: u64, name: &str, now: Option<u64>) -> Option<u64> {
+    fn set_name(&mut self, dir: u64, name: &str, after: Option<u64>) -> Option<u64> {
         let Some(Node::Dir(names)) = self.nodes.get_mut(&dir) else {
             return None;
         };
-        match now {
+        match after {
             Some(number) => names.insert(name.to_owned(), number),
             None => names.remove(name),
         }
@@ -156,7 +167,7 @@ impl Disk {
             return false;
         };
         let end = at + bytes.len();
-        file.remember(at, end);
+        file.save_old_sectors(at, end);
         if file.bytes.len() < end {
             file.bytes.resize(end, 0);
         }
@@ -168,106 +179,110 @@ impl Disk {
         let Some(Node::File(file)) = self.nodes.get_mut(&number) else {
             return false;
         };
-        file.remember(length, file.bytes.len());
+        file.save_old_sectors(length, file.bytes.len());
         file.bytes.resize(length, 0);
         true
     }
 
-    /// In sectors.
+    /// The number of a file's sectors that were written since its last sync.
     pub fn unsynced(&self, number: u64) -> usize {
         match self.nodes.get(&number) {
-            Some(Node::File(file)) => file.older.len(),
+            Some(Node::File(file)) => file.versions.len(),
             _ => 0,
         }
     }
 
     pub fn sync(&mut self, number: u64) {
-        if self.lies {
+        if self.ignores_sync {
             return;
         }
         let is_dir = match self.nodes.get_mut(&number) {
             Some(Node::File(file)) => {
-                file.older.clear();
-                file.durable = file.bytes.len();
+                file.versions.clear();
+                file.durable_len = file.bytes.len();
                 false
             }
             Some(Node::Dir(_)) => true,
             None => return,
         };
-        self.names.retain(|one| {
+        self.unsynced_entries.retain(|change| {
             if is_dir {
-                one.dir != number
+                change.dir != number
             } else {
-                one.now != Some(number)
+                change.after != Some(number)
             }
         });
     }
 
-    /// The power goes and comes back.
-    pub fn cut(&mut self, seed: u64) -> Taken {
+    /// Simulates a power failure that loses a random part of the unsynced changes.
+    pub fn cut(&mut self, seed: u64) -> Losses {
         let mut random = StdRng::seed_from_u64(seed);
-        self.keep(&mut |most| random.random_range(0..=most))
+        self.lose_power(&mut |most| random.random_range(0..=most))
     }
 
-    /// The same, and nothing is left of what was not synced.
-    pub fn lose(&mut self) -> Taken {
-        self.keep(&mut |_| 0)
+    /// Simulates a power failure that loses all unsynced changes.
+    pub fn lose(&mut self) -> Losses {
+        self.lose_power(&mut |_| 0)
     }
 
-    /// `some` says how much is kept of so much.
-    fn keep(&mut self, some: &mut dyn FnMut(usize) -> usize) -> Taken {
-        let mut taken = Taken::default();
-        let mut kept = some(self.names.len());
-        kept += usize::from(self.names.get(kept).is_some_and(|it| it.is_joined));
-        for undone in self.names.split_off(kept).into_iter().rev() {
+    /// Simulates a power failure. `choose(n)` decides how many of `n` unsynced changes survive.
+    fn lose_power(&mut self, choose: &mut dyn FnMut(usize) -> usize) -> Losses {
+        let mut losses = Losses::default();
+        let mut kept = choose(self.unsynced_entries.len());
+        kept += usize::from(
+            self.unsynced_entries
+                .get(kept)
+                .is_some_and(|change| change.is_joined),
+        );
+        for undone in self.unsynced_entries.split_off(kept).into_iter().rev() {
             self.set_name(undone.dir, &undone.name, undone.before);
-            taken.names += 1;
+            losses.names += 1;
         }
-        self.names.clear();
+        self.unsynced_entries.clear();
         for node in self.nodes.values_mut() {
             if let Node::File(file) = node {
-                file.cut(some, &mut taken);
+                file.cut(choose, &mut losses);
             }
         }
-        taken
+        losses
     }
 }
 
 impl File {
-    /// Before `from..to` changes.
-    fn remember(&mut self, from: usize, to: usize) {
+    /// Saves the sectors that overlap the bytes `from..to`, before those are changed.
+    fn save_old_sectors(&mut self, from: usize, to: usize) {
         for sector in from / SECTOR..to.div_ceil(SECTOR) {
             let mut old = [0; SECTOR];
             let begin = (sector * SECTOR).min(self.bytes.len());
             let end = ((sector + 1) * SECTOR).min(self.bytes.len());
             old[..end - begin].copy_from_slice(&self.bytes[begin..end]);
-            self.older.entry(sector).or_default().push(old);
+            self.versions.entry(sector).or_default().push(old);
         }
     }
 
-    fn cut(&mut self, some: &mut dyn FnMut(usize) -> usize, taken: &mut Taken) {
+    fn cut(&mut self, choose: &mut dyn FnMut(usize) -> usize, losses: &mut Losses) {
         let (short, long) = (
-            self.durable.min(self.bytes.len()),
-            self.durable.max(self.bytes.len()),
+            self.durable_len.min(self.bytes.len()),
+            self.durable_len.max(self.bytes.len()),
         );
-        let length = match self.bytes.len() < self.durable {
+        let length = match self.bytes.len() < self.durable_len {
             // A truncation is atomic.
-            true => [long, short][some(1)],
-            false => short + some(long - short),
+            true => [long, short][choose(1)],
+            false => short + choose(long - short),
         };
         self.bytes.resize(long, 0);
-        for (sector, older) in std::mem::take(&mut self.older) {
-            taken.loose += 1;
-            let version = some(older.len());
+        for (sector, versions) in std::mem::take(&mut self.versions) {
+            losses.unsynced += 1;
+            let version = choose(versions.len());
             let begin = sector * SECTOR;
             let end = (begin + SECTOR).min(self.bytes.len());
-            if version < older.len() && begin < end {
-                self.bytes[begin..end].copy_from_slice(&older[version][..end - begin]);
+            if version < versions.len() && begin < end {
+                self.bytes[begin..end].copy_from_slice(&versions[version][..end - begin]);
             }
-            taken.lost += usize::from(version < older.len() || end > length);
+            losses.lost += usize::from(version < versions.len() || end > length);
         }
         self.bytes.truncate(length);
-        self.durable = length;
+        self.durable_len = length;
     }
 }
 
@@ -283,11 +298,11 @@ mod tests {
     }
 
     #[test]
-    fn what_was_synced_stays_and_the_rest_is_torn() {
+    fn synced_sectors_survive_and_unsynced_ones_are_torn() {
         let mut torn = 0;
         for seed in 0..50 {
             let mut disk = Disk::default();
-            let file = disk.make(ROOT, "a", Node::File(File::default()));
+            let file = disk.create(ROOT, "a", Node::File(File::default()));
             disk.write(file, 0, &[1; 4 * SECTOR]);
             disk.sync(file);
             disk.write(file, SECTOR, &[2; 2 * SECTOR]);
@@ -305,49 +320,52 @@ mod tests {
     }
 
     #[test]
-    fn names_are_durable_with_their_directory_or_their_file() {
+    fn an_entry_is_durable_once_its_directory_or_file_is_synced() {
         let mut gone = 0;
         for seed in 0..20 {
             let mut disk = Disk::default();
-            let kept = disk.make(ROOT, "kept", Node::File(File::default()));
+            let kept = disk.create(ROOT, "kept", Node::File(File::default()));
             disk.sync(kept);
-            disk.make(ROOT, "also", Node::File(File::default()));
+            disk.create(ROOT, "also", Node::File(File::default()));
             disk.sync(ROOT);
-            disk.make(ROOT, "loose", Node::File(File::default()));
-            disk.name(ROOT, "kept", None);
+            disk.create(ROOT, "loose", Node::File(File::default()));
+            disk.set_entry(ROOT, "kept", None);
             disk.cut(seed);
             assert!(bytes(&disk, "also").is_some());
             gone += usize::from(bytes(&disk, "loose").is_none());
             if bytes(&disk, "loose").is_none() {
-                assert!(bytes(&disk, "kept").is_some(), "undone from the end");
+                assert!(
+                    bytes(&disk, "kept").is_some(),
+                    "newer changes are undone first"
+                );
             }
         }
         assert!(gone > 0 && gone < 20);
     }
 
     #[test]
-    fn nothing_may_be_left_of_what_was_not_synced() {
+    fn lose_discards_all_unsynced_changes() {
         let mut disk = Disk::default();
-        let file = disk.make(ROOT, "a", Node::File(File::default()));
+        let file = disk.create(ROOT, "a", Node::File(File::default()));
         disk.write(file, 0, &[1; SECTOR]);
         disk.sync(file);
         disk.write(file, 0, &[2; SECTOR]);
         disk.write(file, 0, &[3; 2 * SECTOR]);
-        disk.make(ROOT, "b", Node::File(File::default()));
-        let taken = disk.lose();
-        assert_eq!((taken.loose, taken.lost, taken.names), (2, 2, 1));
+        disk.create(ROOT, "b", Node::File(File::default()));
+        let losses = disk.lose();
+        assert_eq!((losses.unsynced, losses.lost, losses.names), (2, 2, 1));
         assert_eq!(bytes(&disk, "a"), Some(vec![1; SECTOR]));
         assert_eq!(bytes(&disk, "b"), None);
     }
 
     #[test]
-    fn a_disk_that_lies_loses_what_it_said_was_safe() {
+    fn a_disk_that_ignores_fsync_loses_synced_data() {
         let lost = (0..20).any(|seed| {
             let mut disk = Disk {
-                lies: true,
+                ignores_sync: true,
                 ..Disk::default()
             };
-            let file = disk.make(ROOT, "a", Node::File(File::default()));
+            let file = disk.create(ROOT, "a", Node::File(File::default()));
             disk.write(file, 0, &[1; SECTOR]);
             disk.sync(file);
             disk.sync(ROOT);

@@ -1,4 +1,5 @@
-//! Faults of disks and clocks, each done to one server of the lab, and undone.
+//! Injects disk and clock faults into the servers of a *lab*, a test cluster on one machine, and
+//! undoes them. A `host` is the name of one of its servers.
 
 use crate::lab::Lab;
 use anyhow::{Context as _, ensure};
@@ -11,28 +12,30 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout};
 use tokio::time::timeout;
 
-const PATIENCE: Duration = Duration::from_secs(30);
-/// What a server stores, on its host.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The datastore's directory, as a server sees it.
 const STORE: &str = "/var/lib/caravel/server/db";
-/// Where what it stored lies meanwhile.
-const ASIDE: &str = "/run/chaos-aside";
+/// Where the datastore is copied while its file system is replaced.
+const STORE_COPY: &str = "/run/chaos-aside";
+/// The size of a small file system, which a test can fill.
 const SMALL_MIB: usize = 160;
 
-/// What became of a server whose files were damaged.
-pub enum Seen {
+/// Whether a server with damaged files has started serving, or has refused to start.
+pub enum StartResult {
     Served,
     Refused,
 }
 
+/// A kind of damage to a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum How {
-    /// Some bits are turned over.
+    /// One bit is flipped.
     Flip,
-    /// The end is missing.
+    /// The file is truncated.
     Truncate,
 }
 
-/// One damage to one of a server's files, by its number in the order of their names.
+/// Damage to one of a server's files. `file` is an index into their sorted paths, and wraps around.
 #[derive(Clone, Copy, Debug)]
 pub struct Damage {
     how: How,
@@ -45,108 +48,119 @@ impl Damage {
     }
 }
 
-/// A mounted disk that can lose its power.
-struct Loose {
+/// A child process that serves a FUSE file system, which can be slow and lose unsynced data.
+struct FuseDisk {
     child: Child,
-    orders: ChildStdin,
-    answers: Lines<BufReader<ChildStdout>>,
+    commands: ChildStdin,
+    responses: Lines<BufReader<ChildStdout>>,
 }
 
-impl Loose {
-    async fn order(&mut self, order: &str) -> anyhow::Result<String> {
-        self.orders
-            .write_all(format!("{order}\n").as_bytes())
+impl FuseDisk {
+    async fn send(&mut self, command: &str) -> anyhow::Result<String> {
+        self.commands
+            .write_all(format!("{command}\n").as_bytes())
             .await?;
-        self.answer().await
+        self.response().await
     }
 
-    async fn answer(&mut self) -> anyhow::Result<String> {
-        let line = timeout(PATIENCE, self.answers.next_line()).await;
-        line.context("the disk does not answer")??
-            .context("the disk has ended")
+    async fn response(&mut self) -> anyhow::Result<String> {
+        let line = timeout(TIMEOUT, self.responses.next_line()).await;
+        line.context("the disk does not respond")??
+            .context("the disk's process has exited")
     }
 }
 
 #[derive(Default)]
 pub struct Faults {
-    loose: BTreeMap<String, Loose>,
-    small: Vec<String>,
-    moved: Vec<String>,
+    fuse_disks: BTreeMap<String, FuseDisk>,
+    /// The hosts whose datastore is on a small file system.
+    small_disks: Vec<String>,
+    /// The hosts whose clock was moved.
+    moved_clocks: Vec<String>,
 }
 
 impl Faults {
     pub fn move_clock(&mut self, lab: &Lab, host: &str, seconds: i64) -> anyhow::Result<()> {
-        self.moved.push(host.to_owned());
+        self.moved_clocks.push(host.to_owned());
         std::fs::write(lab.clock(host), seconds.to_string()).context("move a clock")
     }
 
-    /// The server must be stopped.
+    /// Moves a stopped server's datastore to a FUSE file system, so that its syncs can be slowed
+    /// down and its power can be cut.
     pub async fn loosen(&mut self, lab: &Lab, host: &str) -> anyhow::Result<()> {
-        let own = std::env::current_exe().context("find this program")?;
+        let program = std::env::current_exe().context("find this program")?;
         let mut child = lab
-            .command(&["exec", host, "--", &own.to_string_lossy(), "disk", STORE])
+            .command(&[
+                "exec",
+                host,
+                "--",
+                &program.to_string_lossy(),
+                "disk",
+                STORE,
+            ])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
-        let orders = child.stdin.take().context("standard input")?;
-        let answers = BufReader::new(child.stdout.take().context("standard output")?).lines();
-        let mut loose = Loose {
+        let commands = child.stdin.take().context("standard input")?;
+        let responses = BufReader::new(child.stdout.take().context("standard output")?).lines();
+        let mut disk = FuseDisk {
             child,
-            orders,
-            answers,
+            commands,
+            responses,
         };
-        let said = loose.answer().await?;
-        ensure!(said == "mounted", "the disk says {said:?}");
-        self.loose.insert(host.to_owned(), loose);
+        let response = disk.response().await?;
+        ensure!(response == "mounted", "the disk says {response:?}");
+        self.fuse_disks.insert(host.to_owned(), disk);
         Ok(())
     }
 
-    fn of(&mut self, host: &str) -> anyhow::Result<&mut Loose> {
-        self.loose
+    fn disk_of(&mut self, host: &str) -> anyhow::Result<&mut FuseDisk> {
+        self.fuse_disks
             .get_mut(host)
-            .with_context(|| format!("the disk of {host} is not in our hands"))
+            .with_context(|| format!("the disk of {host} is not a FUSE disk"))
     }
 
     pub async fn slow(&mut self, host: &str, time: Duration) -> anyhow::Result<()> {
-        let order = format!("slow {}", time.as_millis());
-        self.of(host)?.order(&order).await.map(drop)
+        let command = format!("slow {}", time.as_millis());
+        self.disk_of(host)?.send(&command).await.map(drop)
     }
 
-    /// Syncs that are under way fail, so that their process can be killed before they are done.
+    /// Makes pending slow syncs fail. A process cannot be killed while it waits for one.
     pub async fn fail(&mut self, host: &str) -> anyhow::Result<()> {
-        self.of(host)?.order("fail").await.map(drop)
+        self.disk_of(host)?.send("fail").await.map(drop)
     }
 
-    /// What was not synced is torn, or all of it gone.
+    /// Discards a random part of the unsynced changes, or `all` of them. Returns a summary.
     pub async fn cut_power(&mut self, host: &str, all: bool) -> anyhow::Result<String> {
         let seed: u64 = rand::rng().random_range(0..1 << 32);
-        let order = match all {
+        let command = match all {
             true => "lose".to_owned(),
             false => format!("cut {seed}"),
         };
-        let said = self.of(host)?.order(&order).await?;
-        let numbers: Vec<&str> = said.split(' ').collect();
-        let [loose, lost, names] = numbers[..] else {
-            anyhow::bail!("the disk says {said:?}")
+        let response = self.disk_of(host)?.send(&command).await?;
+        let numbers: Vec<&str> = response.split(' ').collect();
+        let [unsynced, lost, names] = numbers[..] else {
+            anyhow::bail!("the disk says {response:?}")
         };
         Ok(format!(
-            "of {loose} sectors that were not synced {lost} are not as written; {names} names undone"
+            "{lost} of {unsynced} unsynced sectors are lost; {names} directory changes are undone"
         ))
     }
 
-    /// A file system of its own, small. The server must be stopped.
+    /// Moves a stopped server's datastore to a small file system of its own.
     pub async fn shrink(&mut self, lab: &Lab, host: &str) -> anyhow::Result<()> {
         let script = format!(
-            "set -e; rm -rf {ASIDE}; cp -a {STORE} {ASIDE}; truncate -s {SMALL_MIB}M {ASIDE}.disk; \
-             mkfs.ext4 -q -F -O ^has_journal {ASIDE}.disk; mount -o loop {ASIDE}.disk {STORE}; cp -a {ASIDE}/. {STORE}/"
+            "set -e; rm -rf {STORE_COPY}; cp -a {STORE} {STORE_COPY}; truncate -s {SMALL_MIB}M {STORE_COPY}.disk; \
+             mkfs.ext4 -q -F -O ^has_journal {STORE_COPY}.disk; mount -o loop {STORE_COPY}.disk {STORE}; cp -a {STORE_COPY}/. {STORE}/"
         );
-        self.small.push(host.to_owned());
+        self.small_disks.push(host.to_owned());
         lab.sh(host, &script).await
     }
 
+    /// Fills that file system. `dd` must fail, which it does when no space is left.
     pub async fn fill(&mut self, lab: &Lab, host: &str) -> anyhow::Result<()> {
         ensure!(
-            self.small.iter().any(|name| name == host),
+            self.small_disks.iter().any(|name| name == host),
             "the disk of {host} is not small"
         );
         lab.sh(
@@ -161,18 +175,19 @@ impl Faults {
         lab.sh(host, &format!("rm {STORE}/filler")).await
     }
 
-    /// Damages one file of a stopped server; what was done.
+    /// Damages one file of a stopped server, after saving a copy of all files. Returns a
+    /// description.
     pub async fn damage(
         &mut self,
         lab: &Lab,
         host: &str,
         damage: Damage,
     ) -> anyhow::Result<String> {
-        let (store, kept) = (lab.store(host), kept(lab, host));
-        if kept.exists() {
-            std::fs::remove_dir_all(&kept)?;
+        let (store, copy_dir) = (lab.store(host), undamaged_copy(lab, host));
+        if copy_dir.exists() {
+            std::fs::remove_dir_all(&copy_dir)?;
         }
-        copy(&store, &kept)?;
+        copy(&store, &copy_dir)?;
         let mut files = Vec::new();
         list(&store, &mut files)?;
         files.sort();
@@ -180,55 +195,57 @@ impl Faults {
         let mut bytes = std::fs::read(path)?;
         let name = path.strip_prefix(&store)?.display().to_string();
         ensure!(!bytes.is_empty(), "{name} is empty");
-        let did = match damage.how {
+        let description = match damage.how {
             How::Flip => {
-                // Where something is written: sled's file ends in room that is not used yet.
+                // Choose a byte that is in use. sled's file ends in unused zeros.
                 let used = bytes
                     .iter()
                     .rposition(|byte| *byte != 0)
                     .unwrap_or(bytes.len() - 1);
                 let at = rand::rng().random_range(0..=used);
                 bytes[at] ^= 1 << rand::rng().random_range(0..8);
-                format!("a bit of {name} turned over at {at} of {}", bytes.len())
+                format!("a bit of {name} flipped at {at} of {}", bytes.len())
             }
             How::Truncate => {
                 let length = rand::rng().random_range(0..bytes.len());
                 bytes.truncate(length);
-                format!("{name} cut off at {length}")
+                format!("{name} truncated at {length}")
             }
         };
         std::fs::write(path, bytes)?;
-        Ok(did)
+        Ok(description)
     }
 
-    /// The server has refused, and has ended: nothing was written since.
+    /// Restores the undamaged files. This loses nothing, because the server refused to start and so
+    /// has written nothing since.
     pub fn undo_damage(&mut self, lab: &Lab, host: &str) -> anyhow::Result<()> {
         let store = lab.store(host);
         std::fs::remove_dir_all(&store)?;
-        copy(&kept(lab, host), &store)
+        copy(&undamaged_copy(lab, host), &store)
     }
 
-    /// Its files are where they were, and its clock is right. A server whose disk was in our hands is stopped.
-    pub async fn mend(&mut self, lab: &Lab, host: &str) -> anyhow::Result<()> {
-        if self.moved.iter().any(|name| name == host) {
+    /// Resets a server's clock, and moves its datastore back to the real disk. If the datastore was
+    /// on another file system, this stops the server.
+    pub async fn undo_faults(&mut self, lab: &Lab, host: &str) -> anyhow::Result<()> {
+        if self.moved_clocks.iter().any(|name| name == host) {
             std::fs::remove_file(lab.clock(host)).ok();
         }
-        let kept = kept(lab, host);
-        if kept.exists() {
-            std::fs::remove_dir_all(kept)?;
+        let copy_dir = undamaged_copy(lab, host);
+        if copy_dir.exists() {
+            std::fs::remove_dir_all(copy_dir)?;
         }
-        if let Some(mut loose) = self.loose.remove(host) {
+        if let Some(mut disk) = self.fuse_disks.remove(host) {
             lab.lab("stop", &[host]).await?;
-            let said = loose.order("end").await?;
-            ensure!(said == "ended", "the disk says {said:?}");
-            timeout(PATIENCE, loose.child.wait()).await??;
+            let response = disk.send("end").await?;
+            ensure!(response == "ended", "the disk says {response:?}");
+            timeout(TIMEOUT, disk.child.wait()).await??;
         }
-        if let Some(at) = self.small.iter().position(|name| name == host) {
-            self.small.remove(at);
+        if let Some(at) = self.small_disks.iter().position(|name| name == host) {
+            self.small_disks.remove(at);
             lab.lab("stop", &[host]).await?;
             let script = format!(
-                "set -e; rm -f {STORE}/filler; rm -rf {ASIDE}; cp -a {STORE} {ASIDE}; umount {STORE}; \
-                 find {STORE} -mindepth 1 -delete; cp -a {ASIDE}/. {STORE}/; rm -rf {ASIDE} {ASIDE}.disk; rmdir {STORE}/lost+found || true"
+                "set -e; rm -f {STORE}/filler; rm -rf {STORE_COPY}; cp -a {STORE} {STORE_COPY}; umount {STORE}; \
+                 find {STORE} -mindepth 1 -delete; cp -a {STORE_COPY}/. {STORE}/; rm -rf {STORE_COPY} {STORE_COPY}.disk; rmdir {STORE}/lost+found || true"
             );
             lab.sh(host, &script).await?;
         }
@@ -236,7 +253,7 @@ impl Faults {
     }
 }
 
-fn kept(lab: &Lab, host: &str) -> PathBuf {
+fn undamaged_copy(lab: &Lab, host: &str) -> PathBuf {
     lab.dir.join("chaos-kept").join(host)
 }
 

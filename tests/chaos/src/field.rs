@@ -1,7 +1,10 @@
-//! What a step does to the lab, and how it is seen to have happened.
+//! Carries out the [`Step`]s of a chaos scenario on a *lab*, a test cluster on one machine, and
+//! checks that each took effect. Steps name servers by *role* (`who`), an index into `roles`. The
+//! *load* is the background traffic. `load.mark(text, took_leader_away)` records a fault in its
+//! *history*, the log of operations that is checked afterwards.
 
 use crate::client::Client;
-use crate::faults::{Faults, Seen};
+use crate::faults::{Faults, StartResult};
 use crate::history::{Action, Operation, Outcome, Restored};
 use crate::lab::Lab;
 use crate::load::Load;
@@ -14,40 +17,43 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// For whatever is expected to happen soon. Generous: these are not figures.
-pub const PATIENCE: Duration = Duration::from_secs(90);
-/// Where a majority hears each other, writes go on within this: some elections, on a machine that is busy.
+/// The timeout of most waits. It is generous, because it is not a performance target.
+pub const STEP_TIMEOUT: Duration = Duration::from_secs(90);
+/// With a connected majority, writes must resume within this time, even on a busy machine.
 const GO_ON: Duration = Duration::from_secs(30);
-/// Bytes of an object that is to fill disks.
+/// The size in bytes of the objects that fill a disk.
 const BULK: usize = 300_000;
-pub const AGAIN: Duration = Duration::from_millis(100);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 mod behind;
 mod members;
 mod nodes;
 mod restore;
 
+/// The state of one scenario's run.
 pub struct Field<'a> {
     lab: &'a Lab,
     load: Arc<Load>,
     clients: BTreeMap<String, Client>,
+    /// The servers' names as of the last [`Step::Roles`], with the leader first.
     pub roles: Vec<String>,
+    /// When a server was last paused, on the load's clock.
     paused: u64,
-    /// A way is cut on which something is said all the time: to or from the leader. Followers may have nothing to say to each other.
+    /// Whether a link of the leader is cut. Links between followers may carry no traffic.
     busy_cut: bool,
     faults: Faults,
-    /// Large objects written, while disks are full: sled uses what it has for long.
+    /// While a disk is full, the rounds of large writes so far. They use up sled's free space.
     bulk: Option<usize>,
     backup: Option<restore::Backup>,
-    /// The last fault met nothing any more of what it was to meet.
+    /// Whether the leader was killed only after a follower had finished installing its snapshot.
     late: bool,
-    /// Open at a server that is to be out of touch.
+    /// An open watch, which its server must close once it has lost contact with the leader.
     watch: Option<http::Response<Body>>,
     pub restored: Option<Restored>,
     pub notes: Vec<String>,
 }
 
-/// Is the leader left without a majority that it hears and that hears it?
+/// Whether cutting these (from, to) links leaves the leader without a two-way majority.
 fn deposes(links: &[(usize, usize)], servers: usize) -> bool {
     let is_cut = |from, to| links.contains(&(from, to));
     let followers = (1..servers).filter(|other| !is_cut(LEADER, *other) && !is_cut(*other, LEADER));
@@ -73,6 +79,7 @@ impl<'a> Field<'a> {
         }
     }
 
+    /// The name of the server that has the role `who`.
     fn name(&self, who: usize) -> anyhow::Result<String> {
         self.roles
             .get(who)
@@ -84,6 +91,7 @@ impl<'a> Field<'a> {
         who.iter().map(|who| self.name(*who)).collect()
     }
 
+    /// Carries out one step. `self.lab.lab(verb, args)` runs a `caravel lab` command.
     #[expect(clippy::too_many_lines, reason = "one arm for each step")]
     pub async fn step(&mut self, step: &Step) -> anyhow::Result<()> {
         match step {
@@ -268,6 +276,7 @@ impl<'a> Field<'a> {
         Ok(())
     }
 
+    /// Repeats `round` until its fault is not `late`.
     async fn in_time(&mut self, round: &[Step], tries: usize) -> anyhow::Result<()> {
         for _ in 0..tries {
             for step in round {
@@ -280,6 +289,7 @@ impl<'a> Field<'a> {
         anyhow::bail!("the fault came too late {tries} times")
     }
 
+    /// Kills these servers, and discards a random part of their unsynced writes, or `all` of them.
     async fn cut_power(&mut self, names: Vec<String>, all: bool) -> anyhow::Result<()> {
         for name in &names {
             self.faults.fail(name).await?;
@@ -293,13 +303,14 @@ impl<'a> Field<'a> {
         Ok(())
     }
 
+    /// Kills these servers. `what` and `fault` are passed on to `load.mark_since`.
     async fn kill(&self, names: &[String], what: String, fault: bool) -> anyhow::Result<()> {
         let since = self.load.now();
         for name in names {
             self.lab.kill(name)?;
         }
         self.load.mark_since(since, what, fault);
-        // This waits until they have ended.
+        // The lab's own command waits until the processes have exited.
         for name in names {
             self.lab.lab("kill", &[name]).await?;
         }
@@ -311,9 +322,9 @@ impl<'a> Field<'a> {
         Ok(())
     }
 
-    /// The leader, then the others.
+    /// Waits for a leader, and returns the servers' names with the leader first.
     async fn look_for_roles(&self) -> anyhow::Result<Vec<String>> {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + STEP_TIMEOUT;
         loop {
             let status = self.lab.status().await?;
             if let Some(leader) = status.leader() {
@@ -326,50 +337,51 @@ impl<'a> Field<'a> {
                     .map(str::to_owned)
                     .collect());
             }
-            ensure!(Instant::now() < end, "nobody leads");
-            sleep(AGAIN).await;
+            ensure!(Instant::now() < end, "there is no leader");
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     async fn until(
         &self,
         what: &str,
-        is: impl AsyncFn(&Self) -> anyhow::Result<bool>,
+        condition: impl AsyncFn(&Self) -> anyhow::Result<bool>,
     ) -> anyhow::Result<()> {
-        self.within(PATIENCE, what, is).await
+        self.within(STEP_TIMEOUT, what, condition).await
     }
 
+    /// Polls until `condition` holds. After `time` it fails, with `what` as the message.
     async fn within(
         &self,
         time: Duration,
         what: &str,
-        is: impl AsyncFn(&Self) -> anyhow::Result<bool>,
+        condition: impl AsyncFn(&Self) -> anyhow::Result<bool>,
     ) -> anyhow::Result<()> {
         let end = Instant::now() + time;
-        while !is(self).await? {
+        while !condition(self).await? {
             ensure!(
                 Instant::now() < end,
                 "not within {} s: {what}",
                 time.as_secs()
             );
-            sleep(AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Writes large objects, if a disk is full, until `enough`.
+    /// If a disk is full, writes large objects until `enough` returns true.
     async fn write_bulk(
         &mut self,
         enough: impl AsyncFn(&Self) -> anyhow::Result<bool>,
     ) -> anyhow::Result<()> {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + STEP_TIMEOUT;
         while let Some(count) = self.bulk
             && !enough(self).await?
             && Instant::now() < end
         {
             for client in self.clients.values() {
                 let name = format!("bulk-{count}-{}", client.server);
-                client.bulk(self.load.namespace(), &name, BULK).await;
+                client.write_large(self.load.namespace(), &name, BULK).await;
             }
             self.bulk = Some(count + 1);
         }
@@ -389,8 +401,8 @@ impl<'a> Field<'a> {
         .await
     }
 
-    async fn ended(&self, name: &str) -> anyhow::Result<()> {
-        self.until("the server ends by itself", async |field: &Self| {
+    async fn wait_for_exit(&self, name: &str) -> anyhow::Result<()> {
+        self.until("the server exits by itself", async |field: &Self| {
             let status = field.lab.status().await?;
             Ok(status
                 .servers()
@@ -399,48 +411,49 @@ impl<'a> Field<'a> {
         .await
     }
 
-    /// Requests lay in its socket while it slept. It answers them as what it believes to be, which the history judges.
+    /// Resumes a paused server that has requests waiting in its socket. It may still believe that
+    /// it is the leader, and the history's checks show whether its responses are correct.
     async fn resume(&mut self, who: usize) -> anyhow::Result<()> {
         let name = self.name(who)?;
-        let wake = async {
-            let woken = self.load.now();
+        let resume = async {
+            let resumed_at = self.load.now();
             self.lab.lab("resume", &[&name]).await?;
-            self.load.mark(format!("woke {name}"), false);
-            anyhow::Ok(woken)
+            self.load.mark(format!("resumed {name}"), false);
+            anyhow::Ok(resumed_at)
         };
-        // In this order, so that both requests begin before `woken`.
+        // Poll `send` first, so that its read and its write begin before `resumed_at`.
         let send = self.load.send_to_paused(&self.clients[&name]);
-        let ((), woken) = tokio::join!(biased; send, wake);
-        let woken = woken?;
+        let ((), resumed_at) = tokio::join!(biased; send, resume);
+        let resumed_at = resumed_at?;
         let paused = self.paused;
-        let waited = move |one: &Operation| {
-            one.server == name
-                && one.invoked >= paused
-                && one.invoked < woken
-                && one.returned > woken
+        let waited = move |operation: &Operation| {
+            operation.server == name
+                && operation.invoked >= paused
+                && operation.invoked < resumed_at
+                && operation.returned > resumed_at
         };
-        let read = |one: &Operation| waited(one) && one.action == Action::Read;
-        let wrote = |one: &Operation| waited(one) && one.action != Action::Read;
+        let read = |operation: &Operation| waited(operation) && operation.action == Action::Read;
+        let wrote = |operation: &Operation| waited(operation) && operation.action != Action::Read;
         self.until(
-            "the woken server answers reads and writes that waited for it",
+            "the resumed server responds to the waiting reads and writes",
             async |field: &Self| Ok(field.load.count(&read) > 0 && field.load.count(&wrote) > 0),
         )
         .await?;
-        let served = self.load.count(&|one: &Operation| {
-            read(one) && !matches!(one.outcome, Outcome::Unknown | Outcome::Refused)
+        let served = self.load.count(&|operation: &Operation| {
+            read(operation) && !matches!(operation.outcome, Outcome::Unknown | Outcome::Refused)
         });
         let accepted = self
             .load
-            .count(&|one: &Operation| wrote(one) && one.acknowledged().is_some());
+            .count(&|operation: &Operation| wrote(operation) && operation.acknowledged().is_some());
         self.notes.push(format!(
-            "sent to the leader while it slept and answered when it woke: {} reads ({served} served), {} writes ({accepted} accepted)",
+            "sent to the leader while it was paused: {} reads ({served} served), {} writes ({accepted} accepted)",
             self.load.count(&read),
             self.load.count(&wrote)
         ));
         Ok(())
     }
 
-    /// A server without a leader for long: it is not ready, its watches end, and it answers reads with 503.
+    /// Checks that a partitioned server becomes unready, closes its watches, and returns 503.
     async fn out_of_touch(&mut self, who: usize) -> anyhow::Result<()> {
         let name = self.name(who)?;
         let client = self.clients[&name].clone();
@@ -450,16 +463,16 @@ impl<'a> Field<'a> {
         })
         .await?;
         let unready = begun.elapsed();
-        let status = client.status_of(self.load.namespace()).await;
+        let status = client.list_status(self.load.namespace()).await;
         ensure!(
             status == Some(503),
-            "a read at {name} is answered with {status:?} and not with 503"
+            "a read at {name} returns {status:?} instead of 503"
         );
         let watch = client.watch(self.load.namespace(), 0).await;
         let refused = watch.is_ok_and(|answer| answer.status() == 503);
         ensure!(refused, "{name} begins a watch");
         if let Some(mut open) = self.watch.take() {
-            let ended = timeout(PATIENCE, open.body_mut().frame()).await;
+            let ended = timeout(STEP_TIMEOUT, open.body_mut().frame()).await;
             let ended = ended.with_context(|| format!("{name} does not end its watches"))?;
             ensure!(ended.is_none(), "an open watch of {name}: {ended:?}");
         }
@@ -470,85 +483,90 @@ impl<'a> Field<'a> {
         Ok(())
     }
 
-    /// All disks are full: writes are refused with a word of the reason, and reads go on.
+    /// Checks that writes are refused with 507 while the disks are full, and that reads succeed.
     async fn refused(&mut self) -> anyhow::Result<()> {
         let since = self.load.now();
-        let all = |field: &Self| {
+        let refusals = |field: &Self| {
             field
                 .clients
                 .values()
                 .map(Client::refused_as_full)
                 .sum::<u64>()
         };
-        let before = all(self);
-        self.write_bulk(async |field: &Self| Ok(all(field) > before))
+        let before = refusals(self);
+        self.write_bulk(async |field: &Self| Ok(refusals(field) > before))
             .await?;
-        let read = |one: &Operation| {
-            one.invoked > since
-                && one.action == Action::Read
-                && matches!(one.outcome, Outcome::Done { .. })
+        let read = |operation: &Operation| {
+            operation.invoked > since
+                && operation.action == Action::Read
+                && matches!(operation.outcome, Outcome::Done { .. })
         };
         self.until(
             "writes are refused because of the full disk, and reads served",
-            async |field: &Self| Ok(all(field) - before >= 20 && field.load.count(&read) >= 20),
+            async |field: &Self| Ok(refusals(field) - before >= 20 && field.load.count(&read) >= 20),
         )
         .await?;
-        let slowest = self.load.slowest(&|one: &Operation| {
-            one.invoked > since && one.action != Action::Read && one.outcome == Outcome::Refused
+        let slowest = self.load.slowest_millis(&|operation: &Operation| {
+            operation.invoked > since
+                && operation.action != Action::Read
+                && operation.outcome == Outcome::Refused
         });
         self.notes.push(format!(
             "while the disks were full: {} writes refused with 507, the slowest after {slowest} ms, {} reads served",
-            all(self) - before,
+            refusals(self) - before,
             self.load.count(&read)
         ));
         Ok(())
     }
 
-    /// How much later it is at a server than here, in seconds.
+    /// The seconds by which a server's clock is ahead of this machine's.
     async fn date(&self, name: &str) -> anyhow::Result<i64> {
         let shown = self.clients[name].clock().await?;
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?;
         Ok(shown - now.as_secs() as i64)
     }
 
-    /// A stopped server's files are damaged, and it is started. Whatever it does must be right; then it is as it was.
+    /// Damages a server's files and starts it. It must serve, or refuse to start and name the
+    /// damage.
     async fn damage(&mut self, name: &str, damage: crate::faults::Damage) -> anyhow::Result<()> {
         self.lab.lab("stop", &[name]).await?;
-        let done = self.faults.damage(self.lab, name, damage).await?;
-        // It may have refused before the lab looks whether it runs, which the lab then says.
+        let description = self.faults.damage(self.lab, name, damage).await?;
+        // This fails if the server exits at once, which is a valid result.
         let started = self.lab.lab("start", &[name]).await;
         let client = &self.clients[name];
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + STEP_TIMEOUT;
         let seen = loop {
             if client.ready().await {
-                break Seen::Served;
+                break StartResult::Served;
             }
             let status = self.lab.status().await?;
             if status
                 .servers()
                 .any(|host| host.name == name && !host.running)
             {
-                break Seen::Refused;
+                break StartResult::Refused;
             }
             ensure!(
                 Instant::now() < end,
-                "{name} neither serves nor refuses after {done}; its start: {started:?}"
+                "{name} neither serves nor refuses after {description}; its start: {started:?}"
             );
-            sleep(AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         };
-        let words = self.lab.last_words(name)?;
-        let mended = words.contains("repaired: ");
+        let message = self.lab.startup_result(name)?;
+        let is_repaired = message.contains("repaired: ");
         self.notes.push(match seen {
-            Seen::Served if mended => format!("{done}: repaired from another server"),
-            Seen::Served => format!("{done}: harmless"),
-            Seen::Refused => format!("{done}: {words}"),
+            StartResult::Served if is_repaired => {
+                format!("{description}: repaired from another server")
+            }
+            StartResult::Served => format!("{description}: harmless"),
+            StartResult::Refused => format!("{description}: {message}"),
         });
-        if let Seen::Refused = seen {
+        if let StartResult::Refused = seen {
             ensure!(
                 ["damaged", "sealed", "keys", "whole"]
                     .iter()
-                    .any(|word| words.contains(word)),
-                "{name} refused without saying that its files are damaged: {words}; its start: {started:?}"
+                    .any(|word| message.contains(word)),
+                "{name} refused without saying that its files are damaged: {message}; its start: {started:?}"
             );
             self.faults.undo_damage(self.lab, name)?;
             self.lab.lab("start", &[name]).await?;
@@ -556,12 +574,12 @@ impl<'a> Field<'a> {
         self.ready().await
     }
 
-    /// Whatever was done is undone.
-    pub async fn mend(&mut self) -> anyhow::Result<()> {
+    /// Undoes all faults, and waits until every server is ready.
+    pub async fn undo_faults(&mut self) -> anyhow::Result<()> {
         self.lab.lab("heal", &[]).await?;
         for name in self.clients.keys() {
             self.lab.lab("resume", &[name]).await?;
-            self.faults.mend(self.lab, name).await?;
+            self.faults.undo_faults(self.lab, name).await?;
             self.lab.lab("start", &[name]).await?;
         }
         self.ready().await
@@ -569,19 +587,4 @@ impl<'a> Field<'a> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::deposes;
-
-    #[test]
-    fn a_leader_needs_a_majority_both_ways() {
-        for (links, servers, expected) in [
-            (&[(0, 1), (1, 0)][..], 3, false),
-            (&[(1, 2), (2, 1)], 3, false),
-            (&[(0, 1), (2, 0)], 3, true),
-            (&[(0, 1), (0, 2), (0, 3)], 5, true),
-            (&[(0, 1), (2, 0)], 5, false),
-        ] {
-            assert_eq!(deposes(links, servers), expected, "{links:?}");
-        }
-    }
-}
+mod tests;

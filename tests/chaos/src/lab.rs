@@ -1,4 +1,6 @@
-//! The lab under test, by the commands that a person has.
+//! Controls the *lab* under test, a cluster on one machine whose hosts are sets of Linux
+//! namespaces. It uses the `caravel` commands that an operator would use, and the files in the
+//! lab's directory.
 
 use anyhow::Context as _;
 use nix::sys::signal::{Signal, kill};
@@ -9,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::process::Command;
 
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Seconds by which a server's clock is moved, on its host.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+/// The file on a host that holds the seconds by which its server's clock is moved.
 const CLOCK: &str = "/etc/caravel/clock";
 
 pub struct Lab {
@@ -28,8 +30,10 @@ pub struct Host {
     pub leader: bool,
 }
 
+/// A network link that is cut.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Cut {
+    /// The number of packets that it has dropped.
     pub dropped: u64,
 }
 
@@ -56,7 +60,7 @@ impl Lab {
         self.dir.join("kubeconfig.yaml")
     }
 
-    /// A command of the program. Servers that it starts look at the clock file on their host.
+    /// Prepares a `caravel` command. The servers that it starts read their host's clock file.
     fn program(&self) -> Command {
         let mut command = Command::new(&self.program);
         command
@@ -66,7 +70,7 @@ impl Lab {
         command
     }
 
-    /// `caravel lab VERB --dir DIR ARGS...`, to be started.
+    /// Prepares `caravel lab VERB --dir DIR ARGS...`. The first of `args` is the verb.
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = self.program();
         let (verb, rest) = args.split_first().unwrap_or((&"status", &[]));
@@ -82,13 +86,13 @@ impl Lab {
         self.exec(host, &["bash", "-c", script]).await.map(drop)
     }
 
-    /// Runs a command on a host; what it prints.
+    /// Runs a command on a host, and returns its output.
     pub async fn exec(&self, host: &str, words: &[&str]) -> anyhow::Result<String> {
         let script = words.join(" ");
         let mut command = self.command(&[&["exec", host, "--"], words].concat());
-        let out = tokio::time::timeout(PATIENCE, command.output())
+        let out = tokio::time::timeout(COMMAND_TIMEOUT, command.output())
             .await
-            .with_context(|| format!("on {host} this does not end: {script}"))??;
+            .with_context(|| format!("on {host} this timed out: {script}"))??;
         anyhow::ensure!(
             out.status.success(),
             "on {host}: {script}: {}",
@@ -97,22 +101,24 @@ impl Lab {
         Ok(String::from_utf8_lossy(&out.stdout).into_owned())
     }
 
-    /// `kill -9` of a host's daemon. Where the moment counts, no command is started for it: on a busy machine that takes longer
-    /// than the choice of another leader.
+    /// Sends SIGKILL to a host's daemon directly. On a busy machine, starting `caravel lab kill`
+    /// takes longer than an election, which would spoil the timing of a test.
     pub fn kill(&self, host: &str) -> anyhow::Result<()> {
-        let known = std::fs::read_to_string(self.dir.join("pids").join(host))?;
-        let (pid, start) = known.trim().split_once(' ').context("read a process")?;
-        let is = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        anyhow::ensure!(is.contains(&format!(" {start} ")), "{host} does not run");
+        let pid_file = std::fs::read_to_string(self.dir.join("pids").join(host))?;
+        let (pid, start) = pid_file.trim().split_once(' ').context("read a process")?;
+        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+        // The start time in the PID file shows that the ID has not been reused by another process.
+        anyhow::ensure!(stat.contains(&format!(" {start} ")), "{host} does not run");
         kill(Pid::from_raw(pid.parse()?), Signal::SIGKILL).with_context(|| format!("kill {host}"))
     }
 
-    /// A host's clock file.
+    /// The path of a host's clock file, as seen from outside the host.
     pub fn clock(&self, host: &str) -> PathBuf {
         self.dir.join("hosts").join(host).join("etc/clock")
     }
 
-    /// What a server stores, as seen from here, where nothing is mounted over it.
+    /// A server's datastore directory, as seen from outside the host. Mounts inside the host do not
+    /// cover it.
     pub fn store(&self, host: &str) -> PathBuf {
         self.dir.join("hosts").join(host).join("lib/server/db")
     }
@@ -121,37 +127,39 @@ impl Lab {
         std::fs::remove_dir_all(self.store(host)).context("empty a server's disk")
     }
 
-    /// The end of a server's log: what it refused, or did last.
-    pub fn last_words(&self, host: &str) -> anyhow::Result<String> {
+    /// Returns the log line that tells how a server's last start ended: its fatal error, or that it
+    /// is up. A message about a repair during that start is put before it.
+    pub fn startup_result(&self, host: &str) -> anyhow::Result<String> {
         let log = std::fs::read_to_string(self.dir.join("logs").join(format!("{host}.log")))?;
         let lines: Vec<&str> = log.lines().collect();
-        let ends = |line: &&&str| line.contains("caravel: ") || line.contains("the server is up");
-        let from = lines.iter().rposition(|line| ends(&line));
-        // A server says what it mends before it is up.
-        let mended = lines[lines.len().saturating_sub(60)..]
+        let is_result =
+            |line: &&&str| line.contains("caravel: ") || line.contains("the server is up");
+        let from = lines.iter().rposition(|line| is_result(&line));
+        // A server logs its repairs before it logs that it is up.
+        let repair = lines[lines.len().saturating_sub(60)..]
             .iter()
             .rev()
             .take_while(|line| !line.contains("received a shutdown signal"))
             .find(|line| line.contains("repaired: "));
         let last = from.map_or("", |from| lines[from]);
-        Ok(mended.map_or(last.to_owned(), |mended| format!("{mended} {last}")))
+        Ok(repair.map_or(last.to_owned(), |repair| format!("{repair} {last}")))
     }
 
-    /// How often a host's daemon has said something.
-    pub fn said(&self, host: &str, what: &str) -> anyhow::Result<usize> {
+    /// Counts the lines of a host's log that contain `what`.
+    pub fn count_log_lines(&self, host: &str, what: &str) -> anyhow::Result<usize> {
         let log = std::fs::read_to_string(self.dir.join("logs").join(format!("{host}.log")))?;
         Ok(log.lines().filter(|line| line.contains(what)).count())
     }
 
-    async fn run(&self, args: &[&str], more: &[(&str, &Path)]) -> anyhow::Result<String> {
+    async fn run(&self, args: &[&str], flags: &[(&str, &Path)]) -> anyhow::Result<String> {
         let mut command = self.program();
         command.args(args);
-        for (flag, value) in more {
+        for (flag, value) in flags {
             command.arg(flag).arg(value);
         }
-        let out = tokio::time::timeout(PATIENCE, command.output())
+        let out = tokio::time::timeout(COMMAND_TIMEOUT, command.output())
             .await
-            .with_context(|| format!("caravel {} does not end", args.join(" ")))??;
+            .with_context(|| format!("caravel {} timed out", args.join(" ")))??;
         anyhow::ensure!(
             out.status.success(),
             "caravel {}: {}",
@@ -161,12 +169,12 @@ impl Lab {
         Ok(String::from_utf8_lossy(&out.stdout).into_owned())
     }
 
-    /// A command that asks no server.
-    pub async fn own(&self, args: &[&str]) -> anyhow::Result<String> {
+    /// Runs a `caravel` command that contacts no server.
+    pub async fn run_local(&self, args: &[&str]) -> anyhow::Result<String> {
         self.run(args, &[]).await
     }
 
-    /// `caravel lab VERB --dir DIR ARGS...`
+    /// Runs `caravel lab VERB --dir DIR ARGS...`, and returns its output.
     pub async fn lab(&self, verb: &str, args: &[&str]) -> anyhow::Result<String> {
         let dir = self.dir.to_string_lossy();
         self.run(&[&["lab", verb, "--dir", &dir], args].concat(), &[])
@@ -175,28 +183,29 @@ impl Lab {
 
     pub async fn status(&self) -> anyhow::Result<Status> {
         let text = self.lab("status", &["--output", "json"]).await?;
-        serde_json::from_str(&text).context("read what `lab status` says")
+        serde_json::from_str(&text).context("parse the output of `lab status`")
     }
 
-    /// A command for administrators, by way of whichever server is ready.
+    /// Runs a `caravel` command as the cluster's administrator, through any server that is ready.
     pub async fn admin(&self, args: &[&str]) -> anyhow::Result<String> {
         self.run(args, &[("--kubeconfig", &self.kubeconfig())])
             .await
     }
 
-    /// What the doctor says, also where it finds problems.
+    /// Returns the output of `caravel doctor`, even if it finds problems and so exits with an
+    /// error.
     pub async fn doctor(&self) -> anyhow::Result<String> {
         let mut command = self.program();
         command
             .args(["doctor", "--kubeconfig"])
             .arg(self.kubeconfig());
-        let out = tokio::time::timeout(PATIENCE, command.output())
+        let out = tokio::time::timeout(COMMAND_TIMEOUT, command.output())
             .await
-            .context("the doctor does not end")??;
+            .context("the doctor timed out")??;
         Ok(String::from_utf8_lossy(&out.stdout).into_owned())
     }
 
-    /// Numbers and names of the voters.
+    /// The member IDs and the names of the Raft voters.
     pub async fn voters(&self) -> anyhow::Result<Vec<(u64, String)>> {
         let text = self.admin(&["member", "list", "--output", "json"]).await?;
         let list: Value = serde_json::from_str(&text)?;
@@ -209,8 +218,8 @@ impl Lab {
             .collect())
     }
 
-    /// Empties a server's disk and gives it a new token.
-    pub async fn renew(&self, host: &str) -> anyhow::Result<()> {
+    /// Empties a server's disk and gives it a new join token, so that it joins as a new member.
+    pub async fn reset_with_token(&self, host: &str) -> anyhow::Result<()> {
         let host = self.dir.join("hosts").join(host);
         let token = self.admin(&["token", "create", "--role", "server"]).await?;
         let disk = host.join("lib/server");
@@ -218,12 +227,17 @@ impl Lab {
             std::fs::remove_dir_all(disk).context("empty the server's disk")?;
         }
         std::fs::write(host.join("etc/join-token"), token).context("write the token")?;
-        // The one that began the cluster was not told of others.
+        // The server that created the cluster has no `join` addresses in its configuration.
         let config = host.join("etc/config.yaml");
         let mut text = std::fs::read_to_string(&config)?;
         if !text.contains("\njoin:") {
             text.push_str("token-file: /etc/caravel/join-token\njoin:\n");
-            for server in self.status().await?.servers().filter(|s| s.running) {
+            for server in self
+                .status()
+                .await?
+                .servers()
+                .filter(|server| server.running)
+            {
                 text.push_str(&format!("- https://{}:6443\n", server.address));
             }
             std::fs::write(config, text)?;

@@ -1,8 +1,14 @@
-//! The load: workers that create, update and read, and write down what they were told.
+//! The background load of the chaos tests. Workers create, update and read ConfigMaps, and record
+//! each operation with its outcome, to be checked afterwards.
 //!
-//! An object is a register that also keeps its own history: each update appends a value to those that it read, so that at
-//! the end the objects themselves say which writes happened, in which order, and how often. After a number of values an object
-//! is left for the next generation of its slot, and is created again by whoever comes first.
+//! Each update appends a unique value to the values that it has read. At the end, the objects
+//! themselves therefore show which writes took effect, in which order, and how often.
+//!
+//! Workers compete for a few shared objects, one per *slot*, named `r{slot}-{generation}`. Once an
+//! object has [`MAX_VALUES`] values, its slot moves on to the next generation, and the first worker
+//! that finds that object missing creates it.
+//!
+//! A *pinned* worker always uses the same server. A *roaming* one picks a server for each request.
 
 use crate::client::{Client, Register};
 use crate::history::{Action, Mark, Operation, Outcome, Time};
@@ -13,46 +19,49 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 const SLOTS: usize = 6;
-/// Values in one object.
-const FULL: usize = 60;
-/// Who was refused, or is held up, waits this long at the least, however full the load.
-const BREATH: Duration = Duration::from_millis(10);
+const MAX_VALUES: usize = 60;
+/// The least time that a worker waits after a failure or while the load is paused, even if `pace`
+/// is zero.
+const MIN_BACKOFF: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Copy, Debug)]
-pub struct Shape {
+pub struct LoadSettings {
     pub workers: usize,
-    /// Between two operations of a worker; nothing is a full load.
+    /// A worker's pause between two operations. Zero gives the highest load.
     pub pace: Duration,
-    /// Those who go to any server wait this long; those who stay with theirs wait longer than any fault lasts.
-    pub roaming: Duration,
-    pub staying: Duration,
+    /// The request timeout of roaming workers.
+    pub roaming_timeout: Duration,
+    /// The request timeout of pinned workers, which is longer than any fault lasts.
+    pub pinned_timeout: Duration,
 }
 
 pub struct Load {
     clients: Vec<Client>,
     namespace: String,
-    shape: Shape,
+    settings: LoadSettings,
     begun: Instant,
     generations: [AtomicU64; SLOTS],
     stop: AtomicBool,
-    /// Nobody begins anything; so many are at something still.
-    held: AtomicBool,
-    busy: AtomicUsize,
+    /// While this is set, no worker begins an operation.
+    paused: AtomicBool,
+    /// The number of operations in progress.
+    in_flight: AtomicUsize,
     operations: Mutex<Vec<Operation>>,
+    /// The faults and other events, with their times.
     marks: Mutex<Vec<Mark>>,
 }
 
 impl Load {
-    pub fn new(clients: Vec<Client>, namespace: &str, shape: Shape) -> Arc<Self> {
+    pub fn new(clients: Vec<Client>, namespace: &str, settings: LoadSettings) -> Arc<Self> {
         Arc::new(Self {
             clients,
             namespace: namespace.to_owned(),
-            shape,
+            settings,
             begun: Instant::now(),
             generations: Default::default(),
             stop: AtomicBool::new(false),
-            held: AtomicBool::new(false),
-            busy: AtomicUsize::new(0),
+            paused: AtomicBool::new(false),
+            in_flight: AtomicUsize::new(0),
             operations: Mutex::default(),
             marks: Mutex::default(),
         })
@@ -60,62 +69,69 @@ impl Load {
 
     pub fn start(self: &Arc<Self>) -> tokio::task::JoinSet<()> {
         let mut workers = tokio::task::JoinSet::new();
-        for worker in 0..self.shape.workers {
+        for worker in 0..self.settings.workers {
             let load = self.clone();
             workers.spawn(async move { load.work(worker).await });
         }
         workers
     }
 
-    /// Workers end with the operation that they are at.
+    /// Makes each worker exit after its current operation.
     pub fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// From now on nobody begins an operation, or again.
-    pub fn hold(&self, held: bool) {
-        self.held.store(held, Ordering::SeqCst);
+    /// Pauses or resumes the load. Operations in progress continue.
+    pub fn set_paused(&self, paused: bool) {
+        self.paused.store(paused, Ordering::SeqCst);
     }
 
     pub fn is_idle(&self) -> bool {
-        self.held.load(Ordering::SeqCst) && self.busy.load(Ordering::SeqCst) == 0
+        self.paused.load(Ordering::SeqCst) && self.in_flight.load(Ordering::SeqCst) == 0
     }
 
-    /// Counts the operation that follows as under way, once nobody holds it up. False: the load has ended.
-    async fn begin(&self) -> bool {
+    /// Waits while the load is paused, and then counts one operation as in progress. Returns false
+    /// if the load was stopped.
+    async fn begin_operation(&self) -> bool {
         loop {
-            self.busy.fetch_add(1, Ordering::SeqCst);
+            self.in_flight.fetch_add(1, Ordering::SeqCst);
             if self.stop.load(Ordering::Relaxed) {
-                self.end();
+                self.end_operation();
                 return false;
             }
-            if !self.held.load(Ordering::SeqCst) {
+            if !self.paused.load(Ordering::SeqCst) {
                 return true;
             }
-            self.end();
-            tokio::time::sleep(self.shape.pace.max(BREATH)).await;
+            self.end_operation();
+            tokio::time::sleep(self.settings.pace.max(MIN_BACKOFF)).await;
         }
     }
 
-    /// Between two operations.
-    async fn rest(&self, pace: Duration, answered: bool) {
-        let least = if answered { Duration::ZERO } else { BREATH };
+    /// Waits between two operations.
+    async fn rest(&self, pace: Duration, was_served: bool) {
+        let least = if was_served {
+            Duration::ZERO
+        } else {
+            MIN_BACKOFF
+        };
         tokio::time::sleep(pace.max(least)).await;
     }
 
-    fn end(&self) {
-        self.busy.fetch_sub(1, Ordering::SeqCst);
+    fn end_operation(&self) {
+        self.in_flight.fetch_sub(1, Ordering::SeqCst);
     }
 
     pub fn now(&self) -> Time {
         self.begun.elapsed().as_nanos() as Time
     }
 
+    /// Records an event. `fault` says whether it took the leader away, so that the time until the
+    /// next acknowledged write is measured.
     pub fn mark(&self, what: String, fault: bool) -> Time {
         self.mark_since(self.now(), what, fault)
     }
 
-    /// What was begun then is done now.
+    /// Records an event that began at `since` and has finished now. Returns the current time.
     pub fn mark_since(&self, since: Time, what: String, fault: bool) -> Time {
         let at = self.now();
         self.marks.lock().push(Mark {
@@ -127,20 +143,20 @@ impl Load {
         at
     }
 
-    /// Acknowledged writes that began after `since`.
+    /// Counts the acknowledged writes that began after `since`.
     pub fn written_since(&self, since: Time) -> usize {
         let operations = self.operations.lock();
         let recent = operations
             .iter()
             .rev()
-            .take_while(|one| one.returned >= since);
+            .take_while(|operation| operation.returned >= since);
         recent
-            .filter(|one| one.invoked >= since && one.acknowledged().is_some())
+            .filter(|operation| operation.invoked >= since && operation.acknowledged().is_some())
             .count()
     }
 
     /// The highest revision that was acknowledged.
-    pub fn newest(&self) -> u64 {
+    pub fn newest_revision(&self) -> u64 {
         let operations = self.operations.lock();
         operations
             .iter()
@@ -153,16 +169,20 @@ impl Load {
         &self.namespace
     }
 
-    pub fn count(&self, is: &dyn Fn(&Operation) -> bool) -> usize {
-        self.operations.lock().iter().filter(|one| is(one)).count()
+    pub fn count(&self, matches: &dyn Fn(&Operation) -> bool) -> usize {
+        self.operations
+            .lock()
+            .iter()
+            .filter(|operation| matches(operation))
+            .count()
     }
 
-    /// Of those operations, how long the longest took, in milliseconds.
-    pub fn slowest(&self, is: &dyn Fn(&Operation) -> bool) -> u64 {
+    /// The duration of the slowest matching operation.
+    pub fn slowest_millis(&self, matches: &dyn Fn(&Operation) -> bool) -> u64 {
         let operations = self.operations.lock();
-        let times = operations.iter().filter(|one| is(one));
+        let times = operations.iter().filter(|operation| matches(operation));
         times
-            .map(|one| (one.returned - one.invoked) / 1_000_000)
+            .map(|operation| (operation.returned - operation.invoked) / 1_000_000)
             .max()
             .unwrap_or(0)
     }
@@ -174,31 +194,36 @@ impl Load {
         )
     }
 
-    /// Sends one read and one write to a paused server. Its own workers may all be stuck in operations that began before the pause.
+    /// Sends one read and one write to a paused server. The workers that are pinned to it may all
+    /// be stuck in operations that began before the pause.
     pub async fn send_to_paused(&self, client: &Client) {
-        let within = self.shape.staying;
+        let time_limit = self.settings.pinned_timeout;
         let shared = format!("r0-{}", self.generations[0].load(Ordering::Relaxed));
         let own = format!("paused-{}", self.now());
         tokio::join!(
-            self.read(client, &shared, within),
-            self.create(client, &own, own.clone(), within)
+            self.read(client, &shared, time_limit),
+            self.create(client, &own, own.clone(), time_limit)
         );
     }
 
-    /// Writes to an object of its own without reading it before, so that a server that sleeps finds writes when it wakes.
-    async fn insist(&self, worker: usize, client: &Client) {
-        let within = self.shape.staying;
+    /// Runs a worker that writes objects of its own and never reads. A worker that reads first
+    /// would block on its read, so a paused server would find no writes waiting when it resumes.
+    async fn write_only(&self, worker: usize, client: &Client) {
+        let time_limit = self.settings.pinned_timeout;
         let mut known: Option<(String, Register)> = None;
         for count in 1.. {
-            if !self.begin().await {
+            if !self.begin_operation().await {
                 return;
             }
             let value = format!("{worker}.{count}");
             let outcome = match &known {
-                Some((key, read)) => self.update(client, key, read, value.clone(), within).await,
+                Some((key, read)) => {
+                    self.update(client, key, read, value.clone(), time_limit)
+                        .await
+                }
                 None => {
                     let key = format!("w{worker}-{count}");
-                    let outcome = self.create(client, &key, value.clone(), within).await;
+                    let outcome = self.create(client, &key, value.clone(), time_limit).await;
                     known = Some((
                         key,
                         Register {
@@ -209,12 +234,12 @@ impl Load {
                     outcome
                 }
             };
-            self.end();
-            let answered = !matches!(outcome, Outcome::Refused | Outcome::Unknown);
-            // What became of it is not known, or it is full: begin another.
+            self.end_operation();
+            let was_served = !matches!(outcome, Outcome::Refused | Outcome::Unknown);
+            // Continue with this object only if its state is known and it is not full.
             known = match (outcome, known) {
                 (Outcome::Done { revision, .. }, Some((key, mut read)))
-                    if read.values.len() < FULL =>
+                    if read.values.len() < MAX_VALUES =>
                 {
                     read.values.push(value);
                     Some((key, Register { revision, ..read }))
@@ -222,68 +247,84 @@ impl Load {
                 (Outcome::Refused, Some((key, read))) if read.revision > 0 => Some((key, read)),
                 _ => None,
             };
-            self.rest(self.shape.pace * 2, answered).await;
+            self.rest(self.settings.pace * 2, was_served).await;
         }
     }
 
-    /// Every other worker stays with one server, whatever becomes of it; some of those only write.
+    /// Runs one worker. Those with even numbers are pinned, and half of these only write.
     async fn work(&self, worker: usize) {
         if worker.is_multiple_of(4) {
             let home = &self.clients[worker / 4 % self.clients.len()];
-            return self.insist(worker, home).await;
+            return self.write_only(worker, home).await;
         }
         let home = worker
             .is_multiple_of(2)
             .then(|| &self.clients[worker / 2 % self.clients.len()]);
-        let within = if home.is_some() {
-            self.shape.staying
+        let time_limit = if home.is_some() {
+            self.settings.pinned_timeout
         } else {
-            self.shape.roaming
+            self.settings.roaming_timeout
         };
         let mut count = 0;
-        while self.begin().await {
-            let any = || &self.clients[rand::rng().random_range(0..self.clients.len())];
+        while self.begin_operation().await {
+            let random_client = || &self.clients[rand::rng().random_range(0..self.clients.len())];
             let slot = rand::rng().random_range(0..SLOTS);
             let generation = self.generations[slot].load(Ordering::Relaxed);
             let key = format!("r{slot}-{generation}");
-            let read = self.read(home.unwrap_or_else(any), &key, within).await;
+            let read = self
+                .read(home.unwrap_or_else(random_client), &key, time_limit)
+                .await;
             count += 1;
             let value = format!("{worker}.{count}");
-            let writer = home.unwrap_or_else(any);
-            let mut answered = read.is_some();
+            let writer = home.unwrap_or_else(random_client);
+            let mut was_served = read.is_some();
             match read {
-                Some(Some(read)) if read.values.len() >= FULL => {
+                Some(Some(read)) if read.values.len() >= MAX_VALUES => {
                     let next = generation + 1;
                     self.generations[slot].fetch_max(next, Ordering::Relaxed);
                 }
+                // Every third operation is only a read.
                 Some(Some(_)) if count % 3 == 0 => {}
                 Some(Some(read)) => {
-                    let wrote = self.update(writer, &key, &read, value, within).await;
-                    answered = wrote != Outcome::Refused;
+                    let outcome = self.update(writer, &key, &read, value, time_limit).await;
+                    was_served = outcome != Outcome::Refused;
                 }
                 Some(None) => {
-                    let wrote = self.create(writer, &key, value, within).await;
-                    answered = wrote != Outcome::Refused;
+                    let outcome = self.create(writer, &key, value, time_limit).await;
+                    was_served = outcome != Outcome::Refused;
                 }
                 None => {}
             }
-            self.end();
-            self.rest(self.shape.pace, answered).await;
+            self.end_operation();
+            self.rest(self.settings.pace, was_served).await;
         }
     }
 
-    /// `Some(None)`: there is no such object.
-    async fn read(&self, client: &Client, key: &str, within: Duration) -> Option<Option<Register>> {
+    /// Returns `None` if the read fails, and `Some(None)` if the object does not exist.
+    async fn read(
+        &self,
+        client: &Client,
+        key: &str,
+        time_limit: Duration,
+    ) -> Option<Option<Register>> {
         let invoked = self.now();
-        let (outcome, read) = client.read(&self.namespace, key, within).await;
+        let (outcome, read) = client.read(&self.namespace, key, time_limit).await;
         let absent = outcome == Outcome::Absent;
         self.record(client, key, Action::Read, invoked, outcome);
         (absent || read.is_some()).then_some(read)
     }
 
-    async fn create(&self, client: &Client, key: &str, value: String, within: Duration) -> Outcome {
+    async fn create(
+        &self,
+        client: &Client,
+        key: &str,
+        value: String,
+        time_limit: Duration,
+    ) -> Outcome {
         let invoked = self.now();
-        let outcome = client.create(&self.namespace, key, &value, within).await;
+        let outcome = client
+            .create(&self.namespace, key, &value, time_limit)
+            .await;
         let action = Action::Create { value };
         self.record(client, key, action, invoked, outcome.clone());
         outcome
@@ -295,11 +336,11 @@ impl Load {
         key: &str,
         read: &Register,
         value: String,
-        within: Duration,
+        time_limit: Duration,
     ) -> Outcome {
         let invoked = self.now();
         let outcome = client
-            .update(&self.namespace, key, read, &value, within)
+            .update(&self.namespace, key, read, &value, time_limit)
             .await;
         let expected = read.values.last().cloned().unwrap_or_default();
         self.record(

@@ -1,7 +1,9 @@
-//! `caravel-chaos`: faults on a real cluster under load, and checks of what its clients were told.
+//! `caravel-chaos` injects faults into a real cluster under load, and checks the responses that its
+//! clients got. The cluster is a *lab*: its hosts are Linux namespaces on one machine.
 //!
-//! Read it from `scenario` (the faults, as a table) to `run` (what is done) to `verdict` (what must hold). The checks know
-//! nothing of the product: they read a history that `check` reads again from a file.
+//! `scenario` lists the faults, `run` carries them out, and `verdict` has the checks. These share
+//! no code with Caravel. They read only the *history*, the record of all client operations, which
+//! is also saved so that the command `check` can repeat them.
 
 mod alone;
 mod client;
@@ -109,11 +111,11 @@ async fn main() -> anyhow::Result<ExitCode> {
             alone::run(dir, keys, reclaim, eager).await?;
             Ok(ExitCode::SUCCESS)
         }
-        Cli::Run(args) => all(&args).await,
+        Cli::Run(args) => run_scenarios(&args).await,
         Cli::Check { file } => {
             let verdict = verdict::judge(&history::History::load(&file)?);
             println!("{verdict}");
-            Ok(exit(verdict.wrong.is_empty()))
+            Ok(exit_code(verdict.violations.is_empty()))
         }
         Cli::List => {
             for scenario in SCENARIOS {
@@ -124,11 +126,11 @@ async fn main() -> anyhow::Result<ExitCode> {
     }
 }
 
-fn exit(well: bool) -> ExitCode {
-    ExitCode::from(u8::from(!well))
+fn exit_code(all_passed: bool) -> ExitCode {
+    ExitCode::from(u8::from(!all_passed))
 }
 
-async fn all(args: &RunArgs) -> anyhow::Result<ExitCode> {
+async fn run_scenarios(args: &RunArgs) -> anyhow::Result<ExitCode> {
     for name in args.scenarios.iter().chain(&args.except) {
         let known = SCENARIOS.iter().any(|scenario| scenario.name == name);
         anyhow::ensure!(
@@ -149,15 +151,16 @@ async fn all(args: &RunArgs) -> anyhow::Result<ExitCode> {
         power: args.power,
         damages: args.damages,
     };
-    let shape = load::Shape {
+    let settings = load::LoadSettings {
         workers: args.workers,
         pace: Duration::from_millis(args.pace),
-        roaming: Duration::from_secs(8),
-        staying: Duration::from_secs(args.pause + 15),
+        roaming_timeout: Duration::from_secs(8),
+        pinned_timeout: Duration::from_secs(args.pause + 15),
     };
-    let wanted =
-        |name: &str| args.scenarios.is_empty() || args.scenarios.iter().any(|one| one == name);
-    let mut well = true;
+    let wanted = |name: &str| {
+        args.scenarios.is_empty() || args.scenarios.iter().any(|wanted_name| wanted_name == name)
+    };
+    let mut all_passed = true;
     let servers = lab.status().await?.servers().count();
     for scenario in SCENARIOS.iter().filter(|scenario| wanted(scenario.name)) {
         if scenario.servers != servers {
@@ -169,22 +172,22 @@ async fn all(args: &RunArgs) -> anyhow::Result<ExitCode> {
             continue;
         }
         let begun = Instant::now();
-        let proof = run::run(&lab, scenario, &length, shape, args.watchers).await?;
-        proof
+        let report = run::run(&lab, scenario, &length, settings, args.watchers).await?;
+        report
             .history
             .save(&args.histories.join(format!("{}.jsonl", scenario.name)))?;
-        let passed = proof.verdict.wrong.is_empty();
-        well &= passed;
+        let passed = report.verdict.violations.is_empty();
+        all_passed &= passed;
         let word = if passed { "ok  " } else { "FAIL" };
         println!(
             "{word} {} ({} s): {}",
             scenario.name,
             begun.elapsed().as_secs(),
-            proof.verdict
+            report.verdict
         );
-        for note in proof.notes {
+        for note in report.notes {
             println!("     {note}");
         }
     }
-    Ok(exit(well))
+    Ok(exit_code(all_passed))
 }

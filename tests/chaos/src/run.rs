@@ -1,12 +1,15 @@
-//! One scenario on a lab: load and watchers start, the steps are done, everything is mended, and the evidence is collected.
+//! Runs one chaos scenario on a *lab*, a test cluster on one machine. It starts the load and the
+//! watchers, carries out the steps, undoes all faults, and then checks the *history*, the record of
+//! all client operations.
 //!
-//! A step whose fault cannot be seen to have happened fails the run: a test that tried nothing must not pass.
+//! A step fails the run if its fault had no visible effect, because such a run would pass without
+//! testing anything.
 
 use crate::client::Client;
-use crate::field::{AGAIN, Field, PATIENCE};
+use crate::field::{Field, POLL_INTERVAL, STEP_TIMEOUT};
 use crate::history::{Action, Final, History, Operation, Outcome};
 use crate::lab::Lab;
-use crate::load::{Load, Shape};
+use crate::load::{Load, LoadSettings};
 use crate::scenario::{Length, Scenario, Step};
 use crate::verdict::{Verdict, judge, judge_watches};
 use crate::watchers::Watchers;
@@ -15,7 +18,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use tokio::time::{Instant, sleep, timeout};
 
-pub struct Proof {
+pub struct Report {
     pub history: History,
     pub verdict: Verdict,
     pub notes: Vec<String>,
@@ -25,21 +28,22 @@ pub async fn run(
     lab: &Lab,
     scenario: &Scenario,
     length: &Length,
-    shape: Shape,
+    settings: LoadSettings,
     watchers: usize,
-) -> anyhow::Result<Proof> {
+) -> anyhow::Result<Report> {
     let clients = clients(lab).await?;
-    let all: Vec<Client> = clients.values().cloned().collect();
-    let namespace = make_namespace(&all, scenario.name).await?;
-    let load = Load::new(all.clone(), &namespace, shape);
-    let watching = Watchers::start(&all, &namespace, watchers);
+    let servers: Vec<Client> = clients.values().cloned().collect();
+    let namespace = make_namespace(&servers, scenario.name).await?;
+    let load = Load::new(servers.clone(), &namespace, settings);
+    let running_watchers = Watchers::start(&servers, &namespace, watchers);
     let mut workers = load.start();
+    // The `Field` carries out the steps. The first one waits for 20 acknowledged writes.
     let mut field = Field::new(lab, load.clone(), clients);
-    let mut failed = field.step(&Step::Written(20)).await.err();
-    if failed.is_none() {
+    let mut failure = field.step(&Step::Written(20)).await.err();
+    if failure.is_none() {
         for (i, step) in (scenario.steps)(length).iter().enumerate() {
             if let Err(error) = field.step(step).await {
-                failed = Some(error.context(format!(
+                failure = Some(error.context(format!(
                     "step {}: {step:?} (roles {:?})",
                     i + 1,
                     field.roles
@@ -48,20 +52,20 @@ pub async fn run(
             }
         }
     }
-    let mended = field.mend().await;
+    let undone = field.undo_faults().await;
     load.stop();
-    let ended = timeout(shape.staying + PATIENCE, async {
+    let workers_exited = timeout(settings.pinned_timeout + STEP_TIMEOUT, async {
         while workers.join_next().await.is_some() {}
     })
     .await;
     let (mut operations, marks) = load.take();
     let collected = async {
-        mended.context("mend the lab")?;
-        ended.context("the workers do not end")?;
-        let end = write_end(&load, &all, &namespace, &mut operations).await?;
-        let (watched, behind) = watching.end(end, PATIENCE).await;
-        let end = objects(&all, &namespace).await?;
-        Ok::<_, anyhow::Error>((watched, behind, end))
+        undone.context("undo the faults")?;
+        workers_exited.context("the workers do not exit")?;
+        let last_revision = write_last(&load, &servers, &namespace, &mut operations).await?;
+        let (watched, lagging_watchers) = running_watchers.end(last_revision, STEP_TIMEOUT).await;
+        let final_objects = objects(&servers, &namespace).await?;
+        Ok::<_, anyhow::Error>((watched, lagging_watchers, final_objects))
     };
     let collected = collected.await;
     let mut history = History {
@@ -70,13 +74,13 @@ pub async fn run(
         end: vec![],
         restored: field.restored.take(),
     };
-    let (watched, behind) = match collected {
-        Ok((watched, behind, end)) => {
-            history.end = end;
-            (Some(watched), behind)
+    let (watched, lagging_watchers) = match collected {
+        Ok((watched, lagging_watchers, final_objects)) => {
+            history.end = final_objects;
+            (Some(watched), lagging_watchers)
         }
         Err(error) => {
-            failed = Some(match failed {
+            failure = Some(match failure {
                 Some(first) => anyhow::anyhow!("{first:#}; then: {error:#}"),
                 None => error,
             });
@@ -89,25 +93,25 @@ pub async fn run(
         Verdict::default()
     };
     if let Some(watched) = watched {
-        judge_watches(&watched, &history, behind, &mut verdict);
+        judge_watches(&watched, &history, lagging_watchers, &mut verdict);
         let path = format!("/api/v1/namespaces/{namespace}");
-        for client in &all {
-            if client.must("DELETE", &path, None).await.is_ok() {
+        for client in &servers {
+            if client.request_ok("DELETE", &path, None).await.is_ok() {
                 break;
             }
         }
     }
-    if let Some(error) = failed {
-        verdict.wrong.insert(0, format!("{error:#}"));
+    if let Some(error) = failure {
+        verdict.violations.insert(0, format!("{error:#}"));
     }
-    Ok(Proof {
+    Ok(Report {
         history,
         verdict,
         notes: field.notes,
     })
 }
 
-/// One for each server.
+/// Creates a client for each server, by the server's name.
 async fn clients(lab: &Lab) -> anyhow::Result<BTreeMap<String, Client>> {
     let kubeconfig =
         std::fs::read_to_string(lab.kubeconfig()).context("read the lab's kubeconfig")?;
@@ -122,35 +126,39 @@ async fn clients(lab: &Lab) -> anyhow::Result<BTreeMap<String, Client>> {
     Ok(clients)
 }
 
-/// Of its own for every run, which must wait for whatever the run before it left.
+/// Creates a new namespace for this run. It retries, because the cluster may still be recovering
+/// from the previous scenario.
 async fn make_namespace(clients: &[Client], name: &str) -> anyhow::Result<String> {
     let seconds = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)?
         .as_secs();
     let name = format!("{name}-{seconds}");
     let body = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + STEP_TIMEOUT;
     for client in clients.iter().cycle() {
-        match client.must("POST", "/api/v1/namespaces", Some(&body)).await {
+        match client
+            .request_ok("POST", "/api/v1/namespaces", Some(&body))
+            .await
+        {
             Ok(_) => return Ok(name),
             Err(error) => ensure!(
                 Instant::now() < end,
                 "no namespace for the run can be made: {error:#}"
             ),
         }
-        sleep(AGAIN).await;
+        sleep(POLL_INTERVAL).await;
     }
     anyhow::bail!("the lab has no servers")
 }
 
-/// One last write, after which there is no other. Its revision.
-async fn write_end(
+/// Makes the run's last write, and returns its revision. Every watcher must reach that revision.
+async fn write_last(
     load: &Load,
     clients: &[Client],
     namespace: &str,
     operations: &mut Vec<Operation>,
 ) -> anyhow::Result<u64> {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + STEP_TIMEOUT;
     for i in 0.. {
         let client = &clients[i % clients.len()];
         let (key, value) = (format!("end-{i}"), format!("end.{i}"));
@@ -175,12 +183,12 @@ async fn write_end(
             return Ok(revision);
         }
         ensure!(Instant::now() < end, "no server accepts a write at the end");
-        sleep(AGAIN).await;
+        sleep(POLL_INTERVAL).await;
     }
-    unreachable!("counts for ever")
+    unreachable!("the range is endless")
 }
 
-/// The objects at the end, which all servers must agree on.
+/// Lists the objects at the end of the run, and checks that all servers have the same ones.
 async fn objects(clients: &[Client], namespace: &str) -> anyhow::Result<Vec<Final>> {
     let mut agreed: Option<Vec<Final>> = None;
     for client in clients {
@@ -197,7 +205,7 @@ async fn objects(clients: &[Client], namespace: &str) -> anyhow::Result<Vec<Fina
             let other = agreed.iter().zip(&items).find(|(a, b)| a != b);
             ensure!(
                 *agreed == items,
-                "{} has other objects than the servers before it: {other:?}",
+                "{} has different objects from the servers before it: {other:?}",
                 client.server
             );
         }

@@ -1,4 +1,6 @@
-//! The faults, as data: each scenario is a list of steps. What a step does is in `field.rs`.
+//! The chaos scenarios. Each is a list of [`Step`]s, which `field.rs` carries out on a test cluster
+//! while clients keep reading and writing (the *load*). A step names a server by its *role*: 0 is
+//! the server that was the leader at the last `Step::Roles`, and the others follow by name.
 
 use crate::faults::How;
 use std::time::Duration;
@@ -6,7 +8,6 @@ use std::time::Duration;
 mod distance;
 mod partitions;
 
-/// Roles as they were at the last `Step::Roles`: the leader, and the others in the order of their names.
 pub const LEADER: usize = 0;
 pub const FIRST: usize = 1;
 pub const SECOND: usize = 2;
@@ -14,106 +15,110 @@ const ALL: [usize; 3] = [LEADER, FIRST, SECOND];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Looks who leads.
+    /// Waits for a leader, and assigns the roles anew.
     Roles,
     Kill(Vec<usize>),
-    /// Ends it in order.
+    /// Shuts the server down gracefully.
     Stop(usize),
     Start(Vec<usize>),
     Pause(usize),
-    /// Wakes it; reads and writes that waited for it meanwhile must be answered, or nothing was tried.
+    /// Resumes a paused server, which must respond to the reads and writes that waited for it.
     Resume(usize),
-    /// From, to.
+    /// Cuts these network links, each in the direction (from, to).
     Cut(Vec<(usize, usize)>),
-    /// A round trip of 300 ms between each pair, with jitter and 2 % loss, until `Heal`.
+    /// Gives each pair of servers a round trip of 300 ms, with jitter and 2 % loss, until `Heal`.
     Delay(Vec<(usize, usize)>),
-    /// The leader of `Roles` still leads.
+    /// Checks that the leader has not changed since `Roles`.
     SameLeader,
-    /// Packets must have been dropped where the leader was cut off, or nothing was tried.
+    /// Heals all links. If a link of the leader was cut, it must have dropped packets.
     Heal,
-    /// Waits until another than the one of `Roles` leads.
+    /// Waits until the leader has changed since `Roles`.
     OtherLeader,
-    /// Waits until so many writes that begin from now on are acknowledged.
+    /// Waits until this many new writes are acknowledged.
     Written(usize),
-    /// Lets the load go on, of which no write may be acknowledged: nobody has a majority.
+    /// Checks for this long that no write is acknowledged, because there is no quorum.
     Unwritten(Duration),
-    /// Waits until all servers that run say that they are ready.
+    /// Waits until all running servers are ready.
     Ready,
-    /// Lets the load go on.
+    /// Lets the load run for this long.
     Load(Duration),
-    /// Takes it out of the quorum, by way of any server.
+    /// Removes the server from the Raft cluster.
     Remove(usize),
-    /// A removed one comes back with an empty disk and a new token, as a new member.
+    /// Joins a removed server again as a new member, with an empty disk and a new token.
     Rejoin(usize),
-    /// Opens a watch at it, which it must end once it is out of touch.
+    /// Opens a watch on the server, for a later `OutOfTouch`.
     Watch(usize),
-    /// One that is cut off says that it is not ready, and serves nothing.
+    /// Checks that a partitioned server is unready, serves nothing, and has closed that watch.
     OutOfTouch(usize),
-    /// Its clock is so many seconds late or early, from now on.
+    /// Sets the server's clock this many seconds ahead.
     Clock(usize, i64),
-    /// Their disks are mounted so that they can be slow and lose what was not synced.
+    /// Moves the servers' data to FUSE disks, which `Slow`, `PowerCut` and `PowerLost` need.
     Loose(Vec<usize>),
-    /// A sync takes so long.
+    /// Makes each `fsync` of the server take this long.
     Slow(usize, Duration),
-    /// Killed, and what was not synced is torn.
+    /// Kills the servers, and discards a random part of their unsynced writes.
     PowerCut(Vec<usize>),
-    /// Killed, and what was not synced is gone.
+    /// Kills the servers, and discards all their unsynced writes.
     PowerLost(Vec<usize>),
-    /// Its disk has little room.
+    /// Moves the server's data to a small disk, which `Fill` fills and `Free` frees again.
     Small(usize),
     Fill(usize),
     Free(usize),
-    /// Writes are refused for want of room, and reads served.
+    /// Checks that writes are refused for lack of disk space, and that reads succeed.
     Refused,
-    /// Its files are damaged while it is stopped, one after the other, so often.
+    /// Stops the server, damages one of its files and starts it, `trials` times.
     Damage {
         who: usize,
         how: How,
         trials: usize,
     },
-    /// Its disk is empty: it must not come back under its number; then it comes back as a new one.
+    /// Empties the server's disk. It must return as a new member, and not under its old ID.
     Wipe(usize),
-    /// Heals what is cut between these two, and nothing else.
+    /// Heals only the links between these two servers.
     Mend(usize, usize),
-    /// Saves a backup while the load goes on, and looks at what it must hold.
+    /// Saves a backup under load, and records which objects it must contain.
     Backup,
-    /// All servers are killed; this one begins again from the backup, another of the old cluster is refused, and both others
-    /// join as new ones.
+    /// Kills all servers, and restores the backup on this one. A server with the old data must be
+    /// refused. The other two then join as new members.
     Restore(usize),
-    /// Writes until the leader has let go of log that this one, which hears nothing, would need.
+    /// Writes until the leader has purged log entries that this partitioned follower lacks.
     Outgrow(usize),
-    /// Heals all, waits until the leader sends this one a snapshot, and kills the leader: late, if that is installed by then.
+    /// Heals all links, and kills the leader while it sends this follower a snapshot. The kill is
+    /// *late* if the snapshot is already installed.
     Installing(usize),
-    /// Does these, and again while their fault came too late: so often at the most.
+    /// Runs `round`, and repeats it while its kill is late, up to `tries` times.
     InTime {
         round: Vec<Step>,
         tries: usize,
     },
-    /// Waits until this one, which is cut off, takes the nodes for dead. They are ready all the time.
+    /// Waits until this partitioned leader considers the nodes dead. They must stay ready.
     Overdue(usize),
+    /// Checks for this long that all nodes are ready.
     NodesStay(Duration),
-    /// Waits so long for it to say that it leads, and goes on either way.
+    /// Waits up to this long for the server to report that it is the leader. It need not.
     Claims(usize, Duration),
 }
 
-/// How much of everything.
+/// The durations and the numbers of repetitions of the scenarios.
 #[derive(Clone, Copy, Debug)]
 pub struct Length {
     pub kills: usize,
-    /// Combinations of cut links, at the most.
+    /// The most combinations of cut links to try.
     pub cuts: usize,
+    /// How long the leader is paused.
     pub pause: Duration,
+    /// How long other faults last.
     pub hold: Duration,
-    /// Power cuts.
+    /// The number of power failures.
     pub power: usize,
-    /// Damages to files, of each kind.
+    /// The number of trials for each kind of file damage.
     pub damages: usize,
 }
 
 pub struct Scenario {
     pub name: &'static str,
     pub why: &'static str,
-    /// How many servers it needs.
+    /// The number of servers that the cluster must have.
     pub servers: usize,
     pub steps: fn(&Length) -> Vec<Step>,
 }
@@ -121,7 +126,7 @@ pub struct Scenario {
 pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "leader-killed",
-        why: "kill -9 of the leader, again and again",
+        why: "kill -9 of the leader, repeatedly",
         servers: 3,
         steps: |length| {
             let round = [
@@ -138,7 +143,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "leader-isolated",
-        why: "the leader hears nobody and is heard by nobody: the others go on, and it serves nothing old",
+        why: "the leader is partitioned: the others keep writing, and it serves no stale reads",
         servers: 3,
         steps: |length| {
             vec![
@@ -162,7 +167,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "leader-paused",
-        why: "the leader sleeps and wakes, and believes that it still leads",
+        why: "the leader is paused, and resumes believing that it is still the leader",
         servers: 3,
         steps: |length| {
             vec![
@@ -179,10 +184,10 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "cuts",
-        why: "every combination of one-way cuts between three servers, by the roles that they have",
+        why: "every combination of one-way cuts between three servers, relative to the leader",
         servers: 3,
         steps: |length| {
-            some((1..=63).collect(), length.cuts)
+            sample((1..=63).collect(), length.cuts)
                 .flat_map(|mask| cut_round(mask, length))
                 .collect()
         },
@@ -204,10 +209,10 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "rolling-restart",
-        why: "each server ends in order and comes back, the leader too",
+        why: "each server is restarted gracefully, the leader last",
         servers: 3,
         steps: |_| {
-            let one = |who| {
+            let restart = |who| {
                 vec![
                     Step::Stop(who),
                     Step::Start(vec![who]),
@@ -215,12 +220,18 @@ pub const SCENARIOS: &[Scenario] = &[
                     Step::Written(20),
                 ]
             };
-            [vec![Step::Roles], one(FIRST), one(SECOND), one(LEADER)].concat()
+            [
+                vec![Step::Roles],
+                restart(FIRST),
+                restart(SECOND),
+                restart(LEADER),
+            ]
+            .concat()
         },
     },
     Scenario {
         name: "member-removed-while-cut",
-        why: "a server is removed while it is cut off, hears of it later, and comes back as a new one",
+        why: "a server is removed while it is partitioned, learns of that later, and joins as a new member",
         servers: 3,
         steps: |length| {
             vec![
@@ -245,7 +256,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "disk-wiped",
-        why: "a server that lost its disk refuses to come back under its old number, and joins as a new one",
+        why: "a server that lost its disk must not return under its old member ID, and joins as a new member",
         servers: 3,
         steps: |_| {
             vec![
@@ -258,11 +269,11 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "clocks-jump",
-        why: "the leader's clock jumps by an hour, ahead and back, and a follower's the other way; no node is taken for dead",
+        why: "the leader's clock jumps by an hour, ahead and back, and a follower's the other way; all nodes stay ready",
         servers: 3,
         steps: |length| {
             let mut steps = vec![Step::Roles];
-            // Only servers that were started here look at the clock's file.
+            // Only the servers that this program starts read the clock file, so restart all.
             for who in [FIRST, SECOND, LEADER] {
                 steps.extend([Step::Stop(who), Step::Start(vec![who]), Step::Ready]);
             }
@@ -301,7 +312,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "power-cut",
-        why: "all servers lose their power at once, and what was not synced is torn",
+        why: "all servers lose their power at once, and unsynced writes are torn",
         servers: 3,
         steps: |length| {
             let round = [
@@ -316,7 +327,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "disk-full",
-        why: "the leader's disk is full: another leads; all are: writes are refused, reads go on, and it heals by itself",
+        why: "the leader's disk is full: another server takes over; with all disks full, writes are refused and reads succeed until space is freed",
         servers: 3,
         steps: |_| {
             vec![
@@ -341,7 +352,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "followers-full",
-        why: "the disks of both followers are full: the leader, whose own has room, refuses writes and says why, and it heals by itself",
+        why: "the disks of both followers are full: the leader refuses writes with the reason, until space is freed",
         servers: 3,
         steps: |_| {
             vec![
@@ -387,7 +398,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "restore",
-        why: "all servers are killed and a backup taken under load is restored to one: all of it comes back and nothing else, every client lists again, the old cluster's servers are refused, containers go on",
+        why: "all servers are killed and a backup taken under load is restored to one: exactly its objects return, every client relists, the old cluster's servers are refused, and containers keep running",
         servers: 3,
         steps: |_| {
             vec![
@@ -402,10 +413,12 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "vote-forgotten",
-        why: "a voter loses its power before the vote that it was asked for is on its disk, and hears the former leader again",
+        why: "a voter loses power before its vote is on its disk, and then reconnects to the former leader",
         servers: 3,
         steps: |length| {
-            // The other follower is to lead, the voter's log is shorter than its own, and the former leader goes on.
+            // Cutting `voter` off first leaves its log shorter, so only `candidate` can win the
+            // election. If `voter` granted its vote before syncing it, it would forget the vote and
+            // give the old leader a second majority.
             let (candidate, voter) = (FIRST, SECOND);
             vec![
                 Step::Roles,
@@ -431,11 +444,12 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "loop-deposed",
-        why: "the leader is cut off until it takes the nodes for dead, and healed while that waits to be written: it never is",
+        why: "the leader is partitioned until it considers the nodes dead, and reconnected while that write is pending: the write must fail",
         servers: 3,
         steps: |_| {
             vec![
-                // Its nodes' leases are younger than its reign.
+                // Let the nodes renew their Leases under this leader, so that its grace period
+                // counts from those renewals and not from its election.
                 Step::Load(Duration::from_secs(15)),
                 Step::Roles,
                 Step::Cut(vec![
@@ -455,7 +469,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "files-damaged",
-        why: "bits turned over and ends cut off in every file of a stopped server: noticed, or harmless",
+        why: "each file of a stopped server gets flipped bits and is truncated: the damage is detected or harmless",
         servers: 3,
         steps: |length| {
             let damage = |how| Step::Damage {
@@ -480,21 +494,21 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "partitions-of-five",
-        why: "every partition of five servers into two groups or more, and ways cut in one direction: only a majority writes",
+        why: "every partition of five servers into two groups or more, and links cut in one direction: only a majority writes",
         servers: 5,
         steps: partitions::rounds,
     },
 ];
 
-/// So many of these, from the first to the last; all, where there are no more.
-fn some<T>(all: Vec<T>, count: usize) -> impl Iterator<Item = T> {
+/// Picks `count` evenly spaced items, or all if there are no more than that.
+fn sample<T>(all: Vec<T>, count: usize) -> impl Iterator<Item = T> {
     let length = all.len();
-    let passed = move |i: usize| i * count.min(length) / length;
+    let picked_before = move |i: usize| i * count.min(length) / length;
     let numbered = all.into_iter().enumerate();
-    numbered.filter_map(move |(i, one)| (passed(i + 1) > passed(i)).then_some(one))
+    numbered.filter_map(move |(i, item)| (picked_before(i + 1) > picked_before(i)).then_some(item))
 }
 
-/// Six links in one direction each; a bit for each that is cut.
+/// The six directed links. Bit `i` of a `mask` says whether link `i` is cut.
 const LINKS: [(usize, usize); 6] = [
     (LEADER, FIRST),
     (FIRST, LEADER),
@@ -520,45 +534,4 @@ fn cut_round(mask: u8, length: &Length) -> Vec<Step> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_combination_of_cuts_is_there_once() {
-        let length = Length {
-            kills: 1,
-            cuts: 63,
-            pause: Duration::ZERO,
-            hold: Duration::ZERO,
-            power: 1,
-            damages: 1,
-        };
-        let cuts = SCENARIOS
-            .iter()
-            .find(|scenario| scenario.name == "cuts")
-            .unwrap();
-        let steps = (cuts.steps)(&length);
-        let cuts: std::collections::BTreeSet<Vec<(usize, usize)>> = steps
-            .into_iter()
-            .filter_map(|step| match step {
-                Step::Cut(links) => Some(links),
-                _ => None,
-            })
-            .collect();
-        assert_eq!(cuts.len(), 63);
-    }
-
-    #[test]
-    fn some_are_taken_from_everywhere() {
-        for (count, expected) in [
-            (0, &[][..]),
-            (1, &[6]),
-            (2, &[3, 6]),
-            (3, &[2, 4, 6]),
-            (9, &[1, 2, 3, 4, 5, 6]),
-        ] {
-            let taken: Vec<i32> = some((1..=6).collect(), count).collect();
-            assert_eq!(taken, expected, "{count}");
-        }
-    }
-}
+mod tests;

@@ -1,4 +1,9 @@
-//! What a run proves: every check over what clients were told, and the figures that a person wants to see.
+//! Checks the *history* of a chaos run, the record of all client operations, and computes its
+//! statistics. No acknowledged write may be lost, reads and writes must be linearizable, and
+//! watches must deliver each change once and in order.
+//!
+//! Each update appends a unique value to its object. The objects at the end of the run therefore
+//! show which writes took effect.
 
 use crate::history::{Action, History, Mark, Operation, Outcome, Time};
 use crate::linear::{self, Violation};
@@ -14,19 +19,20 @@ pub struct Verdict {
     pub acknowledged: usize,
     pub refused: usize,
     pub unknown: usize,
-    /// Acknowledged writes that the objects do not show at the end.
+    /// The number of acknowledged writes that are missing from the objects at the end.
     pub lost: usize,
-    /// Acknowledged writes that were later than the backup which the cluster was restored from.
-    pub given_up: usize,
-    /// Consistent reads of a value that had been overwritten, and the overwriting acknowledged, before they began.
+    /// The number of acknowledged writes that a restore discarded, because they were newer than its
+    /// backup.
+    pub after_backup: usize,
+    /// The number of consistent reads that missed a write which was acknowledged before they began.
     pub stale: usize,
     pub keys: usize,
-    /// From the beginning of each fault to the first write that began since and was acknowledged once it was done, in
-    /// milliseconds; `None`: there was none.
+    /// For each fault that took the leader away, the milliseconds until writes succeeded again, or
+    /// `None` if they never did.
     pub recoveries: Vec<Option<u64>>,
     pub watch: WatchFigures,
-    /// Anything that must not be, in sentences. Empty: all is well.
-    pub wrong: Vec<String>,
+    /// A description of each violated invariant. The run has passed if there is none.
+    pub violations: Vec<String>,
 }
 
 #[derive(Debug, Default)]
@@ -37,28 +43,28 @@ pub struct WatchFigures {
 }
 
 impl Verdict {
-    /// Of another life of the same cluster.
+    /// Adds the results of another part of the same run.
     fn add(&mut self, other: Self) {
         self.operations += other.operations;
         self.acknowledged += other.acknowledged;
         self.refused += other.refused;
         self.unknown += other.unknown;
         self.lost += other.lost;
-        self.given_up += other.given_up;
+        self.after_backup += other.after_backup;
         self.stale += other.stale;
         self.keys += other.keys;
-        self.wrong.extend(other.wrong);
+        self.violations.extend(other.violations);
     }
 }
 
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = match &history.restored {
-        None => judge_one(history, u64::MAX),
+        None => judge_part(history, u64::MAX),
         Some(restored) => {
-            let (before, after) = restored::apart(history, restored);
-            let mut verdict = judge_one(&before, restored.revision);
-            verdict.add(judge_one(&after, u64::MAX));
-            restored::kept(&history.end, restored, &mut verdict.wrong);
+            let (before, after) = restored::split(history, restored);
+            let mut verdict = judge_part(&before, restored.revision);
+            verdict.add(judge_part(&after, u64::MAX));
+            restored::check_objects_kept(&history.end, restored, &mut verdict.violations);
             verdict
         }
     };
@@ -69,97 +75,115 @@ pub fn judge(history: &History) -> Verdict {
     verdict
 }
 
-/// One life of a cluster. Of what was acknowledged, that up to revision `held` must be there at its end, and no more.
-fn judge_one(history: &History, held: u64) -> Verdict {
+/// Checks a history that does not span a restore. The acknowledged writes up to revision
+/// `last_kept` must be in its final objects, and newer ones must not.
+fn judge_part(history: &History, last_kept: u64) -> Verdict {
     let operations = &history.operations;
-    let writes = || operations.iter().filter(|one| one.action != Action::Read);
-    let count = |outcome: Outcome| writes().filter(|one| one.outcome == outcome).count();
+    let writes = || {
+        operations
+            .iter()
+            .filter(|operation| operation.action != Action::Read)
+    };
+    let count = |outcome: Outcome| {
+        writes()
+            .filter(|operation| operation.outcome == outcome)
+            .count()
+    };
     let mut verdict = Verdict {
         operations: operations.len(),
-        acknowledged: writes().filter(|one| one.acknowledged().is_some()).count(),
+        acknowledged: writes()
+            .filter(|operation| operation.acknowledged().is_some())
+            .count(),
         refused: count(Outcome::Refused),
         unknown: count(Outcome::Unknown),
-        stale: stale(operations),
+        stale: count_stale_reads(operations),
         ..Verdict::default()
     };
-    kept(history, held, &mut verdict);
-    ordered(operations, &mut verdict.wrong);
+    check_writes_kept(history, last_kept, &mut verdict);
+    check_revision_order(operations, &mut verdict.violations);
     if verdict.stale > 0 {
         verdict
-            .wrong
+            .violations
             .push(format!("{} stale consistent reads", verdict.stale));
     }
     let mut by_key: BTreeMap<&str, Vec<Operation>> = BTreeMap::new();
-    for one in operations {
-        by_key.entry(&one.key).or_default().push(one.clone());
+    for operation in operations {
+        by_key
+            .entry(&operation.key)
+            .or_default()
+            .push(operation.clone());
     }
     verdict.keys = by_key.len();
     for (key, operations) in by_key {
         match linear::check(&operations) {
             Ok(()) => {}
-            Err(Violation::None(stuck)) => verdict.wrong.push(format!(
+            Err(Violation::None(stuck)) => verdict.violations.push(format!(
                 "not linearizable: {key}, no order explains {stuck:?}"
             )),
             Err(Violation::Undecided) => verdict
-                .wrong
+                .violations
                 .push(format!("not decided whether {key} is linearizable")),
         }
     }
     verdict
 }
 
-/// Every acknowledged write is in its object's history, and nothing is there twice, or refused.
-fn kept(history: &History, held: u64, verdict: &mut Verdict) {
+/// Checks that the final objects contain each acknowledged write once, and no refused write.
+fn check_writes_kept(history: &History, last_kept: u64, verdict: &mut Verdict) {
     let end: BTreeMap<&str, &[String]> = history
         .end
         .iter()
         .map(|object| (object.key.as_str(), &object.values[..]))
         .collect();
     for (key, values) in &end {
-        let mut once = BTreeSet::new();
-        for value in values.iter().filter(|value| !once.insert(*value)) {
+        let mut distinct = BTreeSet::new();
+        for value in values.iter().filter(|value| !distinct.insert(*value)) {
             verdict
-                .wrong
+                .violations
                 .push(format!("{value} was written to {key} twice"));
         }
     }
-    for one in &history.operations {
-        let Some(value) = one.value() else { continue };
+    for operation in &history.operations {
+        let Some(value) = operation.value() else {
+            continue;
+        };
         let is_there = end
-            .get(one.key.as_str())
+            .get(operation.key.as_str())
             .is_some_and(|values| values.iter().any(|v| v == value));
-        match one.outcome {
-            Outcome::Done { revision, .. } if revision > held => {
-                verdict.given_up += 1;
+        match operation.outcome {
+            Outcome::Done { revision, .. } if revision > last_kept => {
+                verdict.after_backup += 1;
                 if is_there {
-                    let wrong = format!("later than the backup, and yet it is there: {one:?}");
-                    verdict.wrong.push(wrong);
+                    let violation = format!("later than the backup, but restored: {operation:?}");
+                    verdict.violations.push(violation);
                 }
             }
             Outcome::Done { .. } if !is_there => {
                 verdict.lost += 1;
-                verdict.wrong.push(format!("lost: {one:?}"));
+                verdict.violations.push(format!("lost: {operation:?}"));
             }
             Outcome::Refused | Outcome::Conflict | Outcome::Absent if is_there => {
                 verdict
-                    .wrong
-                    .push(format!("refused, and yet it happened: {one:?}"));
+                    .violations
+                    .push(format!("refused, but applied: {operation:?}"));
             }
             _ => {}
         }
     }
 }
 
-/// Revisions grow with time, over all objects: what begins after an acknowledgement has a higher one.
-fn ordered(operations: &[Operation], wrong: &mut Vec<String>) {
+/// Checks that revisions follow real time, across all objects: a write that begins after another
+/// was acknowledged has a higher revision.
+fn check_revision_order(operations: &[Operation], violations: &mut Vec<String>) {
     let mut highest = 0;
-    for (one, write) in in_time(operations) {
-        match (write, one.acknowledged()) {
+    for (operation, phase) in in_time_order(operations) {
+        match (phase, operation.acknowledged()) {
             (CallPhase::Returned, Some(revision)) => highest = highest.max(revision),
-            // Kept in order of return below: a write knows what had returned when it began.
+            // The events are in time order, so `highest` is the newest revision that had been
+            // acknowledged when this write began.
             (CallPhase::Invoked, Some(revision)) if revision <= highest => {
-                wrong.push(format!(
-                    "revision {highest} was acknowledged before this began: {one:?}"
+                violations.push(format!(
+                    "revision {highest} was acknowledged before this began: {operation:?}"
                 ));
             }
             _ => {}
@@ -167,13 +191,14 @@ fn ordered(operations: &[Operation], wrong: &mut Vec<String>) {
     }
 }
 
-/// Reads that show an older revision than one acknowledged before they began.
-fn stale(operations: &[Operation]) -> usize {
+/// Counts the reads that return an older revision of an object than some client had seen before
+/// they began.
+fn count_stale_reads(operations: &[Operation]) -> usize {
     let mut newest: BTreeMap<&str, u64> = BTreeMap::new();
     let mut stale = 0;
-    for (one, step) in in_time(operations) {
-        let newest = newest.entry(&one.key).or_default();
-        match (step, &one.action, &one.outcome) {
+    for (operation, phase) in in_time_order(operations) {
+        let newest = newest.entry(&operation.key).or_default();
+        match (phase, &operation.action, &operation.outcome) {
             (CallPhase::Returned, _, Outcome::Done { revision, .. }) => {
                 *newest = (*newest).max(*revision)
             }
@@ -195,81 +220,102 @@ enum CallPhase {
     Returned,
 }
 
-fn in_time(operations: &[Operation]) -> impl Iterator<Item = (&Operation, CallPhase)> {
+/// Lists the start and the end of every operation, ordered by time.
+fn in_time_order(operations: &[Operation]) -> impl Iterator<Item = (&Operation, CallPhase)> {
     let mut steps: Vec<(Time, CallPhase, usize)> = Vec::new();
-    for (i, one) in operations.iter().enumerate() {
-        steps.push((one.invoked, CallPhase::Invoked, i));
-        steps.push((one.returned, CallPhase::Returned, i));
+    for (i, operation) in operations.iter().enumerate() {
+        steps.push((operation.invoked, CallPhase::Invoked, i));
+        steps.push((operation.returned, CallPhase::Returned, i));
     }
     steps.sort_unstable();
-    steps.into_iter().map(|(_, step, i)| (&operations[i], step))
+    steps
+        .into_iter()
+        .map(|(_, phase, i)| (&operations[i], phase))
 }
 
+/// The milliseconds from the start of `fault` to the first acknowledgment of a write that began
+/// after that start, and returned after the fault was fully injected.
 fn recovery(operations: &[Operation], fault: &Mark) -> Option<u64> {
-    let after = operations.iter().filter(|one| {
-        one.invoked >= fault.since && one.returned >= fault.at && one.acknowledged().is_some()
+    let after = operations.iter().filter(|operation| {
+        operation.invoked >= fault.since
+            && operation.returned >= fault.at
+            && operation.acknowledged().is_some()
     });
     after
-        .map(|one| (one.returned - fault.since) / 1_000_000)
+        .map(|operation| (operation.returned - fault.since) / 1_000_000)
         .min()
 }
 
-/// The watch contract: each change once, in order, none left out but where 410 said so.
-pub fn judge_watches(watched: &Watched, history: &History, behind: usize, verdict: &mut Verdict) {
-    let mut truth: BTreeSet<u64> = watched.changes.lock().keys().copied().collect();
-    truth.extend(
+/// Checks that each watcher saw every change once and in order, except for those that it skipped by
+/// relisting. `lagging_watchers` is the number that never saw the run's last write.
+pub fn judge_watches(
+    watched: &Watched,
+    history: &History,
+    lagging_watchers: usize,
+    verdict: &mut Verdict,
+) {
+    let mut all_revisions: BTreeSet<u64> = watched.changes.lock().keys().copied().collect();
+    all_revisions.extend(
         history
             .operations
             .iter()
             .filter_map(Operation::acknowledged),
     );
-    for one in &history.operations {
+    for operation in &history.operations {
         let seen = watched.changes.lock();
-        let seen = one.acknowledged().and_then(|revision| seen.get(&revision));
-        if seen.is_some_and(|(key, value)| *key != one.key || Some(value.as_str()) != one.value()) {
-            verdict
-                .wrong
-                .push(format!("watchers saw {seen:?} at the revision of {one:?}"));
+        let seen = operation
+            .acknowledged()
+            .and_then(|revision| seen.get(&revision));
+        if seen.is_some_and(|(key, value)| {
+            *key != operation.key || Some(value.as_str()) != operation.value()
+        }) {
+            verdict.violations.push(format!(
+                "watchers saw {seen:?} at the revision of {operation:?}"
+            ));
         }
     }
-    verdict.wrong.extend(watched.odd.lock().iter().cloned());
+    verdict
+        .violations
+        .extend(watched.anomalies.lock().iter().cloned());
     verdict.watch.watchers = watched.watchers.len();
     for (watcher, seen) in watched.watchers.iter().enumerate() {
         let seen = seen.lock();
         verdict.watch.events += seen
             .iter()
-            .filter(|one| matches!(one, Seen::Change(_)))
+            .filter(|item| matches!(item, Seen::Change(_)))
             .count();
         verdict.watch.relists += seen
             .iter()
-            .filter(|one| matches!(one, Seen::Listed(_)))
+            .filter(|item| matches!(item, Seen::Listed(_)))
             .count()
             .saturating_sub(1);
-        let told = history
+        let relisted = history
             .restored
             .as_ref()
-            .map(|restored| restored::told(&seen, restored));
-        for why in [Some(watch_contract(&seen, &truth)), told]
+            .map(|restored| restored::check_relisted(&seen, restored));
+        for violation in [Some(watch_contract(&seen, &all_revisions)), relisted]
             .into_iter()
             .flatten()
             .filter_map(Result::err)
         {
-            verdict.wrong.push(format!("watcher {watcher}: {why}"));
+            verdict
+                .violations
+                .push(format!("watcher {watcher}: {violation}"));
         }
     }
-    if behind > 0 {
-        verdict
-            .wrong
-            .push(format!("{behind} watchers never saw the last write"));
+    if lagging_watchers > 0 {
+        verdict.violations.push(format!(
+            "{lagging_watchers} watchers never saw the last write"
+        ));
     }
 }
 
-/// `truth`: the revisions of all changes there were.
-pub fn watch_contract(seen: &[Seen], truth: &BTreeSet<u64>) -> Result<(), String> {
+/// Checks one watcher's events against the revisions of all changes.
+pub fn watch_contract(seen: &[Seen], all_revisions: &BTreeSet<u64>) -> Result<(), String> {
     let mut at = None;
-    for one in seen {
-        at = Some(match (*one, at) {
-            // A list leaves out what lies between, and may not go back.
+    for item in seen {
+        at = Some(match (*item, at) {
+            // A relist skips the changes in between, but must not go back in time.
             (Seen::Listed(revision), Some(last)) if revision < last => {
                 return Err(format!("listed revision {revision} after {last}"));
             }
@@ -279,7 +325,7 @@ pub fn watch_contract(seen: &[Seen], truth: &BTreeSet<u64>) -> Result<(), String
                 if revision <= last {
                     return Err(format!("revision {revision} came after {last}"));
                 }
-                if let Some(missed) = truth.range(last + 1..revision).next() {
+                if let Some(missed) = all_revisions.range(last + 1..revision).next() {
                     return Err(format!(
                         "revision {missed} never came: {revision} follows {last}"
                     ));
@@ -290,7 +336,7 @@ pub fn watch_contract(seen: &[Seen], truth: &BTreeSet<u64>) -> Result<(), String
                 if revision < last {
                     return Err(format!("a bookmark for {revision} came after {last}"));
                 }
-                if let Some(missed) = truth.range(last + 1..revision + 1).next() {
+                if let Some(missed) = all_revisions.range(last + 1..revision + 1).next() {
                     return Err(format!(
                         "revision {missed} never came before the bookmark {revision}"
                     ));
@@ -304,7 +350,10 @@ pub fn watch_contract(seen: &[Seen], truth: &BTreeSet<u64>) -> Result<(), String
 
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let linear = self.wrong.iter().all(|w| !w.contains("linearizable"));
+        let linear = self
+            .violations
+            .iter()
+            .all(|violation| !violation.contains("linearizable"));
         write!(
             f,
             "{} operations on {} keys; writes: {} acknowledged, {} refused, {} unknown; lost {}; stale reads {}; linearizable {}",
@@ -317,8 +366,8 @@ impl fmt::Display for Verdict {
             self.stale,
             if linear { "yes" } else { "NO" }
         )?;
-        if self.given_up > 0 {
-            write!(f, "; {} later than the backup", self.given_up)?;
+        if self.after_backup > 0 {
+            write!(f, "; {} later than the backup", self.after_backup)?;
         }
         let mut times: Vec<u64> = self.recoveries.iter().flatten().copied().collect();
         times.sort_unstable();
@@ -338,11 +387,11 @@ impl fmt::Display for Verdict {
                 watch.watchers, watch.events, watch.relists
             )?;
         }
-        for wrong in self.wrong.iter().take(10) {
-            write!(f, "\n     WRONG: {wrong}")?;
+        for violation in self.violations.iter().take(10) {
+            write!(f, "\n     WRONG: {violation}")?;
         }
-        if self.wrong.len() > 10 {
-            write!(f, "\n     ... and {} more", self.wrong.len() - 10)?;
+        if self.violations.len() > 10 {
+            write!(f, "\n     ... and {} more", self.violations.len() - 10)?;
         }
         Ok(())
     }

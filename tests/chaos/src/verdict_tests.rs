@@ -1,8 +1,14 @@
-//! Each check sees its breach, and a good run passes all of them.
+//! Tests of the checks that judge a *history*, the record of a chaos run's client operations. A
+//! correct history passes, and each check detects its kind of violation.
+//!
+//! Times are in nanoseconds. Each update appends its value to the object, and `end` has the objects
+//! at the end of the run.
 
 use super::*;
 use crate::history::{Final, Kept, Mark, Restored};
 
+/// Builds a write that starts and returns at `times`. The value `a` is a create, and `a>b` is an
+/// update that expects `a` and appends `b`.
 fn write(key: &str, times: (Time, Time), value: &str, outcome: Outcome) -> Operation {
     let action = match value.split_once('>') {
         Some((expected, value)) => Action::Update {
@@ -65,7 +71,7 @@ fn good() -> History {
 #[test]
 fn a_good_run_passes() {
     let verdict = judge(&good());
-    assert_eq!(verdict.wrong, [""; 0]);
+    assert_eq!(verdict.violations, [""; 0]);
     assert_eq!(
         (
             verdict.acknowledged,
@@ -79,46 +85,52 @@ fn a_good_run_passes() {
 }
 
 #[test]
-fn a_fault_is_timed_from_before_it_until_it_is_done_and_a_write_is_accepted() {
-    let after = |done| {
+fn recovery_lasts_from_the_start_of_a_fault_to_the_first_write_after_it() {
+    // The fault begins at 2 ns, and the next write is acknowledged at 3 ms. That write counts only
+    // if the fault was fully injected by then. The result is in whole milliseconds.
+    let recoveries = |injected_at| {
         let mut history = good();
-        history.marks[0].at = done;
+        history.marks[0].at = injected_at;
         judge(&history).recoveries
     };
-    assert_eq!(after(2_500_000), [Some(2)]);
-    assert_eq!(after(3_500_000), [None]);
+    assert_eq!(recoveries(2_500_000), [Some(2)]);
+    assert_eq!(recoveries(3_500_000), [None]);
 }
 
 #[test]
-fn each_check_sees_its_breach() {
-    type Breach = fn(&mut History);
-    let breaches: [(&str, Breach); 6] = [
-        ("lost:", |h| h.end[0].values.truncate(1)),
-        ("twice", |h| h.end[0].values.push("b".into())),
-        ("refused, and yet it happened", |h| {
-            h.end[0].values.push("c".into())
+fn each_check_detects_its_violation() {
+    type Corruption = fn(&mut History);
+    // Each case is a part of the expected message, and a change that makes the history wrong.
+    let cases: [(&str, Corruption); 6] = [
+        ("lost:", |history| history.end[0].values.truncate(1)),
+        ("twice", |history| history.end[0].values.push("b".into())),
+        ("refused, but applied", |history| {
+            history.end[0].values.push("c".into())
         }),
-        ("stale", |h| h.operations[4].outcome = done("a", 10)),
-        ("not linearizable", |h| {
-            h.operations[4].outcome = Outcome::Absent
+        ("stale", |history| {
+            history.operations[4].outcome = done("a", 10)
         }),
-        ("was acknowledged before this began", |h| {
-            h.operations[2].outcome = done("b", 9)
+        ("not linearizable", |history| {
+            history.operations[4].outcome = Outcome::Absent
+        }),
+        ("was acknowledged before this began", |history| {
+            history.operations[2].outcome = done("b", 9)
         }),
     ];
-    for (expected, breach) in breaches {
+    for (expected, corrupt) in cases {
         let mut history = good();
-        breach(&mut history);
-        let wrong = judge(&history).wrong;
+        corrupt(&mut history);
+        let violations = judge(&history).violations;
         assert!(
-            wrong.iter().any(|wrong| wrong.contains(expected)),
-            "{expected}: {wrong:?}"
+            violations.iter().any(|message| message.contains(expected)),
+            "{expected}: {violations:?}"
         );
     }
 }
 
-/// A backup at revision 11: `b` was given up, `d` was written after the restore.
-fn brought_back() -> History {
+/// A correct history with a restore from a backup of revision 11. The restore discards `b`, and `d`
+/// is written afterwards. The restored cluster's revisions begin at 1,011.
+fn restored_history() -> History {
     let mut history = good();
     let updated = ["a".to_owned(), "d".to_owned()];
     let again = [
@@ -142,60 +154,64 @@ fn brought_back() -> History {
 }
 
 #[test]
-fn a_restore_gives_up_what_is_later_than_the_backup_and_nothing_else() {
-    let verdict = judge(&brought_back());
-    assert_eq!(verdict.wrong, [""; 0]);
-    let figures = (verdict.acknowledged, verdict.given_up, verdict.lost);
-    // The backup's own object counts as written.
+fn a_restore_discards_exactly_the_writes_after_the_backup() {
+    let verdict = judge(&restored_history());
+    assert_eq!(verdict.violations, [""; 0]);
+    let figures = (verdict.acknowledged, verdict.after_backup, verdict.lost);
+    // The restored object counts as one more acknowledged write.
     assert_eq!(figures, (4, 1, 0));
 
-    type Breach = fn(&mut History);
+    type Corruption = fn(&mut History);
     fn restored(history: &mut History) -> &mut Restored {
         history.restored.as_mut().unwrap()
     }
-    let breaches: [(&str, Breach); 6] = [
-        ("lost:", |h| restored(h).objects.clear()),
-        ("later than the backup", |h| {
-            restored(h).objects[0].values.push("b".into());
+    let cases: [(&str, Corruption); 6] = [
+        ("lost:", |history| restored(history).objects.clear()),
+        ("later than the backup", |history| {
+            restored(history).objects[0].values.push("b".into());
         }),
-        ("lost:", |h| restored(h).revision = 13),
-        ("later than the backup", |h| {
-            restored(h).objects[0].revision = 12;
+        ("lost:", |history| restored(history).revision = 13),
+        ("later than the backup", |history| {
+            restored(history).objects[0].revision = 12;
         }),
-        ("stale", |h| h.operations[5].outcome = Outcome::Absent),
-        ("and is", |h| h.end[0].values = vec!["d".into()]),
+        ("stale", |history| {
+            history.operations[5].outcome = Outcome::Absent
+        }),
+        ("and is", |history| history.end[0].values = vec!["d".into()]),
     ];
-    for (expected, breach) in breaches {
-        let mut history = brought_back();
-        breach(&mut history);
-        let wrong = judge(&history).wrong;
+    for (expected, corrupt) in cases {
+        let mut history = restored_history();
+        corrupt(&mut history);
+        let violations = judge(&history).violations;
         assert!(
-            wrong.iter().any(|wrong| wrong.contains(expected)),
-            "{expected}: {wrong:?}"
+            violations.iter().any(|message| message.contains(expected)),
+            "{expected}: {violations:?}"
         );
     }
 }
 
 #[test]
-fn nobody_watches_on_over_a_restore() {
+fn a_watcher_must_relist_after_a_restore() {
     use Seen::{Bookmark, Change, Listed};
-    let history = brought_back();
-    let told = |seen: &[Seen]| restored::told(seen, history.restored.as_ref().unwrap()).is_ok();
-    assert!(told(&[
+    let history = restored_history();
+    let is_valid =
+        |seen: &[Seen]| restored::check_relisted(seen, history.restored.as_ref().unwrap()).is_ok();
+    assert!(is_valid(&[
         Listed(10),
         Change(12),
         Listed(1_011),
         Change(1_012)
     ]));
-    assert!(!told(&[Listed(10), Change(12), Change(1_012)]));
-    assert!(!told(&[Listed(10), Bookmark(1_012)]));
-    assert!(!told(&[Listed(10), Change(12)]));
+    assert!(!is_valid(&[Listed(10), Change(12), Change(1_012)]));
+    assert!(!is_valid(&[Listed(10), Bookmark(1_012)]));
+    assert!(!is_valid(&[Listed(10), Change(12)]));
 }
 
 #[test]
-fn the_watch_contract() {
+fn a_watch_must_deliver_each_change_once_and_in_order() {
     use Seen::{Bookmark, Change, Listed};
-    let truth = BTreeSet::from([3, 5, 8, 9]);
+    let all_revisions = BTreeSet::from([3, 5, 8, 9]);
+    // Each case is the start of the expected error, or "" for none, and what a watcher saw.
     let cases: [(&str, &[Seen]); 11] = [
         ("", &[]),
         ("", &[Listed(1), Change(3), Bookmark(3), Bookmark(4)]),
@@ -232,7 +248,9 @@ fn the_watch_contract() {
         ),
     ];
     for (expected, seen) in cases {
-        let found = watch_contract(seen, &truth).err().unwrap_or_default();
+        let found = watch_contract(seen, &all_revisions)
+            .err()
+            .unwrap_or_default();
         assert!(
             found.starts_with(expected) && found.is_empty() == expected.is_empty(),
             "{seen:?}: {found:?}"

@@ -1,5 +1,6 @@
-//! Watchers that live through faults: each lists once, and then watches on from the last revision it has seen, at another
-//! server when one fails. 410 is the only reason to list again.
+//! The watch clients of the chaos tests. Each lists the test's objects once, and then watches from
+//! the last revision that it has seen. It moves to another server when one fails, and relists only
+//! after 410 Gone. What they saw is checked at the end of the run.
 
 use crate::client::{Client, register, revision};
 use http_body_util::BodyExt as _;
@@ -9,25 +10,29 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A server that sends nothing for so long is left. The load sends more often.
-const SILENCE: Duration = Duration::from_secs(10);
+/// A watcher leaves a server that sends nothing for this long. The test writes more often than
+/// that.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What one watcher saw, in the order of arrival.
+/// One thing that a watcher received, with its revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Seen {
-    /// It listed, and had all up to here.
+    /// A list, which includes all changes up to this revision.
     Listed(u64),
     Change(u64),
-    /// All changes up to here were sent.
+    /// A bookmark: the server has sent all changes up to this revision.
     Bookmark(u64),
 }
 
 #[derive(Default)]
 pub struct Watched {
+    /// What each watcher has received, in order.
     pub watchers: Vec<Mutex<Vec<Seen>>>,
-    /// What happened at each revision, as the first watcher saw it: object and value.
+    /// The change at each revision, as the first watcher to see it saw it: the object's name, and
+    /// the value that was appended.
     pub changes: Mutex<BTreeMap<u64, (String, String)>>,
-    pub odd: Mutex<Vec<String>>,
+    /// Descriptions of unexpected events, and of events on which watchers disagree.
+    pub anomalies: Mutex<Vec<String>>,
 }
 
 pub struct Watchers {
@@ -50,25 +55,26 @@ impl Watchers {
         Self { watched, tasks }
     }
 
-    /// Waits until all have seen `revision`, and ends them. How many have not, in the given time?
+    /// Waits until all watchers have seen `revision`, for at most `within`, and stops them. Also
+    /// returns the number that have not seen it.
     pub async fn end(mut self, revision: u64, within: Duration) -> (Arc<Watched>, usize) {
         let end = tokio::time::Instant::now() + within;
-        let behind = || {
+        let lagging = || {
             let watchers = self.watched.watchers.iter();
             watchers
-                .filter(|seen| last(&seen.lock()).is_none_or(|at| at < revision))
+                .filter(|seen| last_revision(&seen.lock()).is_none_or(|at| at < revision))
                 .count()
         };
-        while behind() > 0 && tokio::time::Instant::now() < end {
+        while lagging() > 0 && tokio::time::Instant::now() < end {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let behind = behind();
+        let lagging = lagging();
         self.tasks.shutdown().await;
-        (self.watched, behind)
+        (self.watched, lagging)
     }
 }
 
-fn last(seen: &[Seen]) -> Option<u64> {
+fn last_revision(seen: &[Seen]) -> Option<u64> {
     seen.last().map(|seen| match seen {
         Seen::Listed(at) | Seen::Change(at) | Seen::Bookmark(at) => *at,
     })
@@ -76,27 +82,27 @@ fn last(seen: &[Seen]) -> Option<u64> {
 
 impl Watched {
     async fn watch(&self, watcher: usize, clients: &[Client], namespace: &str) {
-        let mut turn = watcher;
-        let mut at = None;
+        let mut attempt = watcher;
+        let mut position = None;
         loop {
-            let client = &clients[turn % clients.len()];
-            match at {
+            let client = &clients[attempt % clients.len()];
+            match position {
                 None => {
                     if let Ok((revision, _)) = client.list(namespace).await {
                         self.watchers[watcher].lock().push(Seen::Listed(revision));
-                        at = Some(revision);
+                        position = Some(revision);
                         continue;
                     }
                 }
                 Some(after) => match self.follow(watcher, client, namespace, after).await {
-                    Followed::Gone => {
-                        at = None;
+                    WatchEnd::Gone => {
+                        position = None;
                         continue;
                     }
-                    Followed::Ended => at = last(&self.watchers[watcher].lock()),
+                    WatchEnd::Ended => position = last_revision(&self.watchers[watcher].lock()),
                 },
             }
-            turn += 1;
+            attempt += 1;
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
@@ -107,23 +113,23 @@ impl Watched {
         client: &Client,
         namespace: &str,
         after: u64,
-    ) -> Followed {
-        let Ok(answer) = client.watch(namespace, after).await else {
-            return Followed::Ended;
+    ) -> WatchEnd {
+        let Ok(response) = client.watch(namespace, after).await else {
+            return WatchEnd::Ended;
         };
-        match answer.status().as_u16() {
+        match response.status().as_u16() {
             200 => {}
-            410 => return Followed::Gone,
-            _ => return Followed::Ended,
+            410 => return WatchEnd::Gone,
+            _ => return WatchEnd::Ended,
         }
-        let mut body = answer.into_body();
+        let mut body = response.into_body();
         let mut text: Vec<u8> = Vec::new();
         loop {
             let Some(end) = text.iter().position(|byte| *byte == b'\n') else {
-                match tokio::time::timeout(SILENCE, body.frame()).await {
+                match tokio::time::timeout(IDLE_TIMEOUT, body.frame()).await {
                     Ok(Some(Ok(frame))) => text.extend(&frame.into_data().unwrap_or_default()[..]),
-                    // The end of the server cuts lines off, too.
-                    _ => return Followed::Ended,
+                    // The last line may be incomplete if the server has died. It is discarded.
+                    _ => return WatchEnd::Ended,
                 }
                 continue;
             };
@@ -131,40 +137,46 @@ impl Watched {
             text.drain(..=end);
             let object = &event["object"];
             let seen = match event["type"].as_str() {
-                Some("ADDED" | "MODIFIED") => self.change(object).map(Seen::Change),
+                Some("ADDED" | "MODIFIED") => self.record_change(object).map(Seen::Change),
                 Some("BOOKMARK") => revision(object).map(Seen::Bookmark),
-                Some("ERROR") if object["code"] == 410 => return Followed::Gone,
-                Some("ERROR") => return Followed::Ended,
+                Some("ERROR") if object["code"] == 410 => return WatchEnd::Gone,
+                Some("ERROR") => return WatchEnd::Ended,
                 _ => None,
             };
             match seen {
                 Some(seen) => self.watchers[watcher].lock().push(seen),
-                None => self.odd.lock().push(format!("{}: {event}", client.server)),
+                None => self
+                    .anomalies
+                    .lock()
+                    .push(format!("{}: {event}", client.server)),
             }
         }
     }
 
-    /// Notes what happened at a revision; all watchers must be told the same.
-    fn change(&self, object: &Value) -> Option<u64> {
+    /// Records a change, and returns its revision. All watchers must see the same change at a
+    /// revision.
+    fn record_change(&self, object: &Value) -> Option<u64> {
         let register = register(object)?;
         let name = object["metadata"]["name"].as_str()?.to_owned();
-        let what = (name, register.values.last()?.clone());
+        let written = (name, register.values.last()?.clone());
         let mut changes = self.changes.lock();
         let first = changes
             .entry(register.revision)
-            .or_insert_with(|| what.clone());
-        if *first != what {
-            let odd = format!(
-                "revision {} is {first:?} to one watcher and {what:?} to another",
+            .or_insert_with(|| written.clone());
+        if *first != written {
+            let anomaly = format!(
+                "revision {} is {first:?} to one watcher and {written:?} to another",
                 register.revision
             );
-            self.odd.lock().push(odd);
+            self.anomalies.lock().push(anomaly);
         }
         Some(register.revision)
     }
 }
 
-enum Followed {
+enum WatchEnd {
+    /// The server returned 410 Gone, so the watcher must relist.
     Gone,
+    /// The watch failed or was closed, and can be resumed on another server.
     Ended,
 }

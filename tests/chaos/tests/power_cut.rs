@@ -1,4 +1,9 @@
-//! The power goes while a store writes, from its first moment on: it opens again, and has all that it acknowledged.
+//! Cuts the power of a store while it starts or writes. Afterwards it must open again, and have
+//! every write that it acknowledged.
+//!
+//! The store runs in a child process, on a FUSE file system that discards a random part of the
+//! unsynced changes at a power failure. Each object holds a number that rises with every write. The
+//! variable `POWER_CUTS` sets the number of repetitions.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -10,16 +15,18 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_caravel-chaos");
-/// How long the store writes before each cut. It writes objects behind the log, after five seconds.
-const LIVES: [u64; 5] = [100, 5_500, 700, 6_500, 7_500];
-/// A start makes some 50 changes to the disk.
-const MOST_STEPS: u64 = 200;
-const PATIENCE: Duration = Duration::from_secs(120);
+/// How long the store writes before each power failure. After five seconds it begins to move
+/// changes from the log to the database, so some runs are longer than that.
+const RUN_MILLIS: [u64; 5] = [100, 5_500, 700, 6_500, 7_500];
+/// An upper bound on the changes to the disk during a start, which makes about 50.
+const MAX_STEPS: u64 = 200;
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// By name, the newest number.
+/// The newest number of each object, by the object's name.
 type Objects = BTreeMap<String, u64>;
 
-/// A disk in memory, mounted until this is dropped.
+/// The FUSE file system, which stays mounted until this is dropped. The fields are its process, the
+/// pipe for its commands, and the pipe of its responses.
 struct Disk(Child, Option<ChildStdin>, BufReader<ChildStdout>);
 
 impl Disk {
@@ -31,28 +38,29 @@ impl Disk {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let orders = child.stdin.take();
-        let answers = BufReader::new(child.stdout.take().unwrap());
-        let mut disk = Disk(child, orders, answers);
-        assert_eq!(disk.answer(), "mounted");
+        let commands = child.stdin.take();
+        let responses = BufReader::new(child.stdout.take().unwrap());
+        let mut disk = Disk(child, commands, responses);
+        assert_eq!(disk.response(), "mounted");
         disk
     }
 
-    fn answer(&mut self) -> String {
+    fn response(&mut self) -> String {
         let mut line = String::new();
         self.2.read_line(&mut line).unwrap();
         line.trim_end().to_owned()
     }
 
-    fn ask(&mut self, order: &str) -> String {
-        writeln!(self.1.as_mut().unwrap(), "{order}").unwrap();
-        self.answer()
+    fn send(&mut self, command: &str) -> String {
+        writeln!(self.1.as_mut().unwrap(), "{command}").unwrap();
+        self.response()
     }
 
+    /// Simulates a power failure. Returns a description for the messages of failed assertions.
     fn cut(&mut self) -> String {
         let seed: u32 = rand::random();
-        let taken = self.ask(&format!("cut {seed}"));
-        format!("seed {seed}, sectors unsynced, lost, names: {taken}")
+        let losses = self.send(&format!("cut {seed}"));
+        format!("seed {seed}, sectors unsynced, lost, names: {losses}")
     }
 }
 
@@ -64,15 +72,16 @@ impl Drop for Disk {
 }
 
 /// A store that writes until it is killed.
-struct Life {
+struct StoreProcess {
     child: Child,
-    /// What it found, once it is open.
+    /// Receives the objects that the store found, once it has opened.
     found: Receiver<Objects>,
+    /// The thread that collects the writes that the store has acknowledged.
     wrote: Option<JoinHandle<Objects>>,
 }
 
-impl Life {
-    fn begin(dir: &Path, keys: &Path, flags: &[&str]) -> Self {
+impl StoreProcess {
+    fn start(dir: &Path, keys: &Path, flags: &[&str]) -> Self {
         let mut child = Command::new(PROGRAM)
             .arg("store")
             .args([dir, keys])
@@ -90,27 +99,28 @@ impl Life {
             }
             objects(lines)
         }));
-        Life {
+        StoreProcess {
             child,
             found,
             wrote,
         }
     }
 
-    fn end(&mut self) -> Objects {
+    fn kill(&mut self) -> Objects {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
         self.wrote.take().unwrap().join().unwrap()
     }
 }
 
-impl Drop for Life {
+impl Drop for StoreProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
+/// Parses the store's output, whose lines are `has NAME NUMBER` or `wrote NAME NUMBER`.
 fn objects(lines: impl Iterator<Item = String>) -> Objects {
     let mut objects = Objects::new();
     for line in lines {
@@ -135,7 +145,7 @@ struct Machine {
 }
 
 impl Machine {
-    /// `None` if the test is skipped.
+    /// Returns `None` if the test must be skipped, because it needs root and FUSE.
     fn new() -> Option<Self> {
         if caravel_support::skip::without_root() {
             return None;
@@ -168,15 +178,15 @@ impl Machine {
         }
     }
 
-    fn open(&self, flags: &[&str]) -> Life {
-        let store = Life::begin(&self.data(), self.keys.path(), flags);
+    fn open(&self, flags: &[&str]) -> StoreProcess {
+        let store = StoreProcess::start(&self.data(), self.keys.path(), flags);
         let found = store.found.recv();
-        self.check(&found.unwrap_or_else(|_| panic!("it does not open; {}", self.last_cut)));
+        self.check(&found.unwrap_or_else(|_| panic!("the store does not open; {}", self.last_cut)));
         store
     }
 
-    fn cut(&mut self, mut store: Life) {
-        let wrote = store.end();
+    fn cut(&mut self, mut store: StoreProcess) {
+        let wrote = store.kill();
         if let Ok(found) = store.found.try_recv() {
             self.check(&found);
         }
@@ -184,30 +194,37 @@ impl Machine {
         self.last_cut = self.disk.cut();
     }
 
-    /// Opens and checks the store, and cuts the power `life` milliseconds after `file` has appeared in it.
-    fn run(&mut self, file: &str, life: u64, flags: &[&str]) {
+    /// Opens and checks the store, and cuts the power `run_millis` after `file` has appeared in its
+    /// directory. The file `guard` exists as soon as the store is open.
+    fn run(&mut self, file: &str, run_millis: u64, flags: &[&str]) {
         let store = self.open(flags);
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !self.data().join(file).exists() {
             assert!(Instant::now() < deadline, "no {file}; {}", self.last_cut);
             thread::sleep(Duration::from_micros(500));
         }
-        thread::sleep(Duration::from_millis(life));
+        thread::sleep(Duration::from_millis(run_millis));
         self.cut(store);
     }
 
-    /// Starts the store, and cuts the power at the nth change to the disk that syncs at least `sectors`. True if it was open by then.
-    fn run_for(&mut self, changes: u64, sectors: usize, flags: &[&str]) -> bool {
-        self.disk.ask(&format!("limit {changes} {sectors}"));
-        let mut store = Life::begin(&self.data(), self.keys.path(), flags);
-        let deadline = Instant::now() + PATIENCE;
+    /// Starts the store, and cuts the power at change number `changes` to the disk. If `sectors` is
+    /// above 0, only syncs of at least that many sectors count. Returns whether the store had
+    /// opened by then.
+    fn run_until_change(&mut self, changes: u64, sectors: usize, flags: &[&str]) -> bool {
+        self.disk.send(&format!("limit {changes} {sectors}"));
+        let mut store = StoreProcess::start(&self.data(), self.keys.path(), flags);
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let has_ended = store.child.try_wait().unwrap().is_some();
-            if self.disk.ask("left") == "0" {
+            if self.disk.send("left") == "0" {
                 break;
             }
-            assert!(!has_ended, "it does not run; {}", self.last_cut);
-            assert!(Instant::now() < deadline, "it hangs; {}", self.last_cut);
+            assert!(!has_ended, "the store has exited; {}", self.last_cut);
+            assert!(
+                Instant::now() < deadline,
+                "the store hangs; {}",
+                self.last_cut
+            );
             thread::sleep(Duration::from_millis(1));
         }
         let found = store.found.try_recv();
@@ -218,92 +235,98 @@ impl Machine {
     }
 }
 
+/// The number of power failures that a test should cause.
 fn cuts(default: usize) -> usize {
     std::env::var("POWER_CUTS").map_or(default, |count| count.parse().unwrap())
 }
 
 #[test]
-fn a_store_keeps_what_it_acknowledged_when_the_power_goes() {
+fn acknowledged_writes_survive_power_failures() {
     let Some(mut machine) = Machine::new() else {
         return;
     };
-    for (done, life) in LIVES.iter().cycle().enumerate() {
-        // A slow machine needs more lives to write that many objects.
+    for (done, run_millis) in RUN_MILLIS.iter().cycle().enumerate() {
+        // A slow machine needs more runs to write that many objects.
         let objects = machine.acknowledged.len();
-        if done >= cuts(LIVES.len()) && objects > 100 {
+        if done >= cuts(RUN_MILLIS.len()) && objects > 100 {
             break;
         }
-        assert!(done < 10 * cuts(LIVES.len()), "only {objects} objects");
-        machine.run("guard", *life, &[]);
+        assert!(done < 10 * cuts(RUN_MILLIS.len()), "only {objects} objects");
+        machine.run("guard", *run_millis, &[]);
     }
     machine.open(&[]);
 }
 
 #[test]
-fn the_power_may_go_while_disk_space_is_returned() {
+fn a_store_survives_a_power_failure_during_defragmentation() {
     let Some(mut machine) = Machine::new() else {
         return;
     };
-    // During the copy, and around the exchange.
+    // Defragmentation copies the database to `sled.new`, and then swaps the directories. The power
+    // fails up to `max_millis` after the file appears: during the copy, or around the swap.
     let moments = [
         ("sled.new", 50),
         ("sled.new/journal-1", 8),
         ("sled.new/journal-1", 100),
     ];
-    for (file, spread) in moments.iter().cycle().take(cuts(12) + 1) {
-        machine.run(file, rand::random_range(0..*spread), &["--reclaim"]);
+    for (file, max_millis) in moments.iter().cycle().take(cuts(12) + 1) {
+        // `--reclaim` makes the store defragment itself continuously.
+        machine.run(file, rand::random_range(0..*max_millis), &["--reclaim"]);
     }
     assert!(!machine.acknowledged.is_empty());
 }
 
 #[test]
-fn the_power_may_go_while_long_objects_are_written() {
+fn a_store_survives_a_power_failure_while_it_writes_large_objects() {
     let Some(mut machine) = Machine::new() else {
         return;
     };
-    // Just before a sync of a whole segment of sled's or more.
+    // The power fails just before a sync of at least 1,000 sectors, which is about one of sled's
+    // segments. `--eager` moves changes from the log to sled at once.
     for _ in 0..cuts(8) {
-        machine.run_for(rand::random_range(1..16), 1000, &["--eager"]);
+        machine.run_until_change(rand::random_range(1..16), 1000, &["--eager"]);
     }
     machine.open(&[]);
     assert!(!machine.acknowledged.is_empty());
 }
 
-/// Each step of a start, so many times: what is lost at a step is random.
+/// Yields the number of each disk change of a start `times` times, because what a power failure
+/// loses is random.
 fn steps(times: usize) -> impl Iterator<Item = u64> {
-    (1..=MOST_STEPS).flat_map(move |step| iter::repeat_n(step, times))
+    (1..=MAX_STEPS).flat_map(move |step| iter::repeat_n(step, times))
 }
 
 #[test]
-fn the_power_may_go_at_each_step_of_the_first_start() {
+fn a_store_survives_a_power_failure_at_each_step_of_its_first_start() {
     for changes in steps(cuts(2)) {
         let Some(mut machine) = Machine::new() else {
             return;
         };
-        let was_open = machine.run_for(changes, 0, &["--reclaim"]);
+        let was_open = machine.run_until_change(changes, 0, &["--reclaim"]);
         machine.open(&[]);
         if was_open {
             return;
         }
     }
-    panic!("a start takes more than {MOST_STEPS} steps");
+    panic!("a start takes more than {MAX_STEPS} steps");
 }
 
 #[test]
-fn the_power_may_go_at_each_step_of_a_restart() {
+fn a_store_survives_a_power_failure_at_each_step_of_a_restart() {
     for changes in steps(cuts(1)) {
         let Some(mut machine) = Machine::new() else {
             return;
         };
-        // The first life leaves a log, and the second a snapshot of it and more log.
+        // The first run leaves a log. The second leaves a snapshot of that log, and more log
+        // entries.
         for _ in 0..2 {
             machine.run("guard", 20, &["--reclaim"]);
         }
-        let was_open = machine.run_for(changes, 0, &["--reclaim"]);
+        let was_open = machine.run_until_change(changes, 0, &["--reclaim"]);
         machine.open(&[]);
         if was_open {
             return;
         }
     }
-    panic!("a start takes more than {MOST_STEPS} steps");
+    panic!("a start takes more than {MAX_STEPS} steps");
 }

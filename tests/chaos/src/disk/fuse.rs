@@ -1,10 +1,18 @@
-//! The disk as the kernel sees it: mounted over a directory of a host, and told what to do by lines on standard input.
+//! Mounts the in-memory [`Disk`], which simulates power failures, with FUSE. The kernel caches
+//! nothing, so processes see the effects of a power failure at once.
 //!
-//! Nothing is cached by the kernel, so that what a power cut changed is seen. `slow MS`, `lie`, `fail`, `cut SEED`, `lose`
-//! and `end` are answered with a line each, in order. Whoever waits for a slow sync cannot be killed before it is answered: `fail`
-//! answers those, without having done it, and is over with the power cut that follows. After `limit N SECTORS` the Nth
-//! change (a write, a sync or a name) and all later ones fail, until the power cut; `left` answers how many remain. With SECTORS above
-//! 0, only syncs of that many sectors count.
+//! Each line on standard input is a command, and gets one line of response:
+//! - `slow MS`: each sync takes this many milliseconds.
+//! - `lie`: syncs do nothing.
+//! - `fail`: slow syncs fail at once, until the next power failure. This lets a test kill a process
+//!   that waits for one, which is not possible while the sync lasts.
+//! - `limit N SECTORS`: the Nth change (a write, a sync or a change of a directory) and all later
+//!   ones fail, until the next power failure. If SECTORS is above 0, only syncs of at least that
+//!   many sectors count.
+//! - `left`: responds with the number of changes until that limit.
+//! - `cut SEED`: a power failure that loses a random part of the unsynced changes.
+//! - `lose`: a power failure that loses all of them.
+//! - `end`: unmounts the disk.
 
 use super::{Disk, File, Node, ROOT};
 use anyhow::Context as _;
@@ -24,25 +32,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-const NOW: Duration = Duration::ZERO;
-/// So that a slow sync holds up nobody else.
+const CACHE_TTL: Duration = Duration::ZERO;
+/// There are several threads, so that a slow sync does not block other requests.
 const THREADS: usize = 4;
-/// How often a slow sync looks whether it fails.
-const GLANCE: Duration = Duration::from_millis(20);
+/// How often a slow sync checks whether it should fail.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-struct Shown {
+struct FuseDisk {
     disk: Arc<Mutex<Disk>>,
-    /// Milliseconds that a sync takes.
+    /// The milliseconds that a sync takes.
     slow: Arc<AtomicU64>,
-    /// A sync that takes time fails at once.
+    /// Whether slow syncs fail at once.
     fails: Arc<AtomicBool>,
     limit: Arc<Mutex<Limit>>,
 }
 
 #[derive(Clone, Copy)]
 struct Limit {
+    /// The number of changes until the disk begins to fail.
     left: u64,
-    /// A change counts if it syncs at least so many.
+    /// If this is above 0, only syncs of at least this many sectors count as changes.
     sectors: usize,
 }
 
@@ -51,14 +60,15 @@ const NO_LIMIT: Limit = Limit {
     sectors: 0,
 };
 
-/// Mounts a copy of what lies in `dir` over it, until standard input ends or says so; then what it holds is left in `dir`.
+/// Mounts a copy of `dir` over `dir`, and runs commands until `end` or the end of standard input.
+/// It then writes the disk's contents back to the real directory.
 pub fn serve(dir: &Path) -> anyhow::Result<()> {
     let disk = Disk::load(dir).with_context(|| format!("read {}", dir.display()))?;
     let disk = Arc::new(Mutex::new(disk));
     let slow = Arc::new(AtomicU64::new(0));
     let fails = Arc::new(AtomicBool::new(false));
     let limit = Arc::new(Mutex::new(NO_LIMIT));
-    let shown = Shown {
+    let filesystem = FuseDisk {
         disk: disk.clone(),
         slow: slow.clone(),
         fails: fails.clone(),
@@ -70,58 +80,63 @@ pub fn serve(dir: &Path) -> anyhow::Result<()> {
         fuser::MountOption::DefaultPermissions,
     ];
     config.n_threads = Some(THREADS);
-    // The directory that the mount covers. By its path this process would ask itself, and wait for ever, where a server that
-    // is broken holds on to the mount.
-    let below = std::fs::File::open(dir)?;
-    let session = fuser::spawn_mount(shown, dir, &config).context("mount (is there /dev/fuse?)")?;
-    let mut answers = std::io::stdout();
-    writeln!(answers, "mounted")?;
+    // Open the real directory before the mount covers it. If a broken server keeps the mount busy,
+    // the path would still lead to this process's own file system, and using it would deadlock.
+    let covered = std::fs::File::open(dir)?;
+    let session =
+        fuser::spawn_mount(filesystem, dir, &config).context("mount (is there /dev/fuse?)")?;
+    let mut stdout = std::io::stdout();
+    writeln!(stdout, "mounted")?;
     for line in std::io::stdin().lock().lines() {
         let line = line?;
         let words: Vec<&str> = line.split(' ').collect();
         match words[..] {
             ["slow", time] => {
                 slow.store(time.parse()?, Ordering::Relaxed);
-                writeln!(answers, "slow")?;
+                writeln!(stdout, "slow")?;
             }
             ["lie"] => {
-                disk.lock().lies = true;
-                writeln!(answers, "lies")?;
+                disk.lock().ignores_sync = true;
+                writeln!(stdout, "lies")?;
             }
             ["fail"] => {
                 fails.store(true, Ordering::Relaxed);
-                writeln!(answers, "fails")?;
+                writeln!(stdout, "fails")?;
             }
             ["limit", left, sectors] => {
                 let (left, sectors) = (left.parse()?, sectors.parse()?);
                 *limit.lock() = Limit { left, sectors };
-                writeln!(answers, "limited")?;
+                writeln!(stdout, "limited")?;
             }
-            ["left"] => writeln!(answers, "{}", limit.lock().left)?,
+            ["left"] => writeln!(stdout, "{}", limit.lock().left)?,
             ["cut", _] | ["lose"] => {
                 *limit.lock() = NO_LIMIT;
                 fails.store(false, Ordering::Relaxed);
-                let taken = match words.get(1) {
+                let losses = match words.get(1) {
                     Some(seed) => disk.lock().cut(seed.parse()?),
                     None => disk.lock().lose(),
                 };
-                writeln!(answers, "{} {} {}", taken.loose, taken.lost, taken.names)?;
+                writeln!(
+                    stdout,
+                    "{} {} {}",
+                    losses.unsynced, losses.lost, losses.names
+                )?;
             }
             ["end"] => break,
             _ => anyhow::bail!("no such command: {line}"),
         }
-        answers.flush()?;
+        stdout.flush()?;
     }
     drop(session);
-    let below = format!("/proc/self/fd/{}", below.as_raw_fd());
-    keep(&disk.lock(), ROOT, Path::new(&below))
+    let covered = format!("/proc/self/fd/{}", covered.as_raw_fd());
+    copy_out(&disk.lock(), ROOT, Path::new(&covered))
         .with_context(|| format!("write {}", dir.display()))?;
-    writeln!(answers, "ended")?;
+    writeln!(stdout, "ended")?;
     Ok(())
 }
 
-/// Leaves what the disk holds in a directory, and nothing else.
-fn keep(disk: &Disk, number: u64, to: &Path) -> std::io::Result<()> {
+/// Makes the real directory `to` an exact copy of the disk's directory `number`.
+fn copy_out(disk: &Disk, number: u64, to: &Path) -> std::io::Result<()> {
     let Some(Node::Dir(names)) = disk.node(number) else {
         return Ok(());
     };
@@ -145,7 +160,7 @@ fn keep(disk: &Disk, number: u64, to: &Path) -> std::io::Result<()> {
                 if !path.exists() {
                     std::fs::create_dir(&path)?;
                 }
-                keep(disk, *number, &path)?;
+                copy_out(disk, *number, &path)?;
             }
             None => {}
         }
@@ -177,9 +192,10 @@ fn attributes(number: u64, node: &Node) -> FileAttr {
     }
 }
 
-impl Shown {
-    /// The disk, for one change, which may be the sync of a node. `None` once the limit is reached.
-    fn change(&self, synced: Option<u64>) -> Option<MutexGuard<'_, Disk>> {
+impl FuseDisk {
+    /// Counts one change against the limit, and locks the disk for it. `synced` is the inode, if
+    /// the change is a sync. Returns `None` once the limit is reached.
+    fn begin_change(&self, synced: Option<u64>) -> Option<MutexGuard<'_, Disk>> {
         let (disk, mut limit) = (self.disk.lock(), self.limit.lock());
         if synced.map_or(0, |number| disk.unsynced(number)) >= limit.sectors {
             limit.left = limit.left.saturating_sub(1);
@@ -189,32 +205,32 @@ impl Shown {
 
     fn entry(&self, number: u64, reply: ReplyEntry) {
         match self.disk.lock().node(number) {
-            Some(node) => reply.entry(&NOW, &attributes(number, node), Generation(0)),
+            Some(node) => reply.entry(&CACHE_TTL, &attributes(number, node), Generation(0)),
             None => reply.error(Errno::ENOENT),
         }
     }
 
     fn remove(&self, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let Some(mut disk) = self.change(None) else {
+        let Some(mut disk) = self.begin_change(None) else {
             return reply.error(Errno::EIO);
         };
         let name = name.to_string_lossy();
         if disk.child(parent.0, &name).is_none() {
             return reply.error(Errno::ENOENT);
         }
-        disk.name(parent.0, &name, None);
+        disk.set_entry(parent.0, &name, None);
         reply.ok();
     }
 
-    fn synced(&self, number: u64, reply: ReplyEmpty) {
+    fn sync(&self, number: u64, reply: ReplyEmpty) {
         let until = Instant::now() + Duration::from_millis(self.slow.load(Ordering::Relaxed));
         while let Some(left) = until.checked_duration_since(Instant::now()) {
             if self.fails.load(Ordering::Relaxed) {
                 return reply.error(Errno::EIO);
             }
-            std::thread::sleep(left.min(GLANCE));
+            std::thread::sleep(left.min(POLL_INTERVAL));
         }
-        let Some(mut disk) = self.change(Some(number)) else {
+        let Some(mut disk) = self.begin_change(Some(number)) else {
             return reply.error(Errno::EIO);
         };
         disk.sync(number);
@@ -222,7 +238,7 @@ impl Shown {
     }
 }
 
-impl Filesystem for Shown {
+impl Filesystem for FuseDisk {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         // The parts of a large write must arrive in order, so that `limit` always fails the same ones.
         config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
@@ -239,7 +255,7 @@ impl Filesystem for Shown {
 
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         match self.disk.lock().node(ino.0) {
-            Some(node) => reply.attr(&NOW, &attributes(ino.0, node)),
+            Some(node) => reply.attr(&CACHE_TTL, &attributes(ino.0, node)),
             None => reply.error(Errno::ENOENT),
         }
     }
@@ -253,14 +269,14 @@ impl Filesystem for Shown {
         _: bool,
         reply: ReplyAttr,
     ) {
-        let Some(mut disk) = self.change(None) else {
+        let Some(mut disk) = self.begin_change(None) else {
             return reply.error(Errno::EIO);
         };
         if let Some(size) = changes.size {
             disk.resize(ino.0, size as usize);
         }
         match disk.node(ino.0) {
-            Some(node) => reply.attr(&NOW, &attributes(ino.0, node)),
+            Some(node) => reply.attr(&CACHE_TTL, &attributes(ino.0, node)),
             None => reply.error(Errno::ENOENT),
         }
     }
@@ -276,16 +292,16 @@ impl Filesystem for Shown {
         _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let Some(mut disk) = self.change(None) else {
+        let Some(mut disk) = self.begin_change(None) else {
             return reply.error(Errno::EIO);
         };
-        let made = disk.make(
+        let inode = disk.create(
             parent.0,
             &name.to_string_lossy(),
             Node::Dir(BTreeMap::new()),
         );
         drop(disk);
-        self.entry(made, reply);
+        self.entry(inode, reply);
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -307,7 +323,7 @@ impl Filesystem for Shown {
         _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let Some(mut disk) = self.change(None) else {
+        let Some(mut disk) = self.begin_change(None) else {
             return reply.error(Errno::EIO);
         };
         let (old, new) = (name.to_string_lossy(), newname.to_string_lossy());
@@ -317,8 +333,8 @@ impl Filesystem for Shown {
         if flags == RenameFlags::RENAME_EXCHANGE && parent == newparent {
             disk.exchange(parent.0, &old, &new);
         } else if flags.is_empty() {
-            disk.name(newparent.0, &new, Some(number));
-            disk.name(parent.0, &old, None);
+            disk.set_entry(newparent.0, &new, Some(number));
+            disk.set_entry(parent.0, &old, None);
         } else {
             return reply.error(Errno::EINVAL);
         }
@@ -326,10 +342,10 @@ impl Filesystem for Shown {
     }
 
     fn link(&self, _: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let Some(mut disk) = self.change(None) else {
+        let Some(mut disk) = self.begin_change(None) else {
             return reply.error(Errno::EIO);
         };
-        disk.name(parent.0, &name.to_string_lossy(), Some(ino.0));
+        disk.set_entry(parent.0, &name.to_string_lossy(), Some(ino.0));
         drop(disk);
         self.entry(ino.0, reply);
     }
@@ -351,18 +367,18 @@ impl Filesystem for Shown {
         _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        let Some(mut disk) = self.change(None) else {
+        let Some(mut disk) = self.begin_change(None) else {
             return reply.error(Errno::EIO);
         };
-        let made = disk.make(
+        let inode = disk.create(
             parent.0,
             &name.to_string_lossy(),
             Node::File(File::default()),
         );
-        match disk.node(made) {
+        match disk.node(inode) {
             Some(node) => reply.created(
-                &NOW,
-                &attributes(made, node),
+                &CACHE_TTL,
+                &attributes(inode, node),
                 Generation(0),
                 FileHandle(0),
                 FopenFlags::FOPEN_DIRECT_IO,
@@ -404,7 +420,7 @@ impl Filesystem for Shown {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let Some(mut disk) = self.change(None) else {
+        let Some(mut disk) = self.begin_change(None) else {
             return reply.error(Errno::EIO);
         };
         if disk.write(ino.0, offset as usize, data) {
@@ -424,11 +440,11 @@ impl Filesystem for Shown {
     }
 
     fn fsync(&self, _: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        self.synced(ino.0, reply);
+        self.sync(ino.0, reply);
     }
 
     fn fsyncdir(&self, _: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        self.synced(ino.0, reply);
+        self.sync(ino.0, reply);
     }
 
     fn readdir(

@@ -1,69 +1,83 @@
-//! Followers that lack so much of the log that only a snapshot brings them up to date, and servers that claim to lead.
+//! The chaos steps for a follower that falls so far behind that it needs a snapshot, and the step
+//! that waits for a server to report itself as the leader.
+//!
+//! `who` is a server's *role*: an index into `roles`, the list of server names with the leader
+//! first.
 
-use super::{AGAIN, Field, PATIENCE};
+use super::{Field, POLL_INTERVAL, STEP_TIMEOUT};
 use anyhow::ensure;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-/// Bytes of an object that is to fill the log, and how many are written at once.
-const LARGE: usize = 900_000;
+/// The size of the objects that fill the log.
+const OBJECT_BYTES: usize = 900_000;
 const AT_ONCE: usize = 3;
-/// How much is written at the least, so that installing it takes a while.
-const LEAST: usize = 60;
-/// Longer than this no log is.
-const MOST: usize = 2_000;
+/// The fewest objects that are written, so that installing the snapshot takes a while.
+const MIN_WRITES: usize = 60;
+/// The leader must have purged its log after this many writes.
+const MAX_WRITES: usize = 2_000;
 
 impl Field<'_> {
-    /// The purge of the leader must go past what `who` has, or nothing was tried.
+    /// Writes until the leader has purged entries that the partitioned follower `who` lacks. It
+    /// then needs a snapshot to catch up.
     pub(super) async fn outgrow(&mut self, who: usize) -> anyhow::Result<()> {
         let (name, leader) = (self.name(who)?, self.name(crate::scenario::LEADER)?);
-        let has = self.clients[&name]
+        let last_index = self.clients[&name]
             .metric("caravel_raft_last_log_index")
             .await?;
         let client = self.clients[&leader].clone();
         let mut purged = 0;
-        for round in 0..MOST / AT_ONCE {
+        for round in 0..MAX_WRITES / AT_ONCE {
             let mut writes = JoinSet::new();
-            for one in 0..AT_ONCE {
+            for index in 0..AT_ONCE {
                 let (client, namespace) = (client.clone(), self.load.namespace().to_owned());
-                // The same again and again: it is the log that is to grow.
-                let object = format!("large-{}", (round * AT_ONCE + one) % LEAST);
-                writes.spawn(async move { client.bulk(&namespace, &object, LARGE).await });
+                // Overwrite the same objects, so that the log grows but the snapshot does not.
+                let object = format!("large-{}", (round * AT_ONCE + index) % MIN_WRITES);
+                writes.spawn(
+                    async move { client.write_large(&namespace, &object, OBJECT_BYTES).await },
+                );
             }
             while writes.join_next().await.is_some() {}
             purged = client.metric("caravel_raft_purged_index").await?;
-            if purged > has && round * AT_ONCE >= LEAST {
+            if purged > last_index && round * AT_ONCE >= MIN_WRITES {
                 self.notes.push(format!(
-                    "{name} has the log up to {has}; {leader} has purged it up to {purged}"
+                    "{name} has the log up to {last_index}; {leader} has purged it up to {purged}"
                 ));
                 return Ok(());
             }
         }
-        anyhow::bail!("{name} has the log up to {has}, and {leader} purged only up to {purged}")
+        anyhow::bail!(
+            "{name} has the log up to {last_index}, and {leader} purged only up to {purged}"
+        )
     }
 
+    /// Heals the partition, and kills the leader as soon as follower `who` begins to receive a
+    /// snapshot. Sets `late` if the snapshot was already installed by then.
     pub(super) async fn installing(&mut self, who: usize) -> anyhow::Result<()> {
         let name = self.name(who)?;
-        // Much was written: another may lead by now.
-        let now = self.look_for_roles().await?;
-        ensure!(now[0] != name, "{name} leads, which was cut off");
+        // The leader may have changed during the many writes.
+        let current = self.look_for_roles().await?;
+        ensure!(
+            current[0] != name,
+            "{name} is the leader, although it was partitioned"
+        );
         let others = self
             .roles
             .iter()
-            .filter(|one| **one != name && **one != now[0]);
+            .filter(|server| **server != name && **server != current[0]);
         self.roles = [
-            vec![now[0].clone(), name.clone()],
+            vec![current[0].clone(), name.clone()],
             others.cloned().collect(),
         ]
         .concat();
         let leader = self.name(crate::scenario::LEADER)?;
-        let sent = |field: &Self| field.lab.said(&name, "receiving a snapshot");
-        let installed = |field: &Self| field.lab.said(&name, "a snapshot was installed");
+        let sent = |field: &Self| field.lab.count_log_lines(&name, "receiving a snapshot");
+        let installed = |field: &Self| field.lab.count_log_lines(&name, "a snapshot was installed");
         let (sent_before, installed_before) = (sent(self)?, installed(self)?);
         self.lab.lab("heal", &[]).await?;
         let healed = self.load.mark("healed".to_owned(), false);
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + STEP_TIMEOUT;
         while sent(self)? == sent_before {
             ensure!(Instant::now() < end, "{leader} sends {name} no snapshot");
             sleep(Duration::from_millis(5)).await;
@@ -71,7 +85,8 @@ impl Field<'_> {
         let since = self.load.now();
         self.lab.kill(&leader)?;
         self.late = installed(self)? > installed_before;
-        // A leader that is killed too late is one like any other, and its figure none of this scenario's.
+        // Record the kill in the history. If it came too late, it was an ordinary failover, whose
+        // recovery time must not count for this scenario.
         let what = format!("killed {leader} while {name} catches up");
         let killed = self.load.mark_since(since, what, !self.late);
         let took = (killed - healed) / 1_000_000;
@@ -84,7 +99,8 @@ impl Field<'_> {
         self.lab.lab("kill", &[&leader]).await.map(drop)
     }
 
-    /// Whether it does is noted; what follows from it the history tells.
+    /// Waits until `who` reports that it is the leader, or `within` has passed. Neither result is
+    /// an error here. The checks of the clients' operations show whether it did harm.
     pub(super) async fn claims(&mut self, who: usize, within: Duration) -> anyhow::Result<()> {
         let name = self.name(who)?;
         let end = Instant::now() + within;
@@ -93,7 +109,7 @@ impl Field<'_> {
                 self.notes.push(format!("{name} says that it leads"));
                 return Ok(());
             }
-            sleep(AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
         self.notes
             .push(format!("{name} does not say that it leads"));

@@ -1,6 +1,10 @@
-//! Servers that leave the quorum, lose their disks, and come back as new ones.
+//! The chaos steps in which a server is removed from the Raft cluster or loses its disk, and then
+//! joins again under a new member ID.
+//!
+//! `who` selects a server by its role in the scenario. `self.lab` is the test cluster, and
+//! `self.lab.lab(...)` runs a `caravel lab` command on it.
 
-use super::{AGAIN, Field, PATIENCE};
+use super::{Field, POLL_INTERVAL, STEP_TIMEOUT};
 use anyhow::{Context as _, ensure};
 use tokio::time::{Instant, sleep};
 
@@ -8,21 +12,22 @@ impl Field<'_> {
     pub(super) async fn remove(&mut self, who: usize) -> anyhow::Result<()> {
         let name = self.name(who)?;
         let voters = self.lab.voters().await?;
-        let known = voters.iter().find(|(_, voter)| *voter == name);
-        let (id, _) = known.context("it has no vote")?;
-        self.remove_number(*id).await?;
+        let member = voters.iter().find(|(_, voter)| *voter == name);
+        let (id, _) = member.context("the server is not a voter")?;
+        self.remove_member(*id).await?;
         self.load.mark(format!("removed {name}"), false);
         Ok(())
     }
 
-    /// By any server; one that is out of touch does not know how, so it is asked again.
-    async fn remove_number(&mut self, id: u64) -> anyhow::Result<()> {
-        let end = Instant::now() + PATIENCE;
+    /// Removes member `id` through any server. It retries, because a server that has lost contact
+    /// with the leader cannot do it.
+    async fn remove_member(&mut self, id: u64) -> anyhow::Result<()> {
+        let end = Instant::now() + STEP_TIMEOUT;
         loop {
             let removed = self.lab.admin(&["member", "remove", &id.to_string()]).await;
             let voters = self.lab.voters().await;
-            let there = voters.map(|voters| voters.iter().any(|(voter, _)| *voter == id));
-            match (removed, there) {
+            let is_voter = voters.map(|voters| voters.iter().any(|(voter, _)| *voter == id));
+            match (removed, is_voter) {
                 (_, Ok(false)) => return Ok(()),
                 (Err(error), _) | (Ok(_), Err(error)) => {
                     ensure!(Instant::now() < end, "{error:#}");
@@ -30,21 +35,22 @@ impl Field<'_> {
                 }
                 (Ok(_), Ok(true)) => ensure!(Instant::now() < end, "{id} is still a voter"),
             }
-            sleep(AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// It lost its disk. Never again under its number: it refuses, or joins as a new one where it still has a token.
+    /// Kills a server, deletes its datastore and starts it. It must not return under its old member
+    /// ID. It either refuses to start or, if it still has a join token, joins as a new member.
     pub(super) async fn wipe(&mut self, who: usize) -> anyhow::Result<()> {
         let name = self.name(who)?;
         let voters = self.lab.voters().await?;
-        let known = voters.iter().find(|(_, voter)| *voter == name);
-        let old = known.context("it has no vote")?.0;
+        let member = voters.iter().find(|(_, voter)| *voter == name);
+        let old = member.context("the server is not a voter")?.0;
         let what = format!("killed {name} to empty its disk");
         self.kill(std::slice::from_ref(&name), what, false).await?;
         self.lab.wipe(&name)?;
         self.lab.lab("start", &[&name]).await?;
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + STEP_TIMEOUT;
         let joined = loop {
             let voters = self.lab.voters().await.unwrap_or_default();
             let new = voters
@@ -59,41 +65,43 @@ impl Field<'_> {
                 (None, false) => break None,
                 (None, true) => ensure!(Instant::now() < end, "{name} neither joins nor refuses"),
             }
-            sleep(AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         };
         match joined {
             Some(id) => self
                 .notes
                 .push(format!("{name} lost its disk as {old} and joined as {id}")),
             None => {
-                let why = self.lab.last_words(&name)?;
+                let message = self.lab.startup_result(&name)?;
                 ensure!(
-                    why.contains("is empty"),
-                    "{name} refused for another reason: {why}"
+                    message.contains("is empty"),
+                    "{name} refused for another reason: {message}"
                 );
                 self.notes
-                    .push(format!("{name} lost its disk and refused: {why}"));
+                    .push(format!("{name} lost its disk and refused: {message}"));
             }
         }
-        // It is a person who removes it, as with etcd; who does not know is told.
+        // As with etcd, an operator must remove the old member. `caravel doctor` must print the
+        // command.
         let command = format!("caravel member remove {old}`");
-        self.until("the doctor names the lost number", async |field: &Self| {
+        self.until("the doctor names the lost member", async |field: &Self| {
             Ok(field.lab.doctor().await?.contains(&command))
         })
         .await?;
-        self.remove_number(old).await?;
+        self.remove_member(old).await?;
         if joined.is_none() {
             self.rejoin(who).await?;
         }
         Ok(())
     }
 
+    /// Waits until a removed server has exited, and joins it again with an empty disk.
     pub(super) async fn rejoin(&mut self, who: usize) -> anyhow::Result<()> {
         let name = self.name(who)?;
-        self.ended(&name).await?;
-        self.lab.renew(&name).await?;
+        self.wait_for_exit(&name).await?;
+        self.lab.reset_with_token(&name).await?;
         self.lab.lab("start", &[&name]).await?;
-        self.until("it has a vote again", async |field: &Self| {
+        self.until("the server is a voter again", async |field: &Self| {
             let voters = field.lab.voters().await;
             Ok(voters.is_ok_and(|voters| voters.iter().any(|(_, voter)| *voter == name)))
         })

@@ -1,73 +1,78 @@
-//! What a leader that is cut off thinks of the nodes, and that nothing of it happens.
+//! The chaos steps that check that healthy nodes stay ready. A partitioned leader sees no Lease
+//! renewals, and so tries to mark the nodes as not ready. That write must never take effect.
+//!
+//! `who` selects a server by its role in the scenario.
 
-use super::{AGAIN, Field, PATIENCE};
+use super::{Field, POLL_INTERVAL, STEP_TIMEOUT};
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
-/// A node whose lease is older than this is not heard of any more; the controller looks a second later.
+/// The age of a Lease at which this test expects the node controller to give up on its node.
 const GRACE: Duration = Duration::from_secs(41);
-/// A loop's write waits ten seconds for a majority: heal while it does.
-const WAITS: Duration = Duration::from_secs(4);
+/// A controller's write waits ten seconds for a quorum. The partition is healed this long into that
+/// wait.
+const PENDING_FOR: Duration = Duration::from_secs(4);
 
 impl Field<'_> {
-    /// Waits until `who`, which hears nobody, takes a node for dead and waits for a majority to write that down.
+    /// Waits until `who`, the partitioned leader, considers a node dead and is waiting for a quorum
+    /// to commit that.
     pub(super) async fn overdue(&mut self, who: usize) -> anyhow::Result<()> {
         let name = self.name(who)?;
         let client = self.clients[&name].clone();
-        // Its own copy, as old as it is.
+        // `resourceVersion=0` reads the server's local copy, however stale it is.
         let leases = client
-            .must("GET", &format!("{LEASES}?resourceVersion=0"), None)
+            .request_ok("GET", &format!("{LEASES}?resourceVersion=0"), None)
             .await?;
-        let first = leases["items"]
+        let oldest = leases["items"]
             .as_array()
             .into_iter()
             .flatten()
-            .filter_map(renewed)
+            .filter_map(renew_time)
             .min();
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?;
-        let age = now.saturating_sub(first.context("there is no node")?);
-        let rest = (GRACE + WAITS).saturating_sub(age);
+        let age = now.saturating_sub(oldest.context("there is no node")?);
+        let remaining = (GRACE + PENDING_FOR).saturating_sub(age);
         self.notes.push(format!(
             "{name} was cut off with a lease {:.1} s old, and is healed {:.1} s later",
             age.as_secs_f64(),
-            rest.as_secs_f64()
+            remaining.as_secs_f64()
         ));
-        self.nodes_stay(rest).await
+        self.nodes_stay(remaining).await
     }
 
-    /// Nodes are ready all the time, as the servers that have a majority tell.
+    /// Checks for the given time that all nodes are ready, as seen by a server that has a quorum.
     pub(super) async fn nodes_stay(&mut self, time: Duration) -> anyhow::Result<()> {
-        let other = self.name(crate::scenario::FIRST)?;
-        let client = self.clients[&other].clone();
+        let follower = self.name(crate::scenario::FIRST)?;
+        let client = self.clients[&follower].clone();
         let end = Instant::now() + time;
         let mut seen = 0;
-        let mut unanswered = Instant::now() + PATIENCE;
+        let mut give_up_at = Instant::now() + STEP_TIMEOUT;
         while Instant::now() < end {
-            match client.must("GET", "/api/v1/nodes", None).await {
+            match client.request_ok("GET", "/api/v1/nodes", None).await {
                 Ok(nodes) => {
                     let nodes = nodes["items"].as_array().context("no nodes")?;
                     let unready = nodes.iter().find(|node| !super::restore::is_ready(node));
                     ensure!(
                         unready.is_none(),
-                        "a node that lives is not ready: {unready:?}"
+                        "a healthy node is not ready: {unready:?}"
                     );
                     seen += nodes.len();
-                    unanswered = Instant::now() + PATIENCE;
+                    give_up_at = Instant::now() + STEP_TIMEOUT;
                 }
-                Err(error) => ensure!(Instant::now() < unanswered, "{error:#}"),
+                Err(error) => ensure!(Instant::now() < give_up_at, "{error:#}"),
             }
-            sleep(AGAIN / 2).await;
+            sleep(POLL_INTERVAL / 2).await;
         }
         ensure!(seen > 0, "no node was seen");
         Ok(())
     }
 }
 
-/// Since 1970.
-fn renewed(lease: &Value) -> Option<Duration> {
+/// A Lease's `renewTime`, as the time since 1970.
+fn renew_time(lease: &Value) -> Option<Duration> {
     let time: jiff::Timestamp = lease["spec"]["renewTime"].as_str()?.parse().ok()?;
     u64::try_from(time.as_millisecond())
         .ok()

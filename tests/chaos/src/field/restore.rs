@@ -1,9 +1,14 @@
-//! A backup taken under load, and a cluster begun again from it: what it held is compared byte for byte with what comes back.
+//! The chaos steps that take a backup under load and restore the cluster from it. The restored
+//! objects are compared byte for byte with the originals.
 //!
-//! The truth about the backup is not taken from the program's own reading of it: each object is fetched by itself after the
-//! backup, and those whose revision is not later than the backup's are what it must hold.
+//! The expected contents do not come from Caravel's own reading of the backup. Instead, each object
+//! is fetched after the backup, and those whose revision is not newer than the backup's must be in
+//! it.
+//!
+//! The *load* is the test's background traffic, and the *lab* is the test cluster. `who` selects a
+//! server by its role in the scenario.
 
-use super::{AGAIN, Field, PATIENCE};
+use super::{Field, POLL_INTERVAL, STEP_TIMEOUT};
 use crate::client::{Client, path, revision};
 use crate::history::{Kept, Restored};
 use anyhow::{Context as _, ensure};
@@ -13,15 +18,17 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How far above the backup's revision everything lies that is written after a restore.
-const APART: u64 = 1_000_000_000;
-/// Secrets that nobody changes.
+/// After a restore, all new revisions are at least this far above the backup's.
+const REVISION_GAP: u64 = 1_000_000_000;
+/// The number of Secrets that are created before the backup and never changed.
 const SECRETS: u8 = 20;
-/// How long a server of the old cluster gets to be heard, which it must not be.
-const OLD: Duration = Duration::from_secs(8);
-/// Objects of the load, which nobody else changes, and of the cluster, which goes on by itself once it is back.
-const LOAD: [&str; 2] = ["configmaps", "secrets"];
-const CLUSTER: [&str; 7] = [
+/// How long a server of the old cluster gets to try to join the restored one, which must fail.
+const OLD_SERVER_WAIT: Duration = Duration::from_secs(8);
+/// The resources in the test's namespace. Only the load changes them, so they must be restored
+/// exactly.
+const TEST_RESOURCES: [&str; 2] = ["configmaps", "secrets"];
+/// Lists of objects that the restored cluster's controllers may change again at once.
+const CLUSTER_LISTS: [&str; 7] = [
     "/api/v1/namespaces",
     "/api/v1/serviceaccounts",
     "/api/v1/services",
@@ -34,24 +41,24 @@ const CLUSTER: [&str; 7] = [
 pub(super) struct Backup {
     file: PathBuf,
     revision: u64,
-    /// Path and bytes of each object that it must hold.
+    /// The API path and the bytes of each object that the backup must contain.
     objects: BTreeMap<String, Vec<u8>>,
-    /// Where a list of before would go on.
+    /// The URL of the second page of a list. Its continue token must expire at the restore.
     page: String,
     container: Container,
 }
 
-/// A container that must not notice anything.
+/// A container that must keep running through the restore.
 #[derive(Debug, PartialEq, Eq)]
 struct Container {
     id: String,
     restarts: u64,
-    /// Its process, and when that began by the kernel's clock.
+    /// Its process ID, and that process's start time from `/proc`.
     process: (u32, String),
 }
 
 impl Field<'_> {
-    fn any(&self) -> anyhow::Result<&Client> {
+    fn any_client(&self) -> anyhow::Result<&Client> {
         self.clients
             .values()
             .next()
@@ -60,34 +67,34 @@ impl Field<'_> {
 
     pub(super) async fn save_backup(&mut self) -> anyhow::Result<()> {
         let namespace = self.load.namespace().to_owned();
-        self.make_fixed(&namespace).await?;
+        self.create_secrets(&namespace).await?;
         let container = self.run_container(&namespace).await?;
         self.wait_for_deletions().await?;
         let file = self.lab.dir.join("chaos.snapshot");
-        let begun = self.load.written_since(0);
+        let writes_before = self.load.written_since(0);
         self.lab
             .admin(&["snapshot", "save", &file.to_string_lossy()])
             .await?;
-        let meanwhile = self.load.written_since(0) - begun;
+        let meanwhile = self.load.written_since(0) - writes_before;
         let dir = self.lab.dir.to_string_lossy();
         let list = ["snapshot", "list", "--dir", &dir, "--output", "json"];
-        let listed: Value = serde_json::from_str(&self.lab.own(&list).await?)?;
+        let listed: Value = serde_json::from_str(&self.lab.run_local(&list).await?)?;
         let head = &listed["snapshots"][0]["snapshot"];
         let revision = head["revision"]
             .as_u64()
             .context("a backup without a revision")?;
-        let client = self.any()?.clone();
+        let client = self.any_client()?.clone();
         let first = format!("{}?limit=3", path(&namespace, ""));
-        let page = client.must("GET", &first, None).await?;
+        let page = client.request_ok("GET", &first, None).await?;
         let token = page["metadata"]["continue"]
             .as_str()
             .context("one page only")?;
         let page = format!("{first}&continue={token}");
         let mut objects = BTreeMap::new();
-        let paths = LOAD.map(|plural| format!("/api/v1/namespaces/{namespace}/{plural}"));
-        for list in paths.iter().map(String::as_str).chain(CLUSTER) {
+        let paths = TEST_RESOURCES.map(|plural| format!("/api/v1/namespaces/{namespace}/{plural}"));
+        for list in paths.iter().map(String::as_str).chain(CLUSTER_LISTS) {
             for path in paths_of(&client, list).await? {
-                let (status, bytes) = client.raw(&path).await?;
+                let (status, bytes) = client.get_raw(&path).await?;
                 if status == 200 && revision_of(&bytes).is_some_and(|at| at <= revision) {
                     objects.insert(path, bytes);
                 }
@@ -113,9 +120,10 @@ impl Field<'_> {
         Ok(())
     }
 
-    /// The restored cluster would finish deleting an earlier scenario's namespace, whose objects would then seem lost.
+    /// Waits until no namespace is terminating. The restored cluster would finish deleting the
+    /// namespace of an earlier scenario, whose objects would then seem lost.
     async fn wait_for_deletions(&self) -> anyhow::Result<()> {
-        let client = self.any()?;
+        let client = self.any_client()?;
         let terminating = "/api/v1/namespaces?fieldSelector=status.phase%3DTerminating";
         self.until("no namespace is terminating", async |_: &Self| {
             Ok(paths_of(client, terminating).await?.is_empty())
@@ -123,56 +131,58 @@ impl Field<'_> {
         .await
     }
 
-    async fn make_fixed(&self, namespace: &str) -> anyhow::Result<()> {
-        let client = self.any()?;
+    async fn create_secrets(&self, namespace: &str) -> anyhow::Result<()> {
+        let client = self.any_client()?;
         for n in 0..SECRETS {
             let text: String = (0..=n).map(|i| char::from(b'a' + (n ^ i) % 26)).collect();
             let body = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": format!("fixed-{n}")},
                 "stringData": {"secret": text.repeat(usize::from(n) * 40 + 1)}});
             let to = format!("/api/v1/namespaces/{namespace}/secrets");
-            client.must("POST", &to, Some(&body)).await?;
+            client.request_ok("POST", &to, Some(&body)).await?;
         }
         Ok(())
     }
 
     async fn run_container(&self, namespace: &str) -> anyhow::Result<Container> {
-        let client = self.any()?;
+        let client = self.any_client()?;
         let pods = format!("/api/v1/namespaces/{namespace}/pods");
         let body = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "through"}, "spec": {
             "terminationGracePeriodSeconds": 1,
             "containers": [{"name": "c", "image": "busybox:1.36", "command": ["sleep", marker(namespace)]}]}});
-        client.must("POST", &pods, Some(&body)).await?;
-        let end = Instant::now() + PATIENCE;
+        client.request_ok("POST", &pods, Some(&body)).await?;
+        let end = Instant::now() + STEP_TIMEOUT;
         loop {
             match container(client, namespace).await {
                 Ok(container) => return Ok(container),
                 Err(error) => ensure!(Instant::now() < end, "the pod does not run: {error:#}"),
             }
-            sleep(AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
+    /// Kills all servers, restores the backup on server `who`, checks it, and joins the other
+    /// servers with empty disks.
     pub(super) async fn restore(&mut self, who: usize) -> anyhow::Result<()> {
         let backup = self.backup.take().context("there is no backup")?;
         let name = self.name(who)?;
         let others: Vec<String> = self
             .roles
             .iter()
-            .filter(|one| **one != name)
+            .filter(|server| **server != name)
             .cloned()
             .collect();
-        let last = self.load.newest();
+        let last = self.load.newest_revision();
         ensure!(
             last > backup.revision,
             "nothing was written after the backup"
         );
         let all = self.roles.clone();
         self.kill(&all, format!("killed {all:?}"), false).await?;
-        self.load.hold(true);
-        let end = Instant::now() + PATIENCE;
+        self.load.set_paused(true);
+        let end = Instant::now() + STEP_TIMEOUT;
         while !self.load.is_idle() {
             ensure!(Instant::now() < end, "the load does not stop");
-            sleep(AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
         let at = self
             .load
@@ -195,11 +205,11 @@ impl Field<'_> {
             "--advertise-address",
             &address,
         ];
-        let said = self
+        let output = self
             .lab
             .exec(&name, &[&[&*program], &restore[..]].concat())
             .await?;
-        ensure!(said.contains("restored: "), "restoring says {said:?}");
+        ensure!(output.contains("restored: "), "restoring says {output:?}");
         let begun = Instant::now();
         self.lab.lab("start", &[&name]).await?;
         let client = self.clients[&name].clone();
@@ -207,38 +217,40 @@ impl Field<'_> {
             Ok(client.ready().await)
         })
         .await?;
-        let up = begun.elapsed();
-        let since = backup.revision + APART;
+        let start_time = begun.elapsed();
+        let since = backup.revision + REVISION_GAP;
         let objects = self.compare(&client, &backup).await?;
-        self.all_gone(&client, &backup, last).await?;
+        self.check_old_revisions_expired(&client, &backup, last)
+            .await?;
         self.restored = Some(Restored {
             at,
             revision: backup.revision,
             since,
             objects,
         });
-        self.load.hold(false);
+        self.load.set_paused(false);
         self.notes.push(format!(
             "{name} was ready {:.1} s after its start from the backup",
-            up.as_secs_f64()
+            start_time.as_secs_f64()
         ));
         self.old_one_is_refused(&others[0], &client).await?;
         for other in &others {
-            self.lab.renew(other).await?;
+            self.lab.reset_with_token(other).await?;
             self.lab.lab("start", &[other]).await?;
-            self.until("it has a vote", async |field: &Self| {
+            self.until("the server is a voter", async |field: &Self| {
                 let voters = field.lab.voters().await;
                 Ok(voters.is_ok_and(|voters| voters.iter().any(|(_, voter)| voter == other)))
             })
             .await?;
         }
-        self.went_on(&backup).await
+        self.check_container_survived(&backup).await
     }
 
-    /// Each object byte for byte as it was; what the load had then.
+    /// Compares each object of the backup with the restored one. Returns the load's restored
+    /// objects.
     async fn compare(&mut self, client: &Client, backup: &Backup) -> anyhow::Result<Vec<Kept>> {
         let namespace = self.load.namespace().to_owned();
-        let since = backup.revision + APART;
+        let since = backup.revision + REVISION_GAP;
         let (now, items) = client.list(&namespace).await?;
         ensure!(
             now >= since,
@@ -247,15 +259,15 @@ impl Field<'_> {
         );
         let (mut same, mut changed) = (0, 0);
         for (path, bytes) in &backup.objects {
-            let (status, back) = client.raw(path).await?;
-            let later = revision_of(&back).is_some_and(|at| at >= since);
-            match (status, &back == bytes) {
+            let (status, restored_bytes) = client.get_raw(path).await?;
+            let is_newer = revision_of(&restored_bytes).is_some_and(|at| at >= since);
+            match (status, &restored_bytes == bytes) {
                 (200, true) => same += 1,
-                (200, false) if later && !path.contains(&namespace) => changed += 1,
+                (200, false) if is_newer && !path.contains(&namespace) => changed += 1,
                 _ => anyhow::bail!(
-                    "{path} was {} and is, with {status}, {}",
+                    "{path} was {} and now has the status {status} and the body {}",
                     String::from_utf8_lossy(bytes),
-                    String::from_utf8_lossy(&back)
+                    String::from_utf8_lossy(&restored_bytes)
                 ),
             }
         }
@@ -270,8 +282,10 @@ impl Field<'_> {
         Ok(objects.collect())
     }
 
-    /// Nobody goes on from what was before: not a watch, not a list in pages, not a list of an exact revision.
-    async fn all_gone(
+    /// Checks that clients cannot continue from a revision of the old cluster, whether with a
+    /// watch, a continue token or a list at an exact revision. `last` is the old cluster's newest
+    /// revision.
+    async fn check_old_revisions_expired(
         &mut self,
         client: &Client,
         backup: &Backup,
@@ -285,8 +299,8 @@ impl Field<'_> {
             backup.revision + 1,
             last,
         ] {
-            let gone = client.is_gone(&namespace, after).await?;
-            ensure!(gone, "a watch goes on after revision {after}");
+            let gone = client.is_expired(&namespace, after).await?;
+            ensure!(gone, "a watch resumes from revision {after}");
         }
         let exact = format!(
             "{}?resourceVersionMatch=Exact&resourceVersion={}",
@@ -294,48 +308,48 @@ impl Field<'_> {
             backup.revision
         );
         for old in [&backup.page, &exact] {
-            let (status, _) = client.raw(old).await?;
-            ensure!(
-                status == 410,
-                "{old} is answered with {status} and not with 410"
-            );
+            let (status, _) = client.get_raw(old).await?;
+            ensure!(status == 410, "{old} returns {status} instead of 410");
         }
         self.notes
-            .push("watches, a page and an exact list of before: 410".to_owned());
+            .push("watches and lists at old revisions get 410".to_owned());
         Ok(())
     }
 
-    /// One that has the old cluster's disk is no member of the new one, serves nothing and is heard by nobody.
+    /// Starts a server that still has the old cluster's disk. It must neither serve requests nor
+    /// become a member of the restored cluster.
     async fn old_one_is_refused(&mut self, name: &str, restored: &Client) -> anyhow::Result<()> {
-        let attempts = || self.lab.said(name, "waiting for a majority");
+        let attempts = || self.lab.count_log_lines(name, "waiting for a majority");
         let before = attempts()?;
         self.lab.lab("start", &[name]).await?;
         let client = self.clients[name].clone();
         let started = Instant::now();
-        let mut asked = 0;
-        // On a busy machine, the server may need longer than `OLD` to open its store and make its first attempt.
-        while started.elapsed() < OLD || asked == 0 || attempts()? == before {
+        let mut listings = 0;
+        // On a busy machine, the server may need longer than `OLD_SERVER_WAIT` to open its store
+        // and make its first attempt.
+        while started.elapsed() < OLD_SERVER_WAIT || listings == 0 || attempts()? == before {
             ensure!(
-                started.elapsed() < PATIENCE,
-                "{name} logged {} attempts to reach a majority, and the members were listed {asked} times",
+                started.elapsed() < STEP_TIMEOUT,
+                "{name} logged {} attempts to reach a majority, and the members were listed {listings} times",
                 attempts()? - before
             );
             ensure!(
                 !client.ready().await,
                 "{name} of the old cluster says that it is ready"
             );
-            let read = client.status_of(self.load.namespace()).await;
+            let read = client.list_status(self.load.namespace()).await;
             ensure!(read != Some(200), "{name} of the old cluster serves reads");
             ensure!(restored.ready().await, "the restored server is not ready");
-            // The lab's balancer may not have seen yet which of them is ready.
+            // This can fail while the lab's load balancer has not yet noticed which server is
+            // ready.
             if let Ok(voters) = self.lab.voters().await {
                 ensure!(
                     voters.len() == 1,
                     "with a server of the old cluster there are {voters:?}"
                 );
-                asked += 1;
+                listings += 1;
             }
-            sleep(AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
         self.lab.lab("stop", &[name]).await?;
         self.notes.push(format!(
@@ -344,13 +358,13 @@ impl Field<'_> {
         Ok(())
     }
 
-    async fn went_on(&mut self, backup: &Backup) -> anyhow::Result<()> {
+    async fn check_container_survived(&mut self, backup: &Backup) -> anyhow::Result<()> {
         let namespace = self.load.namespace().to_owned();
-        let client = self.any()?.clone();
+        let client = self.any_client()?.clone();
         let pod = format!("/api/v1/namespaces/{namespace}/pods/through");
         self.until("the pod and its node are ready again", async |_: &Self| {
-            let pod = client.must("GET", &pod, None);
-            let nodes = client.must("GET", "/api/v1/nodes", None);
+            let pod = client.request_ok("GET", &pod, None);
+            let nodes = client.request_ok("GET", "/api/v1/nodes", None);
             let (Ok(pod), Ok(nodes)) = (pod.await, nodes.await) else {
                 return Ok(false);
             };
@@ -365,14 +379,15 @@ impl Field<'_> {
             backup.container
         );
         self.notes.push(format!(
-            "the container went on as process {}",
+            "the container kept running as process {}",
             now.process.0
         ));
         Ok(())
     }
 }
 
-/// Tells this run's container from all others.
+/// The digits of the namespace's name. The container sleeps for this many seconds, which makes its
+/// command line unique on this machine.
 fn marker(namespace: &str) -> String {
     namespace.chars().filter(char::is_ascii_digit).collect()
 }
@@ -382,12 +397,12 @@ pub(super) fn is_ready(object: &Value) -> bool {
     conditions
         .into_iter()
         .flatten()
-        .any(|one| one["type"] == "Ready" && one["status"] == "True")
+        .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
 async fn container(client: &Client, namespace: &str) -> anyhow::Result<Container> {
     let pod = client
-        .must(
+        .request_ok(
             "GET",
             &format!("/api/v1/namespaces/{namespace}/pods/through"),
             None,
@@ -405,7 +420,7 @@ async fn container(client: &Client, namespace: &str) -> anyhow::Result<Container
     })
 }
 
-/// The process `sleep MARKER` of this machine, and when it began.
+/// Finds the process `sleep MARKER` on this machine. Returns its ID and its start time.
 fn process(marker: &str) -> anyhow::Result<(u32, String)> {
     for entry in std::fs::read_dir("/proc")?.flatten() {
         let Some(pid) = entry
@@ -417,26 +432,27 @@ fn process(marker: &str) -> anyhow::Result<(u32, String)> {
         };
         let words = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
         let mut words = words.split(|byte| *byte == 0);
-        let is = words.next().is_some_and(|word| word.ends_with(b"sleep"))
+        let is_match = words.next().is_some_and(|word| word.ends_with(b"sleep"))
             && words.next() == Some(marker.as_bytes());
-        if is {
+        if is_match {
             let stat = std::fs::read_to_string(entry.path().join("stat"))?;
-            // proc(5): the name may have blanks, and ends with the last bracket; the 22nd field is when it began.
+            // The start time is the 22nd field (proc(5)). The second field is the name in
+            // parentheses, which may contain spaces, so count from its end.
             let began = stat
                 .rsplit_once(") ")
                 .and_then(|(_, rest)| rest.split(' ').nth(19));
             return Ok((
                 pid,
-                began.context("a process without a beginning")?.to_owned(),
+                began.context("a process without a start time")?.to_owned(),
             ));
         }
     }
-    anyhow::bail!("no process sleeps {marker}")
+    anyhow::bail!("no process runs `sleep {marker}`")
 }
 
 /// The paths of all objects in a list.
 async fn paths_of(client: &Client, list: &str) -> anyhow::Result<Vec<String>> {
-    let found = client.must("GET", list, None).await?;
+    let found = client.request_ok("GET", list, None).await?;
     let items = found["items"].as_array().context("a list without items")?;
     let paths = items.iter().filter_map(|item| {
         let name = item["metadata"]["name"].as_str()?;

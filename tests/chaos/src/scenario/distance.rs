@@ -1,4 +1,9 @@
-//! Servers that are far apart, on links that lose packets.
+//! The chaos scenario for servers that are far apart. High latency and packet loss must not change
+//! the leader, and a failover must still work.
+//!
+//! `Step::Roles` finds the current leader, and calls the followers `FIRST` and `SECOND`.
+//! `Step::Load` lets the clients run for some time, and `Step::Written(n)` waits for `n`
+//! acknowledged writes.
 
 use super::{FIRST, LEADER, Length, SECOND, Step};
 

@@ -1,28 +1,35 @@
-//! How the ways between five servers can be cut, and whether anybody can write then.
+//! The chaos scenario that cuts the network between five servers in every possible partition, and
+//! in some asymmetric ways. For each, it works out whether writes must succeed or must fail.
+//!
+//! Servers are numbered from 0, which is the leader when `Step::Roles` runs. `Step::Load` lets the
+//! clients run, `Step::Written(n)` waits for `n` acknowledged writes, and `Step::Unwritten` checks
+//! that there are none.
 
-use super::{FIRST, LEADER, Length, Step, some};
+use super::{FIRST, LEADER, Length, Step, sample};
 
 const SERVERS: usize = 5;
 const MAJORITY: usize = SERVERS / 2 + 1;
 
+/// A directed link, as (from, to).
 type Link = (usize, usize);
 
-/// Ways that are kept where not all groups are apart and whole: from, to.
-const ODD: &[fn(usize, usize) -> bool] = &[
-    // One hears nobody, and all hear it; then the reverse.
+/// The cuts that are not complete partitions. Each function says whether the link (from, to) still
+/// works.
+const IRREGULAR: &[fn(usize, usize) -> bool] = &[
+    // The leader can only send, or only receive. Then the same for a follower.
     |_, to| to != LEADER,
     |from, _| from != LEADER,
     |_, to| to != FIRST,
     |from, _| from != FIRST,
-    // A ring, in which each is heard by the next one alone.
+    // A ring: each server can send only to the next one.
     |from, to| to == (from + 1) % SERVERS,
-    // All have only one in common, which may not be the one that leads.
+    // A star: all working links have one server in common, the leader or a follower.
     |from, to| [from, to].contains(&LEADER),
     |from, to| [from, to].contains(&FIRST),
 ];
 
-/// The group of each server, for every partition into two or more groups. A group's number is new where its first server is,
-/// so that no partition comes twice.
+/// Lists every partition into two or more groups, as the group number of each server. Groups are
+/// numbered in the order of their first servers, so that no partition occurs twice.
 fn partitions() -> Vec<Vec<usize>> {
     let mut all = vec![vec![0]];
     for _ in 1..SERVERS {
@@ -38,6 +45,7 @@ fn partitions() -> Vec<Vec<usize>> {
     all
 }
 
+/// The links for which `is_kept` is false.
 fn cut(is_kept: impl Fn(usize, usize) -> bool) -> Vec<Link> {
     (0..SERVERS)
         .flat_map(|from| (0..SERVERS).map(move |to| (from, to)))
@@ -45,41 +53,43 @@ fn cut(is_kept: impl Fn(usize, usize) -> bool) -> Vec<Link> {
         .collect()
 }
 
+/// Whether writes succeed while some links are cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Writes {
-    /// A majority is left in which all hear each other.
+    /// They must: there is a majority whose servers are all connected to each other.
     Go,
-    /// Somebody hears a majority and is heard by it, but those do not hear each other: it depends on who leads.
+    /// They may, depending on the leader: some server is connected to a majority, but those servers
+    /// are not connected to each other.
     May,
-    /// Nobody has a majority.
+    /// They must not: no server is connected to a majority.
     Stop,
 }
 
 fn writes(cut: &[Link]) -> Writes {
-    let hear = |a, b| !cut.contains(&(a, b)) && !cut.contains(&(b, a));
+    let are_connected = |a, b| !cut.contains(&(a, b)) && !cut.contains(&(b, a));
     let sets = (0..1_usize << SERVERS).map(|set| {
         let members = (0..SERVERS).filter(|a| set >> a & 1 == 1);
         members.collect::<Vec<_>>()
     });
-    // In each majority: how many hear all of it?
-    let whole = sets.filter(|set| set.len() >= MAJORITY).map(|set| {
-        let hears_all = |a: &&usize| set.iter().all(|b| hear(**a, *b));
-        (set.iter().filter(hears_all).count(), set.len())
+    // For each majority, count its hubs: the servers that are connected to all the others in it.
+    let majorities = sets.filter(|set| set.len() >= MAJORITY).map(|set| {
+        let reaches_all = |a: &&usize| set.iter().all(|b| are_connected(**a, *b));
+        (set.iter().filter(reaches_all).count(), set.len())
     });
-    whole.fold(Writes::Stop, |best, (whole, all)| match whole {
+    majorities.fold(Writes::Stop, |best, (hubs, size)| match hubs {
         0 => best,
-        _ if whole == all => Writes::Go,
+        _ if hubs == size => Writes::Go,
         _ if best == Writes::Go => best,
         _ => Writes::May,
     })
 }
 
 pub(super) fn rounds(length: &Length) -> Vec<Step> {
-    let whole = partitions()
+    let complete = partitions()
         .into_iter()
         .map(|groups| cut(|a, b| groups[a] == groups[b]));
-    let all = whole.chain(ODD.iter().map(cut)).collect();
-    some(all, length.cuts)
+    let all = complete.chain(IRREGULAR.iter().map(cut)).collect();
+    sample(all, length.cuts)
         .flat_map(|links| {
             let meanwhile = match writes(&links) {
                 Writes::Go => vec![Step::Load(length.hold), Step::Written(20)],
@@ -99,21 +109,22 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn every_partition_of_five_is_there_once() {
+    fn every_partition_of_five_occurs_once() {
         let cuts = |groups: &Vec<usize>| cut(|a, b| groups[a] == groups[b]);
         let all: Vec<_> = partitions().iter().map(cuts).collect();
         assert_eq!(all.len(), 51);
         assert_eq!(all.iter().collect::<BTreeSet<_>>().len(), 51);
         let with = |expected| all.iter().filter(|cut| writes(cut) == expected).count();
-        // One apart, two apart together, two apart by themselves.
+        // The majority can lack one server (5 ways), a connected pair (10), or two isolated servers
+        // (10).
         assert_eq!(with(Writes::Go), 5 + 10 + 10);
         assert_eq!(with(Writes::Stop), 26);
     }
 
     #[test]
-    fn who_can_write_by_odd_cuts() {
+    fn irregular_cuts_are_classified() {
         use Writes::{Go, May, Stop};
-        let seen: Vec<Writes> = ODD.iter().map(|kept| writes(&cut(kept))).collect();
+        let seen: Vec<Writes> = IRREGULAR.iter().map(|kept| writes(&cut(kept))).collect();
         assert_eq!(seen, [Go, Go, Go, Go, Stop, May, May]);
     }
 }

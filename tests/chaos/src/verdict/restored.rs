@@ -1,18 +1,23 @@
-//! What a restore from a backup changes in what must hold: two lives of one cluster, each right by itself, and the second
-//! begins with what the first had written up to the backup.
+//! The checks for a chaos run in which the cluster was restored from a backup.
+//!
+//! The run's *history*, the record of all client operations, is split at the restore, and each part
+//! must be correct by itself. The second part begins with the objects of the backup. In
+//! [`Restored`], `at` is the time of the restore, `revision` is the backup's, and `since` is the
+//! lowest revision that the restored cluster can assign.
 
 use crate::history::{Action, Final, History, Operation, Outcome, Restored};
 use crate::watchers::Seen;
 use std::collections::BTreeMap;
 
-/// The history of each life. What the backup held is the end of the first and the beginning of the second.
-pub fn apart(history: &History, restored: &Restored) -> (History, History) {
-    let is_later = |one: &&Operation| match one.outcome {
-        // Whatever has a revision says itself which life it is of.
-        Outcome::Done { revision, .. } if one.acknowledged().is_some() => {
+/// Splits the history at the restore. The backup's objects are the final state of the first part,
+/// and appear as the first writes of the second.
+pub fn split(history: &History, restored: &Restored) -> (History, History) {
+    let is_later = |operation: &&Operation| match operation.outcome {
+        // An acknowledged write is assigned by its revision, and any other operation by its time.
+        Outcome::Done { revision, .. } if operation.acknowledged().is_some() => {
             revision >= restored.since
         }
-        _ => one.invoked >= restored.at,
+        _ => operation.invoked >= restored.at,
     };
     let (after, before): (Vec<_>, Vec<_>) = history.operations.iter().partition(is_later);
     let backup = restored.objects.iter().filter_map(|object| {
@@ -48,23 +53,23 @@ pub fn apart(history: &History, restored: &Restored) -> (History, History) {
     (first, second)
 }
 
-/// What the backup brought back is there at the end as it was, and more may have been appended. And it is no newer than
-/// the backup.
-pub fn kept(end: &[Final], restored: &Restored, wrong: &mut Vec<String>) {
+/// Checks that no restored object is newer than the backup, and that each still has its restored
+/// values at the end. Later writes may have appended more.
+pub fn check_objects_kept(end: &[Final], restored: &Restored, violations: &mut Vec<String>) {
     let end: BTreeMap<&str, &[String]> = end
         .iter()
         .map(|object| (object.key.as_str(), &object.values[..]))
         .collect();
     for object in &restored.objects {
         if object.revision > restored.revision {
-            wrong.push(format!(
+            violations.push(format!(
                 "{} came back with revision {}, later than the backup's {}",
                 object.key, object.revision, restored.revision
             ));
         }
         let now = end.get(object.key.as_str()).copied().unwrap_or_default();
         if !now.starts_with(&object.values) {
-            wrong.push(format!(
+            violations.push(format!(
                 "{} came back as {:?} and is {now:?} at the end",
                 object.key, object.values
             ));
@@ -72,14 +77,17 @@ pub fn kept(end: &[Final], restored: &Restored, wrong: &mut Vec<String>) {
     }
 }
 
-/// Nobody watches on over a restore: between what was seen of the first life and what is seen of the second lies a list.
-pub fn told(seen: &[Seen], restored: &Restored) -> Result<(), String> {
-    let at = |one: &Seen| match *one {
-        Seen::Listed(at) | Seen::Change(at) | Seen::Bookmark(at) => at,
+/// Checks that a watcher relisted after the restore, before it got any event of the restored
+/// cluster.
+pub fn check_relisted(seen: &[Seen], restored: &Restored) -> Result<(), String> {
+    let revision = |item: &Seen| match *item {
+        Seen::Listed(revision) | Seen::Change(revision) | Seen::Bookmark(revision) => revision,
     };
-    match seen.iter().find(|one| at(one) >= restored.since) {
+    match seen.iter().find(|item| revision(item) >= restored.since) {
         Some(Seen::Listed(_)) => Ok(()),
-        Some(other) => Err(format!("it watched on over the restore, and saw {other:?}")),
+        Some(other) => Err(format!(
+            "it did not relist after the restore, and saw {other:?}"
+        )),
         None => Err("it never came back after the restore".to_owned()),
     }
 }
