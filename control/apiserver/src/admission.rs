@@ -13,47 +13,25 @@
 //! If the namespace changes before the commit, the transaction fails and the write is retried.
 //! Upstream: the default admission plugins of kube-apiserver.
 
-pub(crate) mod allocate;
-mod bootstrap_token;
-mod certificates;
 mod definition;
 mod devices;
-mod disruption_budget;
 pub(crate) mod dynamic;
-mod external_ips;
-mod growth;
-mod ingress;
-mod ingress_claims;
-mod legacy_token;
-mod limit_range;
+mod identity;
 pub(crate) mod lists;
 pub(crate) mod metrics;
-mod mountable_secrets;
 mod namespace;
-mod node;
-mod node_addresses;
-mod pod;
-mod pod_preset;
-mod pod_ranges;
-mod pod_security;
-mod policy_params;
-mod priority;
+pub(crate) mod network;
+mod nodes;
+mod pods;
 mod quota;
-mod rbac_escalation;
-mod resize;
-mod runtime_class;
-mod service_account;
-pub(crate) mod service_range;
 pub(crate) mod settings;
-mod standards;
 mod storage;
-mod wireguard_keys;
 
 use crate::authorization::views::View;
+use crate::quota::resource_quota::ledger::Charge;
 use crate::replacement;
 use crate::request::context::Annotations;
 use crate::request::target::Target;
-use crate::resource_quota::ledger::Charge;
 use caravel_api::{ApiError, Kind, ObjectMetaExt};
 use caravel_auth::UserInfo;
 use caravel_registry::Object;

@@ -1,4 +1,4 @@
-//! The state of connections, request bodies and buffered responses, and the pools that limit them. [`crate::listener`] accepts connections.
+//! The state of connections, request bodies and buffered responses, and the pools that limit them. [`crate::transport::listener`] accepts connections.
 
 pub(crate) mod activity;
 pub(crate) mod body;

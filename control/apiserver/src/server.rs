@@ -3,17 +3,21 @@
 //! The modules that handle requests do not refer to [`ApiServer`]. Each has a struct of its own
 //! dependencies.
 
-use crate::aggregation::availability::{self, Checker};
+pub mod assembly;
+pub mod config;
+pub mod offline;
+
 use crate::authentication::refresh;
 use crate::authorization;
 use crate::connection::body::Body;
-use crate::datastore_quota::DatastoreQuota;
 use crate::filters::stack::Stack;
-use crate::grpc::{self, Grpc};
-use crate::housekeeping::Housekeeping;
-use crate::internal::{Internal, Loopback};
-use crate::listener;
+use crate::forwarding::aggregation::availability::{self, Checker};
+use crate::quota::datastore_quota::DatastoreQuota;
 use crate::request::offload;
+use crate::transport::grpc::{self, Grpc};
+use crate::transport::housekeeping::Housekeeping;
+use crate::transport::internal::{Internal, Loopback};
+use crate::transport::listener;
 use caravel_auth::{Attributes, Authority, UserInfo};
 use caravel_store::{Epoch, Store};
 use caravel_tunnel::Dialer;

@@ -289,7 +289,7 @@ fn layered_crates_import_only_downward() {
 
 #[test]
 fn only_the_top_layers_name_the_api_server() {
-    let top_layers = [circles::ROOT, "offline", "assembly", "server"];
+    let top_layers = [circles::ROOT, "server/offline", "server/assembly", "server"];
     let mut texts = product_texts("control/apiserver");
     texts.retain(|file, text| !top_layers.contains(&file.as_str()) && text.contains("ApiServer"));
     let offenders = Vec::from_iter(texts.into_keys());

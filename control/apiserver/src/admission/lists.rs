@@ -2,12 +2,15 @@
 //! `MUTATE`, `ALLOCATE`, `VALIDATE`, `RESERVE`. Mutating policies and webhooks run after `MUTATE`,
 //! and validating ones after `VALIDATE`.
 
-use super::{
-    Admission, New, Old, Operation, allocate, definition, disruption_budget, external_ips, ingress,
-    ingress_claims, legacy_token, limit_range, mountable_secrets, namespace, node, node_addresses,
-    pod, pod_preset, pod_ranges, pod_security, policy_params, priority, quota, rbac_escalation,
-    resize, runtime_class, service_account, storage, wireguard_keys,
+use super::identity::{
+    legacy_token, mountable_secrets, policy_params, rbac_escalation, service_account,
 };
+use super::network::{allocate, external_ips, ingress, ingress_claims};
+use super::nodes::{node, node_addresses, pod_ranges, wireguard_keys};
+use super::pods::{
+    disruption_budget, limit_range, pod, pod_preset, pod_security, priority, resize, runtime_class,
+};
+use super::{Admission, New, Old, Operation, definition, namespace, quota, storage};
 use Plugin::{Async, Immediate};
 use caravel_api::ApiError;
 use caravel_registry::Object;
@@ -58,8 +61,8 @@ const MUTATE: &[(&str, Plugin)] = &[
 /// each attempt to commit.
 const ALLOCATE: &[Rule] = &[
     storage::phase_time,
-    super::certificates::admit,
-    super::bootstrap_token::enable,
+    super::identity::certificates::admit,
+    super::identity::bootstrap_token::enable,
     legacy_token::create_secret,
     allocate::admit,
     ingress_claims::record,

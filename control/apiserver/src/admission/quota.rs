@@ -7,7 +7,7 @@
 //! again later.
 
 use super::{Admission, New, Old};
-use crate::resource_quota::ledger::Charge;
+use crate::quota::resource_quota::ledger::Charge;
 use caravel_api::{ApiError, Kind, ObjectMetaExt, ObjectName, time};
 use caravel_pod::resources::{self, ResourceList, limited, requested};
 use caravel_pod::spec::containers;

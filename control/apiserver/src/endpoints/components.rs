@@ -1,10 +1,10 @@
 //! ComponentStatuses: the health of the store, the scheduler and the controllers, under the names that upstream gives them.
 
-use crate::aggregation::leader::{Leader, LeaderLocation};
 use crate::connection::body::Body;
 use crate::encoding::list::List;
 use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
+use crate::forwarding::aggregation::leader::{Leader, LeaderLocation};
 use crate::request::context::RequestContext;
 use crate::request::negotiate::Shape;
 use bytes::Bytes;

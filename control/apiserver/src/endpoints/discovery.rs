@@ -4,12 +4,12 @@
 //! kinds. This module adds the aggregated API groups, and the *computed* ones: built-in groups such
 //! as `metrics.k8s.io`, whose objects are computed for each request instead of being stored.
 
-use crate::aggregation;
-use crate::aggregation::Aggregator;
-use crate::aggregation::computed;
 use crate::connection::body::Body;
 use crate::encoding::respond;
 use crate::endpoints::documents::Documents;
+use crate::forwarding::aggregation;
+use crate::forwarding::aggregation::Aggregator;
+use crate::forwarding::aggregation::computed;
 use crate::request::context::RequestContext;
 use crate::request::negotiate::Shape;
 use crate::request::offload;

@@ -23,7 +23,9 @@ pub(crate) struct Sources {
 /// Serves `/metrics`.
 pub(crate) fn serve(sources: &Sources) -> Result<Response<Body>, ApiError> {
     let mut text = sources.registry.text().map_err(ApiError::internal)?;
-    text.extend(crate::aggregation::metrics::unavailable(&sources.store.snapshot()).bytes());
+    text.extend(
+        crate::forwarding::aggregation::metrics::unavailable(&sources.store.snapshot()).bytes(),
+    );
     let mut memory_gauges = String::new();
     for (name, help, bytes) in [
         (

@@ -3,12 +3,12 @@
 //! `?report=NAME` on that object, so it needs the permission to get the object. Likewise, a report
 //! on a collection needs the permission to list it.
 
-use crate::aggregation::computed::forward;
-use crate::aggregation::leader::Leader;
 use crate::authorization;
 use crate::connection::body::Body;
 use crate::encoding::respond;
 use crate::endpoints::ui::{MayList, Report, Reports};
+use crate::forwarding::aggregation::computed::forward;
+use crate::forwarding::aggregation::leader::Leader;
 use crate::request::context::RequestContext;
 use caravel_api::{ApiError, ObjectName, ResourceType};
 use caravel_auth::Attributes;

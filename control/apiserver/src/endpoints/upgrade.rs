@@ -2,11 +2,11 @@
 //!
 //! These calls run a program as root, so the caller needs every permission, not only access to this path.
 
-use crate::aggregation::computed::forward;
-use crate::aggregation::leader::Leader;
 use crate::authorization;
 use crate::connection::body::{self, Body};
 use crate::encoding::respond;
+use crate::forwarding::aggregation::computed::forward;
+use crate::forwarding::aggregation::leader::Leader;
 use crate::outbound::kubelet::{self, Endpoint};
 use crate::outbound::nodes::Nodes;
 use crate::request::context::RequestContext;

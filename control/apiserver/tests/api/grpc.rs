@@ -1,7 +1,7 @@
 //! Tests through a generated client that the gRPC service Objects behaves like the HTTP API.
 
-use crate::ask::{ask, prepared};
 use crate::server as test_server;
+use crate::support::ask::{ask, prepared};
 use caravel_api::kinds::KINDS;
 use caravel_apiserver::{ApiServer, Body, BoxError};
 use caravel_auth::{UserInfo, tls};

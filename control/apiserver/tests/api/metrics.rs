@@ -1,7 +1,7 @@
 //! Tests that requests appear in the server's metrics, with the names and labels of Kubernetes.
 
-use crate::ask::{ask, prepared};
 use crate::server::{authority, server};
+use crate::support::ask::{ask, prepared};
 use caravel_apiserver::{Peer, empty_body};
 use http_body_util::BodyExt as _;
 

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::server as test_server;
 
-use crate::ask::{ask, prepared, read};
+use crate::support::ask::{ask, prepared, read};
 
 async fn server() -> Arc<ApiServer> {
     prepared(test_server::server(test_server::authority(), None).await).await

@@ -9,11 +9,11 @@
 //! or has its part revoked.
 
 use super::Limits;
-use crate::aggregation;
 use crate::connection::body::{self, Body, ReadError};
 use crate::connection::holder::Holder;
 use crate::connection::inbox::Charge;
 use crate::connection::streams::{Kind, StreamSlot};
+use crate::forwarding::aggregation;
 use crate::outbound::kubelet::wants_upgrade;
 use crate::request::context::RequestContext;
 use crate::request::info::Route;

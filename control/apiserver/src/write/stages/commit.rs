@@ -7,7 +7,7 @@ use caravel_registry::Object;
 use caravel_store::{Change, Expect};
 
 use super::Write;
-use crate::admission::allocate;
+use crate::admission::network::allocate;
 use crate::conversion;
 use crate::write::retry::Outcome;
 use crate::write::transaction::{Commit, Transaction};

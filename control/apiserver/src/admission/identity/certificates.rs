@@ -1,0 +1,134 @@
+//! Records who created a CertificateSigningRequest, and checks that a user may approve, sign or
+//! attest for a signer. Upstream: plugin/pkg/admission/certificates.
+//!
+//! Runs after every mutating plugin, so none of them can forge a requester or an approval.
+
+use crate::admission::{Admission, New, Old};
+use crate::authorization;
+use caravel_api::{ApiError, FieldError, FieldErrors, Path};
+use caravel_auth::Attributes;
+use caravel_registry::certificates::signing_request::condition;
+use caravel_registry::certificates::{signers, x509};
+use k8s_openapi::api::certificates::v1::{
+    CertificateSigningRequest, ClusterTrustBundle, PodCertificateRequest,
+};
+
+const GROUP: &str = "certificates.k8s.io";
+
+pub(crate) fn admit(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    old: Old<'_>,
+) -> Result<(), ApiError> {
+    let Some(object) = object
+        .as_deref_mut()
+        .filter(|_| write.target.resource_type.group == GROUP)
+    else {
+        return Ok(());
+    };
+    if let Some(new) = object.typed_mut::<CertificateSigningRequest>() {
+        return match old.and_then(|old| old.typed()) {
+            None => create(write, new),
+            Some(old) => update(write, new, old),
+        };
+    }
+    if let Some(new) = object.typed::<ClusterTrustBundle>()
+        && let Some(signer) = &new.spec.signer_name
+        && !old
+            .and_then(|old| old.typed())
+            .is_some_and(|old| same_bundle(new, old))
+    {
+        return require_permission(write, "attest", "for", signer);
+    }
+    if let Some(new) = object.typed::<PodCertificateRequest>()
+        && let Some(old) = old.and_then(|old| old.typed::<PodCertificateRequest>())
+        && new.status != old.status
+    {
+        return require_permission(write, "sign", "requests with", &old.spec.signer_name);
+    }
+    Ok(())
+}
+
+/// Whether an update needs no `attest` permission. Labels count, because pods select bundles by
+/// label. Finalizers and owners do not, because the garbage collector changes them.
+fn same_bundle(new: &ClusterTrustBundle, old: &ClusterTrustBundle) -> bool {
+    new.spec == old.spec
+        && new.metadata.labels == old.metadata.labels
+        && new.metadata.annotations == old.metadata.annotations
+}
+
+fn create(write: &Admission<'_>, request: &mut CertificateSigningRequest) -> Result<(), ApiError> {
+    let (spec, user) = (&mut request.spec, write.user);
+    spec.username = Some(user.name.clone());
+    spec.uid = Some(user.uid.clone()).filter(|uid| !uid.is_empty());
+    spec.groups = Some(user.groups.clone()).filter(|groups| !groups.is_empty());
+    spec.extra = Some(user.extra.clone()).filter(|extra| !extra.is_empty());
+    request.status = Some(Default::default());
+    // Validation reports a request that does not parse.
+    if spec.signer_name == signers::CLIENT
+        && let Ok(parsed) = x509::Request::from_pem(&spec.request.0)
+    {
+        signers::check_subject(signers::CLIENT, &parsed).map_err(|why| write.forbidden(why))?;
+    }
+    Ok(())
+}
+
+/// The `approval` subresource may write conditions but not the certificate. A signer may write the
+/// status, except for the conditions Approved and Denied.
+fn update(
+    write: &Admission<'_>,
+    new: &mut CertificateSigningRequest,
+    old: &CertificateSigningRequest,
+) -> Result<(), ApiError> {
+    new.spec.clone_from(&old.spec);
+    let (signer, status) = (&old.spec.signer_name, new.status.get_or_insert_default());
+    if write.target.subresource == "approval" {
+        status.certificate = old.status.as_ref().and_then(|old| old.certificate.clone());
+        return require_permission(write, "approve", "requests with", signer);
+    }
+    let mut added = None;
+    for given in status.conditions.iter_mut().flatten() {
+        if matches!(given.type_.as_str(), "Approved" | "Denied") {
+            match condition(old, &given.type_) {
+                Some(decided) => given.clone_from(decided),
+                None => {
+                    added = Some(format!(
+                        "updates may not add a condition of type {:?}",
+                        given.type_
+                    ))
+                }
+            }
+        }
+    }
+    if new.status != old.status {
+        require_permission(write, "sign", "requests with", signer)?;
+    }
+    let Some(why) = added else { return Ok(()) };
+    let error = FieldError::forbidden(&Path::new("status").child("conditions"), why);
+    Err(ApiError::invalid(
+        &write.target.resource_type,
+        &write.target.name,
+        &FieldErrors(vec![error]),
+    ))
+}
+
+/// Requires that the user may perform `verb` on the signer, or on `<its domain>/*`. `what` is the
+/// text between the verb and the signer in the error message.
+fn require_permission(
+    write: &Admission<'_>,
+    verb: &str,
+    what: &str,
+    signer: &str,
+) -> Result<(), ApiError> {
+    let domain = format!("{}/*", signer.split('/').next().unwrap_or_default());
+    let allowed = |name| {
+        let attributes = Attributes::resource(write.user, verb, GROUP, "signers", "").named(name);
+        authorization::decide(&write.inputs.store, &attributes).is_allowed()
+    };
+    if allowed(signer) || allowed(&domain) {
+        return Ok(());
+    }
+    Err(write.forbidden(format!(
+        "user not permitted to {verb} {what} signerName {signer:?}"
+    )))
+}

@@ -1,0 +1,84 @@
+//! Implements `--legacy-token-secrets`: creates a Secret `NAME-token-xxxxx` for each new
+//! ServiceAccount, which its pods mount.
+
+use crate::admission::{Admission, New, Old};
+use caravel_api::{ApiError, Kind, ObjectMetaExt, generate, time};
+use k8s_openapi::api::core::v1::{
+    ObjectReference, Secret, SecretVolumeSource, ServiceAccount, Volume,
+};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+fn prefix(account: &ServiceAccount) -> String {
+    format!("{:.50}-token-", account.metadata.name()).replace(".-", "-")
+}
+
+/// Creates the Secret empty, in the account's transaction. The token controller fills it, and
+/// deletes it with its account.
+pub(crate) fn create_secret(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    _: Old<'_>,
+) -> Result<(), ApiError> {
+    let Some(account) = write
+        .created::<ServiceAccount>(object)
+        .filter(|_| write.inputs.settings.legacy_token_secrets)
+    else {
+        return Ok(());
+    };
+    let name = Some(generate::name(&prefix(account)));
+    account
+        .secrets
+        .get_or_insert_default()
+        .push(ObjectReference {
+            name: name.clone(),
+            ..ObjectReference::default()
+        });
+    let metadata = ObjectMeta {
+        name,
+        namespace: account.metadata.namespace.clone(),
+        uid: Some(generate::uid().to_string()),
+        creation_timestamp: Some(time::time(time::now())),
+        annotations: Some(
+            [(
+                "kubernetes.io/service-account.name".into(),
+                write.target.name.clone(),
+            )]
+            .into(),
+        ),
+        ..ObjectMeta::default()
+    };
+    write.update_with(&Secret {
+        metadata,
+        type_: Some("kubernetes.io/service-account-token".into()),
+        ..Secret::default()
+    })
+}
+
+/// An unnamed volume for the account's token Secret. `None` if the flag is off or the account has
+/// no such Secret.
+pub(crate) fn volume(write: &Admission<'_>, account: &ServiceAccount) -> Option<Volume> {
+    let secrets = account
+        .secrets
+        .as_ref()
+        .filter(|_| write.inputs.settings.legacy_token_secrets)?;
+    let is_token = |name: &String| {
+        name.starts_with(&prefix(account))
+            && write
+                .snapshot
+                .entry(&Secret::resource_type().key(&write.target.namespace, name))
+                .is_some()
+    };
+    let secret_name = Some(
+        secrets
+            .iter()
+            .filter_map(|secret| secret.name.clone())
+            .find(is_token)?,
+    );
+    Some(Volume {
+        secret: Some(SecretVolumeSource {
+            secret_name,
+            ..SecretVolumeSource::default()
+        }),
+        ..Volume::default()
+    })
+}

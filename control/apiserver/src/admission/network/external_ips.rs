@@ -1,0 +1,146 @@
+//! Admission of a Service's `externalIPs`.
+//!
+//! - `record` stores in an annotation when the Service first listed each address. If two Services
+//!   list the same address and port, nodes route it to the one that was first (ADR 42).
+//! - `warn` reports addresses and ports that are reserved, and that nodes therefore do not route to
+//!   the Service.
+//! - `deny` is DenyServiceExternalIPs, which is off by default. It refuses new addresses and allows
+//!   existing ones.
+//!
+//! Upstream: plugin/pkg/admission/network/denyserviceexternalips.
+
+use crate::admission::network::service_range;
+use crate::admission::{Admission, New, Old};
+use caravel_api::ApiError;
+use caravel_ingress_rules::CLASS;
+use caravel_net::{Port, node};
+use caravel_store::Index;
+use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::networking::v1::Ingress;
+use std::collections::HashSet;
+use std::net::IpAddr;
+
+/// The maximum number of addresses of one Service that `warn` checks.
+const MAX_CHECKED: usize = 32;
+/// The default ports of SSH, the Ingress proxy, Raft and the kubelet API.
+const MACHINE_PORTS: [u16; 5] = [22, 80, 443, 2380, 10250];
+
+static NODES_BY_ADDRESS: Index<Node> = Index::new(|node| {
+    let addresses = ["InternalIP", "ExternalIP"].map(|kind| node::addresses(node, kind));
+    addresses
+        .iter()
+        .flatten()
+        .map(ToString::to_string)
+        .collect()
+});
+
+/// Indexes the Ingresses that Caravel's built-in Ingress controller serves.
+static BUILT_IN_INGRESSES: Index<Ingress> = Index::new(|ingress| {
+    Vec::from_iter(caravel_ingress_rules::is_ours(ingress).then(|| CLASS.to_owned()))
+});
+
+/// Records in an annotation when each address was added. It also runs for status writes, because a
+/// client could otherwise forge the annotation through one.
+pub(crate) fn record(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    old: Old<'_>,
+) -> Result<(), ApiError> {
+    let object = object.as_deref_mut();
+    if let Some(service) = object.and_then(|object| object.typed_mut::<Service>()) {
+        let now = caravel_api::time::now().as_second();
+        let has_ingresses = || {
+            caravel_host::blocking(|| {
+                write
+                    .snapshot
+                    .lookup(&BUILT_IN_INGRESSES, None, CLASS)
+                    .next()
+                    .is_some()
+            })
+        };
+        caravel_net::external::record(service, old.and_then(|old| old.typed()), now, has_ingresses);
+    }
+    Ok(())
+}
+
+pub(crate) fn warn(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    _: Old<'_>,
+) -> Result<(), ApiError> {
+    let service = object.as_deref().and_then(|new| new.typed::<Service>());
+    let Some(service) = service.filter(|_| write.is("", "services")) else {
+        return Ok(());
+    };
+    let written = service
+        .spec
+        .iter()
+        .flat_map(|spec| &spec.external_ips)
+        .flatten();
+    for (index, text) in written.take(MAX_CHECKED).enumerate() {
+        if let Some(why) = text
+            .parse()
+            .ok()
+            .and_then(|ip| reserved_warning(write, service, ip))
+        {
+            write
+                .warnings
+                .push(format!("spec.externalIPs[{index}]: {why}"));
+        }
+    }
+    Ok(())
+}
+
+fn reserved_warning(write: &Admission<'_>, service: &Service, ip: IpAddr) -> Option<String> {
+    let (inputs, snapshot) = (write.inputs, &write.snapshot);
+    let services = service_range::all(inputs.services, snapshot);
+    if inputs
+        .settings
+        .cluster_cidr
+        .is_some_and(|pods| pods.contains(ip))
+        || services.iter().any(|range| range.network.holds(ip))
+    {
+        return Some(format!(
+            "{ip} is in the range of pods or Services, and is ignored"
+        ));
+    }
+    let api_port = inputs.settings.api_port.map(Port::tcp);
+    if let Some(port) = Port::of_service(service).find(|port| Some(*port) == api_port) {
+        return Some(format!(
+            "port {port} is reserved for the API server, and is not served at {ip}"
+        ));
+    }
+    let node = snapshot
+        .lookup(&NODES_BY_ADDRESS, None, &ip.to_string())
+        .next()?;
+    let port = Port::of_service(service).find(|port| {
+        inputs.node_ports.contains(&port.number) || MACHINE_PORTS.map(Port::tcp).contains(port)
+    })?;
+    let node = &node.meta.name;
+    Some(format!(
+        "{ip} belongs to node {node}, which does not serve {port} if it reserves or uses that port itself"
+    ))
+}
+
+pub(crate) fn deny(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    old: Old<'_>,
+) -> Result<(), ApiError> {
+    if !write.inputs.settings.deny_service_external_ips || !write.is("", "services") {
+        return Ok(());
+    }
+    let before = addresses(old.and_then(|old| old.typed()));
+    let after = addresses(object.as_deref().and_then(|new| new.typed()));
+    if after.is_subset(&before) {
+        return Ok(());
+    }
+    Err(write.forbidden("Use of external IPs is denied by admission control"))
+}
+
+fn addresses(service: Option<&Service>) -> HashSet<&String> {
+    let spec = service.and_then(|service| service.spec.as_ref());
+    spec.into_iter()
+        .flat_map(|spec| spec.external_ips.iter().flatten())
+        .collect()
+}

@@ -1,0 +1,69 @@
+//! Assigns the default IngressClass to a new Ingress, and warns if no class will serve it. Also
+//! warns of malformed settings in an IngressClass of the built-in controller.
+//! Upstream: plugin/pkg/admission/network/defaultingressclass.
+
+use crate::admission::{Admission, New, Old};
+use caravel_api::ApiError;
+use caravel_api::field::abbreviated;
+use caravel_api::storage::annotation;
+use caravel_ingress_rules::settings::Settings;
+use caravel_ingress_rules::stands_in_for;
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+
+pub(crate) fn class(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    _: Old<'_>,
+) -> Result<(), ApiError> {
+    if let Some(class) = object
+        .as_deref()
+        .and_then(|new| new.typed::<IngressClass>())
+    {
+        for problem in Settings::of(class).1 {
+            if !write.warnings.contains(&problem) {
+                write.warnings.push(problem);
+            }
+        }
+    }
+    let Some(ingress) = write.created::<Ingress>(object) else {
+        return Ok(());
+    };
+    let classes = write.decodable::<IngressClass>();
+    if classes.is_empty() {
+        let text = "the cluster has no IngressClass: nothing serves this Ingress until an Ingress controller is installed";
+        write.warnings.push(text.to_owned());
+    }
+    let newest_default = classes
+        .iter()
+        .map(|class| &class.metadata)
+        .filter(|meta| {
+            annotation(meta, "ingressclass.kubernetes.io/is-default-class") == Some("true")
+        })
+        .max_by_key(|meta| meta.creation_timestamp.as_ref().map(|time| time.0));
+    let annotated = annotation(&ingress.metadata, "kubernetes.io/ingress.class");
+    let named = (ingress.spec.as_ref()).and_then(|spec| spec.ingress_class_name.as_deref());
+    let names = || {
+        classes
+            .iter()
+            .filter_map(|class| class.metadata.name.as_deref())
+    };
+    if let Some(named) = named.or(annotated)
+        && !classes.is_empty()
+        && names().all(|name| name != named)
+        && !classes.iter().any(|class| stands_in_for(class, named))
+    {
+        let (named, known) = (
+            abbreviated(named),
+            Vec::from_iter(names().take(8)).join(", "),
+        );
+        write.warnings.push(format!(
+            "there is no IngressClass {named:?}, so this Ingress may not be served; the cluster has {known}"
+        ));
+    }
+    let is_annotated = annotated.is_some();
+    let name = &mut ingress.spec.get_or_insert_default().ingress_class_name;
+    if name.is_none() && !is_annotated {
+        *name = newest_default.and_then(|meta| meta.name.clone());
+    }
+    Ok(())
+}

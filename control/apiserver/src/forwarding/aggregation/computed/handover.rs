@@ -1,0 +1,103 @@
+//! Lets an add-on, such as metrics-server, take over a built-in metrics API.
+//!
+//! The server creates a local APIService for each built-in metrics API, which is called its
+//! *built-in entry* here. The add-on's APIService has the same name, so creating it deletes and
+//! replaces that entry.
+//!
+//! Helm needs more help. Before it installs a chart, it GETs each of the chart's objects, and fails
+//! if one exists without the release's labels. So Helm, and only Helm, gets NotFound for a built-in
+//! entry. See ADR 39.
+
+use crate::authorization;
+use crate::forwarding::aggregation::Aggregator;
+use crate::request::context::RequestContext;
+use crate::write::in_process::{InProcess, target};
+use crate::write::{DeleteOptions, Pipeline};
+use caravel_api::{ApiError, Kind, ObjectMetaExt, ObjectName, ResourceType};
+use caravel_auth::UserInfo;
+use caravel_registry::aggregation::{group_version, is_managed};
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
+use std::sync::Arc;
+
+/// The APIService of this name, if it is a built-in entry.
+fn built_in(aggregator: &Aggregator, name: &str) -> Option<Arc<APIService>> {
+    let found = aggregator
+        .store
+        .snapshot()
+        .get::<APIService>(&ObjectName::cluster(name))
+        .ok()??;
+    (is_managed(&found) && aggregator.computed.find(group_version(&found).0).is_some())
+        .then_some(found)
+}
+
+/// Gives Helm 404 for a GET of a built-in entry, and deletes the entry before Helm's server-side
+/// apply, which then creates a new object. Programs that embed Helm have its name in their
+/// User-Agent too.
+pub(crate) async fn hide_from_helm(
+    aggregator: &Aggregator,
+    pipeline: &Pipeline,
+    context: &RequestContext,
+    resource_type: &ResourceType,
+) -> Result<(), ApiError> {
+    let is_helm = context
+        .user_agent()
+        .is_some_and(|agent| agent.to_ascii_lowercase().contains("helm"));
+    let Some(entry) = built_in(aggregator, &context.info.name).filter(|_| is_helm) else {
+        return Ok(());
+    };
+    match context.info.verb.as_str() {
+        "get" => Err(ApiError::not_found(resource_type, &context.info.name)),
+        "patch" if context.is_apply() => {
+            authorization::also(&aggregator.store, context, "create")?;
+            remove(pipeline, context, &entry).await.map(drop)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Deletes the built-in entry that made a create fail with AlreadyExists. Returns whether to retry
+/// the create.
+pub(crate) async fn make_way(
+    aggregator: &Aggregator,
+    pipeline: &Pipeline,
+    context: &RequestContext,
+    error: &ApiError,
+) -> Result<bool, ApiError> {
+    let details = error.details.as_ref().filter(|_| error.is_already_exists());
+    match details.and_then(|details| built_in(aggregator, details.name.as_deref()?)) {
+        Some(entry) => remove(pipeline, context, &entry).await,
+        None => Ok(false),
+    }
+}
+
+/// Deletes a built-in entry, and returns whether the create should be retried. A dry run deletes
+/// nothing, and only notes that the entry would be replaced.
+///
+/// The built-in API is still served without its entry, so nothing is lost if the create then fails.
+async fn remove(
+    pipeline: &Pipeline,
+    context: &RequestContext,
+    entry: &APIService,
+) -> Result<bool, ApiError> {
+    if context.query.text("dryRun").is_some() {
+        return Ok(context.would_replace.set(()).is_ok());
+    }
+    let options = DeleteOptions {
+        revision: entry.metadata.resource_version.clone(),
+        ..DeleteOptions::default()
+    };
+    let user = UserInfo::apiserver();
+    let entry = target(
+        APIService::resource_type().into(),
+        "",
+        entry.metadata.name(),
+        "",
+    );
+    match InProcess::new(pipeline, &user, None)
+        .delete(entry, &options)
+        .await
+    {
+        Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error),
+        _ => Ok(true),
+    }
+}

@@ -1,0 +1,193 @@
+//! Collects garbage where the owner or the dependent is stored in an extension (aggregated) API server.
+//!
+//! A *sweep* has several *rounds*. Each lists the extension servers' objects, finds the owners that
+//! no longer exist, and then deletes their dependents or updates owner references and finalizers,
+//! as `owners::plan` decides. An object is *local* if it is in this cluster's own store, and
+//! *remote* if an extension server stores it.
+
+use super::owners::{self, GcAction, GcObject};
+use super::resources::{self, Item, StoredKind};
+use crate::request::freshness;
+use crate::request::offload;
+use crate::transport::internal::Internal;
+use caravel_api::percent;
+use caravel_api::{ApiError, KeyRange};
+use caravel_store::Snapshot;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The rounds of one sweep. Each round handles one more level of dependents, and the next sweep handles deeper levels.
+const ROUNDS: usize = 4;
+
+impl Internal {
+    /// Runs one sweep. An unavailable server is skipped without an error, since its APIService already reports that.
+    ///
+    /// # Errors
+    /// The first write that failed. The round's other writes were still attempted.
+    pub async fn collect_extensions(&self) -> Result<(), ApiError> {
+        for _ in 0..ROUNDS {
+            let (kinds, mut failures) = resources::kinds(&self.loopback.aggregator);
+            if kinds.is_empty() {
+                break;
+            }
+            let mut objects = self.list_remote_objects(&kinds, &mut failures).await;
+            // The snapshot is newer than the lists, so it contains every existing local owner that they refer to.
+            let snapshot = freshness::current(&self.loopback.pipeline.store).await?;
+            objects.extend(offload::run(offload::LARGE, || dependents(&snapshot, &kinds)).await);
+            let gone = self.deleted_owners(&snapshot, &kinds, &objects).await;
+            let actions = owners::plan(&objects, &gone, failures.is_empty());
+            if actions.is_empty() {
+                break;
+            }
+            self.apply_all(actions).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the owner references to the local object with the UID `owner` from its dependents in extension servers.
+    ///
+    /// # Errors A list or a patch failed, so a dependent may still have the reference. The owner
+    /// must not be deleted yet, or a later sweep would delete that dependent.
+    pub async fn orphan_extensions(&self, owner: &str) -> Result<(), ApiError> {
+        let (kinds, mut failures) = resources::kinds(&self.loopback.aggregator);
+        let objects = self.list_remote_objects(&kinds, &mut failures).await;
+        let actions = objects
+            .iter()
+            .filter_map(|object| object.disown(|uid| uid == owner));
+        self.apply_all(actions.collect()).await?;
+        failures.into_iter().next().map_or(Ok(()), Err)
+    }
+
+    async fn list_remote_objects(
+        &self,
+        kinds: &[StoredKind],
+        failures: &mut Vec<ApiError>,
+    ) -> Vec<GcObject> {
+        let (mut objects, mut seen) = (Vec::new(), BTreeSet::new());
+        for kind in kinds {
+            let listed = self.list_if_served(&kind.collection(None)).await;
+            for meta in listed
+                .map_err(|error| failures.push(error))
+                .unwrap_or_default()
+            {
+                // Each version of a kind lists the same objects.
+                if let (Some(name), Some(uid)) = (&meta.name, &meta.uid)
+                    && seen.insert(uid.clone())
+                {
+                    let path = kind.path(meta.namespace.as_deref(), name);
+                    objects.push(GcObject {
+                        path,
+                        meta,
+                        is_remote: true,
+                    });
+                }
+            }
+        }
+        objects
+    }
+
+    /// The UIDs of the owners that are confirmed not to exist.
+    async fn deleted_owners(
+        &self,
+        snapshot: &Snapshot,
+        kinds: &[StoredKind],
+        objects: &[GcObject],
+    ) -> BTreeSet<String> {
+        let listed: BTreeSet<&str> = objects.iter().map(GcObject::uid).collect();
+        let is_missing = |owner: &&OwnerReference| {
+            !listed.contains(&*owner.uid) && snapshot.by_uid(&owner.uid).is_none()
+        };
+        let (catalog, mut gone) = (snapshot.catalog(), BTreeSet::new());
+        let mut unconfirmed: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+        for object in objects {
+            // A cluster-scoped object cannot have a namespaced owner.
+            let can_reference = |namespaced: bool| {
+                !namespaced
+                    || object
+                        .meta
+                        .namespace
+                        .as_ref()
+                        .is_some_and(|name| !name.is_empty())
+            };
+            for owner in object.owners().iter().filter(is_missing) {
+                let is_owner_kind = |kind: &&StoredKind| {
+                    kind.api_version == owner.api_version && kind.kind == owner.kind
+                };
+                if let Some(resource_type) = catalog.by_api_version(&owner.api_version, &owner.kind)
+                {
+                    gone.extend(
+                        can_reference(resource_type.is_namespaced()).then(|| owner.uid.clone()),
+                    );
+                } else if let Some(kind) = kinds
+                    .iter()
+                    .find(is_owner_kind)
+                    .filter(|kind| can_reference(kind.namespaced))
+                {
+                    unconfirmed
+                        .entry(kind.collection(None))
+                        .or_default()
+                        .insert(&owner.uid);
+                }
+            }
+        }
+        // List again, since an owner may be newer than the first list, or that list may have failed.
+        for (collection, mut uids) in unconfirmed {
+            if let Ok(all) = self.list_metadata(&collection).await {
+                for uid in all.iter().filter_map(|meta| meta.uid.as_deref()) {
+                    uids.remove(uid);
+                }
+                gone.extend(uids.into_iter().map(str::to_owned));
+            }
+        }
+        gone
+    }
+
+    async fn apply_all(&self, actions: Vec<GcAction>) -> Result<(), ApiError> {
+        let mut outcome = Ok(());
+        for action in actions {
+            let done = match action {
+                GcAction::Delete {
+                    path,
+                    preconditions,
+                } => self.remove(&path, preconditions).await,
+                GcAction::Patch { path, patch } => self.merge_at(&path, &patch).await,
+            };
+            outcome = outcome.and(done);
+        }
+        outcome
+    }
+}
+
+/// The objects in our own store that have an owner in the API group of one of `kinds`.
+fn dependents(snapshot: &Snapshot, kinds: &[StoredKind]) -> Vec<GcObject> {
+    let groups: BTreeSet<&str> = kinds.iter().map(|kind| group(&kind.api_version)).collect();
+    let (catalog, everything) = (snapshot.catalog(), KeyRange::all());
+    let owned = snapshot.list(&everything).filter(|entry| {
+        let mut owners = entry.meta.owners.iter();
+        owners.any(|owner| groups.contains(group(&owner.api_version)))
+    });
+    let objects = owned.filter_map(|entry| {
+        let resource_type = catalog.by_key(&entry.key)?;
+        let meta = serde_json::from_slice::<Item>(&entry.json).ok()?.metadata;
+        let namespace = meta
+            .namespace
+            .as_deref()
+            .filter(|_| resource_type.is_namespaced());
+        let collection = resources::collection(
+            &resource_type.api_version(),
+            &resource_type.plural,
+            namespace,
+        );
+        let path = format!("{collection}/{}", percent::encode(&entry.meta.name));
+        Some(GcObject {
+            path,
+            meta,
+            is_remote: false,
+        })
+    });
+    objects.collect()
+}
+
+fn group(api_version: &str) -> &str {
+    api_version.split_once('/').map_or("", |(group, _)| group)
+}

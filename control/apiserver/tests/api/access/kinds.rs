@@ -1,0 +1,182 @@
+//! Tests of kinds with special rules: the extra permissions that certificate signers and
+//! ResourceClaims need, quotas on devices, flow control objects, and ComponentStatuses.
+
+use crate::server::{authority, server};
+use crate::support::ask::{ask, prepared, read};
+use caravel_apiserver::{ApiServer, full_body};
+use caravel_auth::UserInfo;
+use caravel_auth::certificate::signing_request;
+use http::Request;
+use http_body_util::BodyExt;
+use k8s_openapi::ByteString;
+use serde_json::{Value, json};
+use std::sync::Arc;
+
+const FLOW: &str = "/apis/flowcontrol.apiserver.k8s.io/v1";
+
+async fn post(api: &Arc<ApiServer>, path: &str, object: Value) -> Value {
+    let (code, created) = ask(api, "POST", path, &object.to_string()).await;
+    assert_eq!(code, 201, "{created}");
+    created
+}
+
+/// Allows the user jane the space-separated `verbs` on `resources`. An empty `name` allows all
+/// objects.
+async fn grant(api: &Arc<ApiServer>, verbs: &str, resources: &str, name: &str) {
+    let words = |text: &str| Value::from_iter(text.split_whitespace());
+    let rbac = "/apis/rbac.authorization.k8s.io/v1";
+    let rule = json!({"verbs": words(verbs), "apiGroups": ["*"], "resources": words(resources), "resourceNames": words(name)});
+    let role = json!({"metadata": {"generateName": "r"}, "rules": [rule]});
+    let role = post(api, &format!("{rbac}/clusterroles"), role).await;
+    let binding = json!({"metadata": {"generateName": "b"}, "roleRef": {"kind": "ClusterRole", "name": role["metadata"]["name"]}, "subjects": [{"kind": "User", "name": "jane"}]});
+    post(api, &format!("{rbac}/clusterrolebindings"), binding).await;
+}
+
+/// Sends a request as jane, and asserts that the response has this code and contains `text`.
+async fn assert_as_jane(
+    api: &Arc<ApiServer>,
+    method: &str,
+    path: &str,
+    body: &Value,
+    code: u16,
+    text: &str,
+) -> http::HeaderMap {
+    let kind = if method == "PATCH" {
+        "application/merge-patch+json"
+    } else {
+        "application/json"
+    };
+    let request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header("content-type", kind)
+        .extension(UserInfo::new("jane", &["system:authenticated"]));
+    let (parts, body) = api
+        .handle(request.body(full_body(body.to_string())).unwrap())
+        .await
+        .into_parts();
+    let body = read(&body.collect().await.unwrap().to_bytes()).to_string();
+    assert!(
+        parts.status == code && body.contains(text),
+        "{method} {path}: {} {body}",
+        parts.status
+    );
+    parts.headers
+}
+
+#[tokio::test]
+#[rustfmt::skip]
+async fn approving_and_signing_are_separate_rights_on_the_signer() {
+    let (authority, all) = (authority(), "/apis/certificates.k8s.io/v1/certificatesigningrequests");
+    let api = &server(authority.clone(), None).await;
+    grant(api, "*", "certificatesigningrequests certificatesigningrequests/approval certificatesigningrequests/status clustertrustbundles", "").await;
+    let request = |name: &str, signer: &str| json!({"metadata": {"name": "r"}, "spec": {"request": ByteString(signing_request(name).unwrap().1.into()),
+        "signerName": signer, "usages": ["client auth"], "username": "root", "groups": ["system:masters"]}});
+    assert_as_jane(api, "POST", all, &request("caravel:server:1", "kubernetes.io/kube-apiserver-client"), 403, "reserved for servers").await;
+    assert_as_jane(api, "POST", all, &request("a", "e.com/s"), 201, r#""groups":["system:authenticated"]"#).await;
+
+    let (approval, status) = (&format!("{all}/r/approval"), &format!("{all}/r/status"));
+    let approved = json!({"status": {"conditions": [{"type": "Approved", "status": "True"}]}});
+    let signed = json!({"status": {"certificate": ByteString(authority.ca_pem().into())}});
+    assert_as_jane(api, "PATCH", approval, &approved, 403, "not permitted to approve").await;
+    assert_as_jane(api, "PATCH", status, &signed, 403, "not permitted to sign").await;
+    grant(api, "sign", "signers", "e.com/s").await;
+    assert_as_jane(api, "PATCH", status, &approved, 422, "may not add a condition").await;
+    grant(api, "approve", "signers", "e.com/*").await;
+    assert_as_jane(api, "PATCH", approval, &signed, 200, r#""status":{}"#).await;
+    assert_as_jane(api, "PATCH", approval, &approved, 200, "lastUpdateTime").await;
+    assert_as_jane(api, "PATCH", status, &signed, 200, r#""certificate":"#).await;
+    assert_as_jane(api, "PATCH", &format!("{all}/r"), &json!({"spec": {"username": "root"}}), 200, r#""username":"jane""#).await;
+
+    let bundles = "/apis/certificates.k8s.io/v1/clustertrustbundles";
+    let bundle = json!({"metadata": {"name": "e.com:s:a"}, "spec": {"signerName": "e.com/s", "trustBundle": authority.ca_pem()}});
+    assert_as_jane(api, "POST", bundles, &bundle, 403, "not permitted to attest").await;
+    grant(api, "attest", "signers", "e.com/s").await;
+    assert_as_jane(api, "POST", bundles, &bundle, 201, "").await;
+}
+
+#[tokio::test]
+#[rustfmt::skip]
+async fn admin_access_allocation_and_device_state_need_their_own_rights() {
+    let (api, claims) = (&prepared(server(authority(), None).await).await, "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims");
+    grant(api, "*", "resourceclaims resourceclaims/status", "").await;
+    let claim = json!({"metadata": {"name": "c"}, "spec": {"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "gpu", "adminAccess": true}}]}}});
+    assert_as_jane(api, "POST", claims, &claim, 422, "admin access to devices requires").await;
+    ask(api, "PATCH", "merge:/api/v1/namespaces/default", r#"{"metadata": {"labels": {"resource.kubernetes.io/admin-access": "true"}}}"#).await;
+    assert_as_jane(api, "POST", claims, &claim, 201, "ExactCount").await;
+
+    let (status, device) = (&format!("{claims}/c/status"), json!({"request": "r", "driver": "d", "pool": "p", "device": "x"}));
+    let (allocated, reported) = (json!({"status": {"allocation": {"devices": {"results": [device]}}}}), json!({"status": {"devices": [device]}}));
+    assert_as_jane(api, "PATCH", status, &allocated, 422, "resourceclaims/binding").await;
+    grant(api, "patch", "resourceclaims/binding", "").await;
+    assert_as_jane(api, "PATCH", status, &allocated, 200, "").await;
+    grant(api, "associated-node:patch", "resourceclaims/driver", "d").await;
+    assert_as_jane(api, "PATCH", status, &reported, 422, "resourceclaims/driver").await;
+    grant(api, "arbitrary-node:patch", "resourceclaims/driver", "d").await;
+    assert_as_jane(api, "PATCH", status, &reported, 200, "").await;
+    assert_as_jane(api, "PATCH", status, &json!({"status": {"allocation": null}}), 200, r#""status":{}"#).await;
+}
+
+#[tokio::test]
+#[rustfmt::skip]
+async fn a_quota_counts_the_devices_that_claims_request() {
+    let (api, quotas) = (&prepared(server(authority(), None).await).await, "/api/v1/namespaces/default/resourcequotas");
+    let name = "gpu.deviceclass.resource.k8s.io/devices";
+    post(api, quotas, json!({"metadata": {"name": "q"}, "spec": {"hard": {name: "4"}}})).await;
+    ask(api, "PATCH", &format!("merge:{quotas}/q/status"), &json!({"status": {"used": {name: "0"}}}).to_string()).await;
+    let choice = |name: &str, count: i32| json!({"name": name, "deviceClassName": "gpu", "count": count});
+    for (request, code) in [
+        (json!({"name": "r", "exactly": {"deviceClassName": "gpu", "allocationMode": "All"}}), 403),
+        (json!({"name": "r", "firstAvailable": [choice("a", 3), choice("b", 2)]}), 201),
+        (json!({"name": "r", "exactly": {"deviceClassName": "gpu"}}), 201),
+        (json!({"name": "r", "exactly": {"deviceClassName": "gpu"}}), 403),
+    ] {
+        let claim = json!({"metadata": {"generateName": "c"}, "spec": {"devices": {"requests": [request]}}});
+        let (status, body) = ask(api, "POST", "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims", &claim.to_string()).await;
+        assert_eq!(status, code, "{body}");
+    }
+}
+
+#[tokio::test]
+#[rustfmt::skip]
+async fn flow_control_objects_apply_to_the_next_request() {
+    let (api, none) = (&server(authority(), None).await, &Value::Null);
+    grant(api, "list", "pods nodes", "").await;
+    let rule = json!({"subjects": [{"kind": "User", "user": {"name": "jane"}}], "resourceRules": [{"verbs": ["list"], "apiGroups": [""], "resources": ["pods"], "clusterScope": true}]});
+    let schema = post(api, &format!("{FLOW}/flowschemas"), json!({"metadata": {"name": "s"}, "spec": {"priorityLevelConfiguration": {"name": "l"}, "rules": [rule]}})).await;
+    // A FlowSchema is ignored while its priority level does not exist.
+    assert_as_jane(api, "GET", "/api/v1/pods", none, 200, "").await;
+    let reject_all = json!({"nominalConcurrencyShares": 0, "borrowingLimitPercent": 0, "limitResponse": {"type": "Reject"}});
+    post(api, &format!("{FLOW}/prioritylevelconfigurations"), json!({"metadata": {"name": "l"}, "spec": {"type": "Limited", "limited": reject_all}})).await;
+    let headers = assert_as_jane(api, "GET", "/api/v1/pods", none, 429, "TooManyRequests").await;
+    assert_eq!(schema["metadata"]["uid"], headers["x-kubernetes-pf-flowschema-uid"].to_str().unwrap());
+    assert_as_jane(api, "GET", "/api/v1/nodes", none, 200, "").await;
+    ask(api, "PATCH", &format!("merge:{FLOW}/prioritylevelconfigurations/l"), r#"{"spec": {"limited": {"nominalConcurrencyShares": 1}}}"#).await;
+    assert_as_jane(api, "GET", "/api/v1/pods", none, 200, "").await;
+    ask(api, "DELETE", &format!("{FLOW}/flowschemas/s"), "").await;
+    assert!(!assert_as_jane(api, "GET", "/api/v1/pods", none, 200, "").await.contains_key("x-kubernetes-pf-flowschema-uid"));
+}
+
+#[tokio::test]
+async fn component_statuses_and_the_timeout_parameter() {
+    let api = server(authority(), None).await;
+    #[rustfmt::skip]
+    let cases = [
+        ("GET", "componentstatuses", 200, "/items/2/metadata/name", "scheduler"),
+        ("GET", "componentstatuses/etcd-0", 200, "/conditions/0/status", "True"),
+        ("GET", "componentstatuses/other", 404, "/reason", "NotFound"),
+        ("POST", "componentstatuses", 405, "/reason", "MethodNotAllowed"),
+        ("GET", "componentstatuses?watch=1", 405, "/reason", "MethodNotAllowed"),
+        ("GET", "pods?timeout=1m0s", 200, "/kind", "PodList"),
+        ("GET", "pods?timeout=0", 200, "/kind", "PodList"),
+        ("GET", "pods?timeout=soon", 400, "/reason", "BadRequest"),
+    ];
+    for (method, path, code, pointer, expected) in cases {
+        let (status, body) = ask(&api, method, &format!("/api/v1/{path}"), "").await;
+        assert_eq!(
+            (status, body.pointer(pointer)),
+            (code, Some(&json!(expected))),
+            "{path}"
+        );
+    }
+}

@@ -1,0 +1,211 @@
+//! Tests the limits on the memory and concurrency that one client can take from the server, over
+//! HTTP and gRPC (`docs/project/pools.md`).
+
+use bytes::Bytes;
+use caravel_apiserver::{ApiServer, Body, BoxError, Peer, full_body};
+use caravel_auth::UserInfo;
+use caravel_rpc::cluster::v1::{ListObjectsRequest, ListObjectsResponse, Resource};
+use caravel_store::Store;
+use futures::{FutureExt, StreamExt, stream};
+use http::Request;
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
+use prost::Message;
+use serde_json::json;
+use std::sync::Arc;
+
+use crate::server as test_server;
+use crate::support::ask::{ask, prepared, read};
+
+const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+
+/// A server with gRPC, and an administrator's connection to it.
+async fn server() -> (Arc<ApiServer>, Peer) {
+    let authority = test_server::authority();
+    let admin = caravel_auth::certificate::parse_pem(&authority.issue_admin().unwrap().cert_pem);
+    let mut config = test_server::config(Store::memory().await.unwrap(), authority, None);
+    config.grpc = Some(tonic::service::Routes::default());
+    (
+        prepared(ApiServer::new(config).unwrap()).await,
+        Peer::new(None, admin),
+    )
+}
+
+fn anonymous() -> Peer {
+    Peer::new("192.0.2.9:1".parse().ok(), Vec::new())
+}
+
+/// A body that sends `start`, and then stalls forever.
+fn unfinished(start: Vec<u8>) -> Body {
+    let start = stream::iter([Ok::<_, BoxError>(Frame::data(Bytes::from(start)))]);
+    StreamBody::new(start.chain(stream::pending())).boxed_unsync()
+}
+
+fn call(method: &str, peer: Peer, body: Body) -> Request<Body> {
+    let request = Request::post(method).header("content-type", "application/grpc");
+    request.extension(peer).body(body).unwrap()
+}
+
+/// The prefix of an uncompressed gRPC message of this length.
+fn prefix(length: usize) -> Vec<u8> {
+    [&[0][..], &u32::try_from(length).unwrap().to_be_bytes()].concat()
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_anonymous_grpc_message_is_small_and_has_a_deadline() {
+    let (api, _) = server().await;
+    // Each call announces a message of `length` bytes, and never sends it. The gRPC statuses are 4
+    // (DEADLINE_EXCEEDED), 7 (PERMISSION_DENIED), 8 (RESOURCE_EXHAUSTED) and 16 (UNAUTHENTICATED).
+    for (method, length, status) in [
+        ("/caravel.cluster.v1.Objects/ApplyObject", 100_000, "16"),
+        ("/caravel.cluster.v1.Objects/ApplyObject", 100, "4"),
+        ("/caravel.cluster.v1.Join/SignNode", 100_000, "8"),
+        ("/caravel.cluster.v1.Cluster/Members", 100, "7"),
+        ("/grpc.health.v1.Health/Watch", 100_000, "8"),
+        ("/grpc.health.v1.Health/Check", 100, "4"),
+    ] {
+        let response = api
+            .handle(call(method, anonymous(), unfinished(prefix(length))))
+            .await;
+        assert_eq!(
+            response.headers()["grpc-status"],
+            status,
+            "{method} {length}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_large_grpc_list_is_sent_in_pieces() {
+    let (api, admin) = server().await;
+    for number in 0..11 {
+        let map = json!({"metadata": {"name": format!("m{number:02}")}, "data": {"text": "x".repeat(70_000)}});
+        assert_eq!(ask(&api, "POST", MAPS, &map.to_string()).await.0, 201);
+    }
+    let resource = Resource {
+        version: "v1".into(),
+        resource: "configmaps".into(),
+        ..Resource::default()
+    };
+    let request = ListObjectsRequest {
+        resource: Some(resource),
+        limit: 10,
+        ..Default::default()
+    }
+    .encode_to_vec();
+    let request = full_body([prefix(request.len()), request].concat());
+    let response = api
+        .handle(call(
+            "/caravel.cluster.v1.Objects/ListObjects",
+            admin,
+            request,
+        ))
+        .await;
+    let frames: Vec<_> = http_body_util::BodyStream::new(response.into_body())
+        .map(Result::unwrap)
+        .collect()
+        .await;
+    assert_eq!(
+        frames.last().unwrap().trailers_ref().unwrap()["grpc-status"],
+        "0"
+    );
+    let pieces = Vec::from_iter(frames.iter().filter_map(Frame::data_ref).cloned());
+    assert!(pieces.iter().all(|piece| piece.len() < 100_000));
+    let sent = pieces.concat();
+    assert_eq!(sent[..5], prefix(sent.len() - 5));
+    let list = ListObjectsResponse::decode(&sent[5..]).unwrap();
+    assert_eq!(
+        (&*list.api_version, &*list.kind, list.objects.len()),
+        ("v1", "ConfigMapList", 10)
+    );
+    assert!(!list.resource_version.is_empty() && !list.r#continue.is_empty());
+    let (_, last) = ask(&api, "GET", &format!("{MAPS}/m09"), "").await;
+    assert_eq!(read(&list.objects[9].clone().into()), last);
+}
+
+/// A request takes a seat in API Priority and Fairness only after its body has arrived. So a
+/// thousand stalled bodies of one namespace must not delay a request of another.
+#[tokio::test(start_paused = true)]
+async fn slow_bodies_hold_no_seats() {
+    let (api, _) = server().await;
+    let rbac = "/apis/rbac.authorization.k8s.io/v1";
+    let rule =
+        json!({"apiGroups": ["*"], "resources": ["selfsubjectreviews"], "verbs": ["create"]});
+    let role = json!({"metadata": {"name": "r"}, "rules": [rule]});
+    let binding = json!({"metadata": {"name": "r"}, "roleRef": {"kind": "ClusterRole", "name": "r"},
+        "subjects": [{"kind": "Group", "name": "system:authenticated"}]});
+    for (resource, object) in [("clusterroles", role), ("clusterrolebindings", binding)] {
+        assert_eq!(
+            ask(
+                &api,
+                "POST",
+                &format!("{rbac}/{resource}"),
+                &object.to_string()
+            )
+            .await
+            .0,
+            201
+        );
+    }
+    let review = |namespace: &str, body| {
+        let mut user = UserInfo::service_account(namespace, "default", "uid");
+        user.groups.push("system:authenticated".into());
+        let request = Request::post("/apis/authentication.k8s.io/v1/selfsubjectreviews");
+        api.handle(
+            request
+                .extension(user)
+                .extension(anonymous())
+                .body(body)
+                .unwrap(),
+        )
+    };
+    let mut slow = Vec::from_iter((0..1000).map(|_| review("greedy", unfinished(b"{".to_vec()))));
+    assert!(
+        slow.iter_mut()
+            .all(|request| tokio::task::unconstrained(request).now_or_never().is_none())
+    );
+    let began = tokio::time::Instant::now();
+    let large = format!("{{}}{}", " ".repeat(200_000));
+    assert_eq!(review("other", full_body(large)).await.status(), 201);
+    assert!(
+        began.elapsed().is_zero(),
+        "the request had to wait: the paused clock has advanced"
+    );
+}
+
+#[tokio::test]
+async fn deny_service_external_ips_refuses_only_new_addresses() {
+    let services = "/api/v1/namespaces/default/services";
+    let (permissive, _) = server().await;
+    let service = |name: &str| {
+        let spec = json!({"ports": [{"port": 80}], "externalIPs": ["192.0.2.1", "192.0.2.2"]});
+        json!({"metadata": {"name": name}, "spec": spec}).to_string()
+    };
+    assert_eq!(
+        ask(&permissive, "POST", services, &service("old")).await.0,
+        201
+    );
+    let mut config =
+        test_server::config(permissive.store().clone(), test_server::authority(), None);
+    config.admission.deny_service_external_ips = true;
+    let denying = ApiServer::new(config).unwrap();
+    let (status, refusal) = ask(&denying, "POST", services, &service("new")).await;
+    let message =
+        r#"services "new" is forbidden: Use of external IPs is denied by admission control"#;
+    assert_eq!((status, refusal["message"].as_str()), (403, Some(message)));
+    for (addresses, status) in [
+        (json!(["192.0.2.2", "192.0.2.1"]), 200),
+        (json!(["192.0.2.2"]), 200),
+        (json!(["192.0.2.1"]), 403),
+        (json!(null), 200),
+    ] {
+        let patch = json!({"spec": {"externalIPs": addresses}}).to_string();
+        assert_eq!(
+            ask(&denying, "PATCH", &format!("merge:{services}/old"), &patch)
+                .await
+                .0,
+            status,
+            "{patch}"
+        );
+    }
+}

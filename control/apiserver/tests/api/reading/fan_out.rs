@@ -1,0 +1,75 @@
+//! Tests how events are delivered to many watches of the same kind. Under load, the server sends
+//! several events in one write to the response. When it is quiet, an event is not delayed.
+
+use std::time::Duration;
+
+use caravel_apiserver::full_body;
+use caravel_auth::UserInfo;
+use http::Request;
+use http_body_util::BodyExt;
+use serde_json::json;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::server::{authority, server};
+use crate::support::ask::{ask, prepared};
+
+const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const ROUNDS: usize = 40;
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_is_coalesced_and_its_first_event_does_not_wait() {
+    let (created, watchers) = fan_out(3).await;
+    for writes in watchers {
+        assert_eq!(writes[0], created[0]);
+        assert!(writes.len() < ROUNDS / 3, "{}", writes.len());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn events_that_are_committed_one_at_a_time_wait_for_no_batch() {
+    let (created, watchers) = fan_out(1).await;
+    for writes in watchers {
+        for at in &created {
+            let delivered = writes.iter().find(|write| *write >= at).unwrap();
+            assert!(*delivered - *at <= Duration::from_millis(2));
+        }
+    }
+}
+
+/// Runs `ROUNDS` rounds, one each millisecond, in which each of `clients` creates an object.
+/// Returns the time of each round, and for each of 50 watchers the times at which it received data.
+async fn fan_out(clients: usize) -> (Vec<Instant>, Vec<Vec<Instant>>) {
+    let api = prepared(server(authority(), None).await).await;
+    let mut watchers = JoinSet::new();
+    for _ in 0..50 {
+        let request = Request::get(format!("{MAPS}?watch=1"))
+            .extension(UserInfo::new("admin", &["system:masters"]));
+        let mut body = api
+            .handle(request.body(full_body("")).unwrap())
+            .await
+            .into_body();
+        watchers.spawn(async move {
+            let mut writes = Vec::new();
+            let mut events = 0;
+            while events < ROUNDS * clients {
+                let data = body.frame().await.unwrap().unwrap().into_data().unwrap();
+                events += String::from_utf8_lossy(&data).lines().count();
+                writes.push(Instant::now());
+            }
+            writes
+        });
+    }
+    let mut created = Vec::new();
+    for round in 0..ROUNDS {
+        let create = async |client| {
+            let name = format!("m{round}-{client}");
+            let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
+            assert_eq!(ask(&api, "POST", MAPS, &map.to_string()).await.0, 201);
+        };
+        futures::future::join_all((0..clients).map(create)).await;
+        created.push(Instant::now());
+        sleep(Duration::from_millis(1)).await;
+    }
+    (created, watchers.join_all().await)
+}

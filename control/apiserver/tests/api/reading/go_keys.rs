@@ -1,0 +1,124 @@
+//! Kubernetes' Go types write some keys even when they are unset, such as `"lastTimestamp":null`,
+//! and clients rely on that. This tests that a create, a get, a list and a watch all return those
+//! keys, and that sending them back changes nothing.
+
+use caravel_apiserver::full_body;
+use caravel_auth::UserInfo;
+use http::Request;
+use http_body_util::BodyExt as _;
+use serde_json::json;
+
+use crate::server;
+use crate::support::ask::{ask, prepared, read};
+
+#[tokio::test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
+async fn unset_fields_are_shown_and_not_stored() {
+    let api = prepared(server::server(server::authority(), None).await).await;
+    let env = json!([{"name": "A", "valueFrom": {"resourceFieldRef": {"resource": "limits.cpu"}}}]);
+    let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "i", "env": env}]}});
+    let deployment =
+        json!({"spec": {"selector": {"matchLabels": {"a": "b"}}, "template": template}});
+    let divisor = "/spec/template/spec/containers/0/env/0/valueFrom/resourceFieldRef/divisor";
+    // `pointer` is the JSON pointer of a key that `object` does not set, and `expected` is the
+    // value that responses must have there.
+    for (group, plural, mut object, pointer, expected) in [
+        (
+            "api/v1",
+            "events",
+            json!({"involvedObject": {"namespace": "default"}}),
+            "/lastTimestamp",
+            json!(null),
+        ),
+        (
+            "api/v1",
+            "limitranges",
+            json!({}),
+            "/spec",
+            json!({"limits": null}),
+        ),
+        (
+            "apis/apps/v1",
+            "deployments",
+            deployment,
+            divisor,
+            json!("0"),
+        ),
+        (
+            "apis/coordination.k8s.io/v1",
+            "leases",
+            json!({}),
+            "/spec",
+            json!({}),
+        ),
+        (
+            "apis/rbac.authorization.k8s.io/v1",
+            "roles",
+            json!({}),
+            "/rules",
+            json!(null),
+        ),
+    ] {
+        let all = format!("/{group}/namespaces/default/{plural}");
+        object["metadata"] = json!({"name": "a"});
+        let revision = ask(&api, "GET", &all, "").await.1["metadata"]["resourceVersion"].take();
+        let (_, created) = ask(&api, "POST", &all, &object.to_string()).await;
+        let watch = Request::get(format!(
+            "{all}?watch=1&resourceVersion={}",
+            revision.as_str().unwrap()
+        ));
+        let watch = watch
+            .extension(UserInfo::new("admin", &["system:masters"]))
+            .body(full_body(""))
+            .unwrap();
+        let frame = api
+            .handle(watch)
+            .await
+            .into_body()
+            .frame()
+            .await
+            .unwrap()
+            .unwrap();
+        for shown in [
+            &created,
+            &ask(&api, "GET", &format!("{all}/a"), "").await.1,
+            &ask(&api, "GET", &all, "").await.1["items"][0],
+            &read(frame.data_ref().unwrap())["object"],
+        ] {
+            assert_eq!(shown.pointer(pointer), Some(&expected), "{shown}");
+        }
+        let (_, replaced) = ask(&api, "PUT", &format!("{all}/a"), &created.to_string()).await;
+        assert_eq!(replaced, created);
+    }
+
+    // An empty selector differs from an absent one, so it must be kept.
+    let budgets = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
+    ask(&api, "POST", budgets, r#"{"metadata": {"name": "a"}}"#).await;
+    let (_, budget) = ask(
+        &api,
+        "PATCH",
+        &format!("merge:{budgets}/a"),
+        r#"{"spec": {"selector": {}}}"#,
+    )
+    .await;
+    assert_eq!(budget["spec"], json!({"selector": {}}));
+
+    // A JSON Patch may refer to a key that exists only in responses, here the Lease's `spec`.
+    let patch = json!([{"op": "add", "path": "/spec/holderIdentity", "value": "me"}]).to_string();
+    let (_, lease) = ask(
+        &api,
+        "PATCH",
+        "json:/apis/coordination.k8s.io/v1/namespaces/default/leases/a",
+        &patch,
+    )
+    .await;
+    assert_eq!(lease["spec"], json!({"holderIdentity": "me"}));
+    let (_, event) = ask(
+        &api,
+        "GET",
+        "/apis/events.k8s.io/v1/namespaces/default/events/a",
+        "",
+    )
+    .await;
+    assert_eq!(event.get("deprecatedSource"), Some(&json!({})), "{event}");
+}

@@ -1,0 +1,105 @@
+//! Tests of admission webhooks, admission policies and conversion webhooks, against a webhook
+//! server on loopback. This file holds their shared helpers.
+
+mod conversion;
+mod ingresses;
+mod network;
+mod policies;
+mod webhook_server;
+mod webhooks;
+
+use crate::server::{authority, server};
+use crate::support::ask::{ask, prepared};
+use caravel_apiserver::{ApiServer, full_body};
+use caravel_auth::UserInfo;
+use serde_json::{Value, json};
+use std::sync::Arc;
+
+const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const CONFIGURATION: &str = "/apis/admissionregistration.k8s.io/v1";
+
+async fn api() -> Arc<ApiServer> {
+    prepared(server(authority(), None).await).await
+}
+
+async fn post(api: &Arc<ApiServer>, path: &str, object: Value) -> (u16, Value) {
+    ask(api, "POST", path, &object.to_string()).await
+}
+
+async fn create(api: &Arc<ApiServer>, path: &str, object: Value) -> Value {
+    let (code, created) = post(api, path, object).await;
+    assert_eq!(code, 201, "{created}");
+    created
+}
+
+/// The status code and the `Warning` headers of a POST by `user`.
+async fn post_as(api: &Arc<ApiServer>, user: UserInfo, path: &str, object: Value) -> (u16, String) {
+    let request = http::Request::post(path)
+        .header("content-type", "application/json")
+        .extension(user);
+    let response = api
+        .handle(request.body(full_body(object.to_string())).unwrap())
+        .await;
+    let warnings = response.headers().get_all("warning").iter();
+    (
+        response.status().as_u16(),
+        warnings.map(|warning| warning.to_str().unwrap()).collect(),
+    )
+}
+
+fn admin() -> UserInfo {
+    UserInfo::new("admin", &["system:masters"])
+}
+
+/// A ConfigMap.
+fn map(name: &str) -> Value {
+    json!({"metadata": {"name": name}, "data": {"a": "1"}})
+}
+
+/// Admission rules that match every operation on `resources`.
+fn rules(resources: &[&str]) -> Value {
+    json!([{"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": resources}])
+}
+
+/// Asserts that a response has this status code, and a message that contains `text`.
+#[track_caller]
+fn fails(response: &(u16, Value), code: u16, text: &str) {
+    let message = response.1["message"].as_str().unwrap_or_default();
+    assert!(
+        response.0 == code && message.contains(text),
+        "expected {code} with {text:?}: {response:?}"
+    );
+}
+
+#[tokio::test]
+async fn an_undecodable_class_does_not_block_objects_that_need_a_default_class() {
+    use caravel_store::{Change, Expect, Txn};
+
+    let api = api().await;
+    let claim =
+        json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let ingress = json!({"defaultBackend": {"service": {"name": "s", "port": {"number": 80}}}});
+    let pod = json!({"containers": [{"name": "c", "image": "i"}]});
+    // The columns are the class's API version and kind, the field that gets a value of the wrong
+    // type, and the collection and spec of an object for which admission looks up the default
+    // class.
+    #[rustfmt::skip] // a table
+    let cases = [
+        ("scheduling.k8s.io/v1", "PriorityClass", "value", "/api/v1/namespaces/default/pods", pod),
+        ("storage.k8s.io/v1", "StorageClass", "parameters", "/api/v1/namespaces/default/persistentvolumeclaims", claim),
+        ("networking.k8s.io/v1", "IngressClass", "spec", "/apis/networking.k8s.io/v1/namespaces/default/ingresses", ingress),
+    ];
+    for (version, kind, field, path, spec) in cases {
+        let mut class =
+            json!({"apiVersion": version, "kind": kind, "metadata": {"name": "broken"}});
+        class[field] = "undecodable".into();
+        let resource_type = caravel_api::kinds::by_api_version(version, kind).unwrap();
+        let put = Change::Put {
+            key: resource_type.key("", "broken"),
+            expect: Expect::Any,
+            object: caravel_api::Encoded::new(class.to_string()).unwrap(),
+        };
+        api.store().commit(Txn::new().with(put)).await.unwrap();
+        create(&api, path, json!({"metadata": {"name": "o"}, "spec": spec})).await;
+    }
+}

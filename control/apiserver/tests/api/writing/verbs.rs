@@ -1,0 +1,378 @@
+//! Tests that details of writes behave as in kube-apiserver 1.34. Where Caravel accepts a request
+//! that Kubernetes refuses, it must give a warning.
+
+use std::sync::Arc;
+
+use caravel_apiserver::{ApiServer, full_body};
+use caravel_auth::UserInfo;
+use http::Request;
+use http_body_util::BodyExt as _;
+use serde_json::{Value, json};
+
+use crate::server::{authority, server};
+use crate::support::ask::{ask, prepared, read};
+
+const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const PODS: &str = "/api/v1/namespaces/default/pods";
+const SETS: &str = "/apis/apps/v1/namespaces/default/replicasets";
+
+async fn create(api: &Arc<ApiServer>, collection: &str, mut object: Value) -> Value {
+    object["metadata"]["name"] = "one".into();
+    let (status, created) = ask(api, "POST", collection, &object.to_string()).await;
+    assert_eq!(status, 201, "{created}");
+    created
+}
+
+/// Sends a PATCH with the content type `application/{form}`. Returns the status code, the warnings
+/// and the body.
+async fn patch(
+    api: &Arc<ApiServer>,
+    user: UserInfo,
+    (form, path): (&str, &str),
+    body: &Value,
+) -> (u16, String, Value) {
+    let request = Request::patch(format!("{path}?fieldManager=m"));
+    send(api, user, (form, request), body).await
+}
+
+async fn send(
+    api: &Arc<ApiServer>,
+    user: UserInfo,
+    (form, request): (&str, http::request::Builder),
+    body: &Value,
+) -> (u16, String, Value) {
+    let request = request
+        .header("content-type", format!("application/{form}"))
+        .extension(user)
+        .body(full_body(body.to_string()));
+    let (head, body) = api.handle(request.unwrap()).await.into_parts();
+    let warnings = Vec::from_iter(head.headers.get_all("warning"));
+    let body = read(&body.collect().await.unwrap().to_bytes());
+    (head.status.as_u16(), format!("{warnings:?}"), body)
+}
+
+fn admin() -> UserInfo {
+    UserInfo::new("admin", &["system:masters"])
+}
+
+fn replica_set() -> Value {
+    let labels = json!({"app": "a"});
+    let pod = json!({"containers": [{"name": "a", "image": "b"}]});
+    let template = json!({"metadata": {"labels": labels}, "spec": pod});
+    json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "spec": {"selector": {"matchLabels": labels}, "template": template}})
+}
+
+#[tokio::test]
+async fn another_uid_fails_a_precondition_in_a_put_and_validation_in_a_patch() {
+    let api = prepared(server(authority(), None).await).await;
+    create(&api, SETS, replica_set()).await;
+    let mut body = replica_set();
+    body["metadata"] = json!({"name": "one", "uid": "other"});
+    for (method, form, subresource, expected) in [
+        ("PUT", "", "", 409),
+        ("PATCH", "merge:", "", 422),
+        ("PATCH", "strategic:", "/status", 422),
+        ("PATCH", "apply:", "", 422),
+        ("PATCH", "merge:", "/scale", 409),
+    ] {
+        let path = format!("{form}{SETS}/one{subresource}?fieldManager=m");
+        let (status, _) = ask(&api, method, &path, &body.to_string()).await;
+        assert_eq!(status, expected, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn metadata_that_kubernetes_refuses_is_accepted_with_a_warning() {
+    let api = prepared(server(authority(), None).await).await;
+    let map = |metadata| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
+    for (metadata, expected) in [
+        (json!({"uid": "exported"}), "metadata.uid"),
+        (json!({"deletionGracePeriodSeconds": 3}), "deletionGrace"),
+        (
+            json!({"deletionTimestamp": "2020-01-01T00:00:00Z"}),
+            "deletionTimestamp",
+        ),
+        (
+            json!({"finalizers": ["a.b/c", "a.b/c"]}),
+            ".metadata.finalizers",
+        ),
+    ] {
+        let target = ("apply-patch+yaml", &*format!("{MAPS}/one"));
+        let (status, warnings, _) = patch(&api, admin(), target, &map(metadata)).await;
+        assert!(status < 300, "{expected}: {status}");
+        assert!(
+            warnings.contains(expected) && warnings.contains("Kubernetes refuses"),
+            "{warnings}"
+        );
+    }
+    let target = ("merge-patch+json", &*format!("{MAPS}/one"));
+    let (status, warnings, _) = patch(&api, admin(), target, &map(json!({"name": null}))).await;
+    assert!(
+        status == 200 && warnings.contains("metadata.name"),
+        "{warnings}"
+    );
+}
+
+#[tokio::test]
+async fn applying_a_scale_takes_over_unowned_replicas_and_omitting_them_later_scales_to_zero() {
+    let api = prepared(server(authority(), None).await).await;
+    let (form, path) = ("apply-patch+yaml", format!("{SETS}/one"));
+    patch(&api, admin(), (form, &path), &replica_set()).await;
+    for (spec, replicas, has_warning) in [
+        (json!({}), 1, false),
+        (json!({"replicas": 2}), 2, true),
+        (json!({}), 0, false),
+    ] {
+        let scale = json!({"apiVersion": "autoscaling/v1", "kind": "Scale", "spec": spec});
+        let (_, warnings, scale) =
+            patch(&api, admin(), (form, &format!("{path}/scale")), &scale).await;
+        assert_eq!(scale["spec"]["replicas"], replicas, "{scale}");
+        assert_eq!(warnings.contains("Kubernetes refuses"), has_warning);
+    }
+    let (_, set) = ask(&api, "GET", &path, "").await;
+    let owners = set["metadata"]["managedFields"].to_string();
+    assert!(owners.contains("f:replicas"), "{owners}");
+}
+
+#[tokio::test]
+async fn a_zero_value_that_go_omits_is_not_stored_and_has_no_owner() {
+    let api = prepared(server(authority(), None).await).await;
+    let created = create(
+        &api,
+        MAPS,
+        json!({"metadata": {"generateName": ""}, "immutable": false}),
+    )
+    .await;
+    assert!(!created.to_string().contains("generateName"), "{created}");
+    assert_eq!(created["immutable"], false);
+}
+
+#[tokio::test]
+async fn the_initial_generation_and_the_response_to_a_deletion_depend_on_the_kind() {
+    let api = prepared(server(authority(), None).await).await;
+    // The columns are the collection, the generation that is sent, the one that is stored, and the
+    // kind of the response to a DELETE.
+    for (collection, sent, generation, kind) in [
+        (MAPS, 7, json!(7), "Status"),
+        (
+            "/apis/storage.k8s.io/v1/csidrivers",
+            0,
+            Value::Null,
+            "CSIDriver",
+        ),
+    ] {
+        let created = create(&api, collection, json!({"metadata": {"generation": sent}})).await;
+        assert_eq!(created["metadata"]["generation"], generation);
+        let (_, deleted) = ask(&api, "DELETE", &format!("{collection}/one"), "").await;
+        assert_eq!(deleted["kind"], kind);
+    }
+}
+
+#[tokio::test]
+async fn a_refused_patch_quotes_the_object_only_to_users_who_may_read_it() {
+    let api = prepared(server(authority(), None).await).await;
+    let spec = json!({"nodeName": "other", "containers": [{"name": "a", "image": "private"}]});
+    create(&api, PODS, json!({"spec": spec})).await;
+    for (user, is_quoted) in [(admin(), true), (UserInfo::node("n1"), false)] {
+        let target = ("merge-patch+json", &*format!("{PODS}/one/status"));
+        let (status, _, body) = patch(&api, user, target, &json!({"status": 5})).await;
+        assert_eq!(
+            (status, body.to_string().contains("private")),
+            (422, is_quoted)
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_misspelt_field_is_reported_and_never_scales_to_zero() {
+    let api = prepared(server(authority(), None).await).await;
+    let (form, path) = ("apply-patch+yaml", format!("{SETS}/one"));
+    let mut set = replica_set();
+    set["spec"]["replica"] = 5.into();
+    let (_, warnings, _) = patch(&api, admin(), (form, &path), &set).await;
+    assert!(warnings.contains("spec.replica"), "{warnings}");
+
+    let path = format!("{path}/scale");
+    let scale = |spec| json!({"apiVersion": "autoscaling/v1", "kind": "Scale", "spec": spec});
+    let partly = scale(json!({"replicas": 3, "replica": 5}));
+    let (status, warnings, _) = patch(&api, admin(), (form, &path), &partly).await;
+    assert!(
+        status == 200 && warnings.contains("unknown field"),
+        "{warnings}"
+    );
+    let misspelt = scale(json!({"replica": 5}));
+    for (method, form, validation, body) in [
+        ("PATCH", "apply:", "Ignore", &misspelt),
+        ("PATCH", "apply:", "Ignore", &replica_set()),
+        ("PATCH", "apply:", "Strict", &partly),
+        ("PUT", "", "Strict", &misspelt),
+    ] {
+        let path = format!("{form}{path}?fieldManager=m&fieldValidation={validation}");
+        let (status, _) = ask(&api, method, &path, &body.to_string()).await;
+        assert_eq!(status, 400, "{path} {body}");
+    }
+    assert_eq!(ask(&api, "GET", &path, "").await.1["spec"]["replicas"], 3);
+}
+
+#[tokio::test]
+async fn no_subresource_of_a_pod_accepts_another_uid() {
+    let api = prepared(server(authority(), None).await).await;
+    let spec = json!({"containers": [{"name": "a", "image": "b"}]});
+    create(&api, PODS, json!({"spec": spec})).await;
+    for subresource in ["status", "resize", "ephemeralcontainers"] {
+        let path = format!("strategic:{PODS}/one/{subresource}");
+        let (status, body) = ask(&api, "PATCH", &path, r#"{"metadata":{"uid":"other"}}"#).await;
+        assert!(
+            status == 422 && body.to_string().contains("metadata.uid"),
+            "{subresource}: {body}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_stale_put_does_not_bring_back_a_deleted_role() {
+    let api = prepared(server(authority(), None).await).await;
+    let roles = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/roles";
+    let role = create(&api, roles, json!({})).await.to_string();
+    let path = format!("{roles}/one");
+    ask(&api, "DELETE", &path, "").await;
+    assert_eq!(ask(&api, "PUT", &path, &role).await.0, 409);
+    let without_uid = r#"{"metadata":{"name":"one"}}"#;
+    assert_eq!(ask(&api, "PUT", &path, without_uid).await.0, 201);
+}
+
+#[tokio::test]
+async fn finalizing_a_namespace_with_another_uid_is_a_conflict() {
+    let api = prepared(server(authority(), None).await).await;
+    let path = "/api/v1/namespaces/default/finalize";
+    let body = r#"{"metadata":{"name":"default","uid":"other"}}"#;
+    assert_eq!(ask(&api, "PUT", path, body).await.0, 409);
+}
+
+#[tokio::test]
+async fn a_table_does_not_show_an_empty_reclaim_policy_as_delete() {
+    let api = prepared(server(authority(), None).await).await;
+    let classes = "/apis/storage.k8s.io/v1/storageclasses";
+    create(
+        &api,
+        classes,
+        json!({"provisioner": "p", "reclaimPolicy": ""}),
+    )
+    .await;
+    let request = Request::get(classes)
+        .header("accept", "application/json;as=Table;g=meta.k8s.io;v=v1")
+        .extension(admin())
+        .body(full_body(""));
+    let body = api.handle(request.unwrap()).await.into_body();
+    let table = read(&body.collect().await.unwrap().to_bytes());
+    assert_eq!(table["rows"][0]["cells"][2], "");
+}
+
+#[tokio::test]
+async fn equal_owner_references_are_merged() {
+    let api = prepared(server(authority(), None).await).await;
+    let owner = |name| json!({"apiVersion": "v1", "kind": "Pod", "name": name, "uid": "u"});
+    let owned =
+        |names: [&'static str; 3]| json!({"metadata": {"ownerReferences": names.map(owner)}});
+    let created = create(&api, MAPS, owned(["a", "a", "a"])).await;
+    assert_eq!(created["metadata"]["ownerReferences"], json!([owner("a")]));
+
+    let target = ("merge-patch+json", &*format!("{MAPS}/one"));
+    let (_, warnings, patched) = patch(&api, admin(), target, &owned(["a", "b", "a"])).await;
+    assert_eq!(
+        patched["metadata"]["ownerReferences"],
+        json!([owner("a"), owner("b")])
+    );
+    assert!(warnings.contains("duplicate entries"), "{warnings}");
+}
+
+#[tokio::test]
+async fn a_binding_with_a_stale_version_gets_a_warning() {
+    let api = prepared(server(authority(), None).await).await;
+    let spec = json!({"containers": [{"name": "a", "image": "b"}]});
+    let pod = create(&api, PODS, json!({"spec": spec})).await;
+    for (version, has_warning) in [
+        (&pod["metadata"]["resourceVersion"], false),
+        (&json!("1"), true),
+    ] {
+        let binding = json!({"metadata": {"name": "one", "resourceVersion": version}, "target": {"name": "n"}});
+        let request = Request::post(format!("{PODS}/one/binding?dryRun=All"));
+        let (status, warnings, _) = send(&api, admin(), ("json", request), &binding).await;
+        assert_eq!(
+            (status, warnings.contains("Kubernetes refuses")),
+            (201, has_warning)
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_binding_keeps_the_order_of_conditions() {
+    let api = prepared(server(authority(), None).await).await;
+    create(
+        &api,
+        PODS,
+        json!({"spec": {"containers": [{"name": "a", "image": "b"}]}}),
+    )
+    .await;
+    let status = r#"{"status":{"conditions":[{"type":"PodScheduled","status":"False"},{"type":"A","status":"False"}]}}"#;
+    ask(&api, "PATCH", &format!("merge:{PODS}/one/status"), status).await;
+    create(
+        &api,
+        &format!("{PODS}/one/binding"),
+        json!({"target": {"name": "n"}}),
+    )
+    .await;
+    let (_, pod) = ask(&api, "GET", &format!("{PODS}/one"), "").await;
+    assert_eq!(pod["status"]["conditions"][0]["status"], "True", "{pod}");
+}
+
+#[tokio::test]
+async fn an_unchanged_service_without_a_status_keeps_its_version() {
+    let api = prepared(server(authority(), None).await).await;
+    let services = "/api/v1/namespaces/default/services";
+    create(&api, services, json!({"spec": {"ports": [{"port": 80}]}})).await;
+    let path = format!("merge:{services}/one");
+    let status = format!("{path}/status");
+    ask(
+        &api,
+        "PATCH",
+        &status,
+        r#"{"status":{"conditions":[{"type":"A"}]}}"#,
+    )
+    .await;
+    let (_, emptied) = ask(&api, "PATCH", &status, r#"{"status":null}"#).await;
+    assert_eq!(ask(&api, "PATCH", &path, "{}").await, (200, emptied));
+}
+
+#[tokio::test]
+async fn a_scale_with_a_malformed_status_gets_a_warning() {
+    let api = prepared(server(authority(), None).await).await;
+    create(&api, SETS, replica_set()).await;
+    let request = Request::put(format!("{SETS}/one/scale"));
+    let scale = json!({"spec": {"replicas": 2}, "status": "Failure"});
+    let (status, warnings, _) = send(&api, admin(), ("json", request), &scale).await;
+    assert!(
+        status == 200 && warnings.contains("Kubernetes refuses"),
+        "{warnings}"
+    );
+}
+
+#[tokio::test]
+async fn a_second_deletion_keeps_the_generation_and_the_order_of_finalizers() {
+    let api = prepared(server(authority(), None).await).await;
+    let finalizers = json!(["orphan", "e.com/a"]);
+    let spec = json!({"nodeName": "n", "containers": [{"name": "a", "image": "b"}]});
+    create(
+        &api,
+        PODS,
+        json!({"metadata": {"finalizers": finalizers}, "spec": spec}),
+    )
+    .await;
+    for seconds in [600, 300] {
+        let path = format!("{PODS}/one?propagationPolicy=Orphan&gracePeriodSeconds={seconds}");
+        let (_, pod) = ask(&api, "DELETE", &path, "").await;
+        assert_eq!(pod["metadata"]["deletionGracePeriodSeconds"], seconds);
+        assert_eq!(pod["metadata"]["generation"], 2);
+        assert_eq!(pod["metadata"]["finalizers"], finalizers);
+    }
+}

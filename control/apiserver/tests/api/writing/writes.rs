@@ -1,0 +1,405 @@
+//! Tests of the fields that a write may omit, and of what the server fills in or allocates.
+
+use caravel_apiserver::{ApiServer, full_body};
+use caravel_auth::UserInfo;
+use http::Request;
+use serde_json::{Value, json};
+use std::sync::Arc;
+
+use crate::server as test_server;
+
+use crate::support::ask::{ask, prepared};
+
+async fn server() -> Arc<ApiServer> {
+    prepared(test_server::server(test_server::authority(), None).await).await
+}
+
+const CORE: &str = "/api/v1/namespaces/default";
+const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
+const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
+
+/// The value at a JSON pointer in a response, as text. It is empty if there is no such value.
+fn shown(response: &Value, pointer: &str) -> String {
+    match response.pointer(pointer) {
+        Some(Value::String(text)) => text.clone(),
+        Some(other) => other.to_string(),
+        None => String::new(),
+    }
+}
+
+/// Tests how creates and updates treat omitted or superfluous metadata.
+#[tokio::test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
+async fn a_write_says_only_what_it_wants() {
+    let api = server().await;
+    let object = |kind: &str, name: &str, more: Value| {
+        let mut object = json!({"kind": kind, "metadata": {"name": name}});
+        for (member, value) in more.as_object().into_iter().flatten() {
+            match (member.as_str(), value) {
+                ("metadata", Value::Object(more)) => {
+                    for (member, value) in more {
+                        object["metadata"][member] = value.clone();
+                    }
+                }
+                _ => object[member] = value.clone(),
+            }
+        }
+        object.to_string()
+    };
+    let none = json!({});
+    let role = json!({"rules": []});
+    let elsewhere = json!({"metadata": {"namespace": "elsewhere"}});
+    // The rows run in order, so later ones see the effects of earlier ones. The columns are the
+    // method, path and body, the expected status, and a JSON pointer into the response with its
+    // expected value.
+    let rows = [
+        // An omitted namespace is taken from the URL.
+        (
+            "POST",
+            format!("{CORE}/secrets"),
+            object("Secret", "a", none.clone()),
+            201,
+            "/metadata/namespace",
+            "default",
+        ),
+        (
+            "PUT",
+            format!("{CORE}/secrets/a"),
+            object("Secret", "a", json!({"data": {"x": "eQ=="}})),
+            200,
+            "/metadata/namespace",
+            "default",
+        ),
+        (
+            "PUT",
+            format!("{CORE}/secrets/a"),
+            object("Secret", "a", elsewhere.clone()),
+            400,
+            "/message",
+            "the namespace of the provided object does not match the namespace sent on the request",
+        ),
+        (
+            "PUT",
+            format!("{CORE}/secrets/a"),
+            r#"{"metadata":{}}"#.to_owned(),
+            400,
+            "/message",
+            "the name of the object (a based on URL) was undeterminable: name must be provided",
+        ),
+        // Helm charts often set a namespace on cluster-scoped objects. It is dropped.
+        (
+            "POST",
+            format!("{RBAC}/clusterroles"),
+            object("ClusterRole", "r", elsewhere.clone()),
+            201,
+            "/metadata/namespace",
+            "",
+        ),
+        (
+            "PUT",
+            format!("{RBAC}/clusterroles/r"),
+            object("ClusterRole", "r", elsewhere),
+            200,
+            "/metadata/namespace",
+            "",
+        ),
+        // Some kinds are created by a PUT.
+        (
+            "PUT",
+            format!("{CORE}/secrets/new"),
+            object("Secret", "new", none.clone()),
+            404,
+            "/reason",
+            "NotFound",
+        ),
+        (
+            "PUT",
+            format!("{CORE}/services/new"),
+            object("Service", "new", json!({"spec": {"ports": [{"port": 80}]}})),
+            201,
+            "/metadata/name",
+            "new",
+        ),
+        (
+            "PUT",
+            format!("{CORE}/endpoints/new"),
+            object("Endpoints", "new", none.clone()),
+            201,
+            "/metadata/name",
+            "new",
+        ),
+        (
+            "PUT",
+            format!("{RBAC}/clusterroles/new"),
+            object("ClusterRole", "new", role.clone()),
+            201,
+            "/metadata/name",
+            "new",
+        ),
+        (
+            "PUT",
+            format!("{RBAC}/clusterroles/new"),
+            object("ClusterRole", "new", role),
+            200,
+            "/metadata/name",
+            "new",
+        ),
+        (
+            "PUT",
+            format!("{LEASES}/new"),
+            object(
+                "Lease",
+                "new",
+                json!({"metadata": {"resourceVersion": "7"}}),
+            ),
+            201,
+            "/metadata/name",
+            "new",
+        ),
+        // An update of a Lease must have a resourceVersion.
+        (
+            "PUT",
+            format!("{LEASES}/new"),
+            object("Lease", "new", none),
+            422,
+            "/message",
+            "leases.coordination.k8s.io \"new\" is invalid: metadata.resourceVersion: Invalid value: 0: must be specified for an update",
+        ),
+        // A Helm template renders an unset value as null. In a map of strings, that becomes "".
+        (
+            "POST",
+            format!("{CORE}/configmaps"),
+            object(
+                "ConfigMap",
+                "n",
+                json!({"data": {"k": null}, "metadata": {"labels": {"l": null}}}),
+            ),
+            201,
+            "/data/k",
+            "",
+        ),
+        (
+            "GET",
+            format!("{CORE}/configmaps?labelSelector=l="),
+            String::new(),
+            200,
+            "/items/0/metadata/name",
+            "n",
+        ),
+    ];
+    for (method, path, body, status, pointer, want) in rows {
+        let (got, answer) = ask(&api, method, &path, &body).await;
+        assert_eq!(
+            (got, shown(&answer, pointer).as_str()),
+            (status, want),
+            "{method} {path}: {answer}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_put_or_an_apply_that_creates_needs_the_create_permission() {
+    let api = server().await;
+    let rule = json!({"verbs": ["update", "patch"], "apiGroups": [""], "resources": ["endpoints"]});
+    let role = json!({"metadata": {"name": "r"}, "rules": [rule]});
+    let binding = json!({
+        "metadata": {"name": "b"}, "subjects": [{"kind": "User", "name": "jane"}],
+        "roleRef": {"kind": "ClusterRole", "name": "r"},
+    });
+    for (plural, object) in [("clusterroles", role), ("clusterrolebindings", binding)] {
+        let (status, answer) = ask(
+            &api,
+            "POST",
+            &format!("{RBAC}/{plural}"),
+            &object.to_string(),
+        )
+        .await;
+        assert_eq!(status, 201, "{answer}");
+    }
+    let endpoints = r#"{"apiVersion":"v1","kind":"Endpoints","metadata":{"name":"e"}}"#;
+    for exists in [false, true] {
+        if exists {
+            let (status, _) = ask(&api, "POST", &format!("{CORE}/endpoints"), endpoints).await;
+            assert_eq!(status, 201);
+        }
+        for (method, kind) in [
+            ("PUT", "application/json"),
+            ("PATCH", "application/apply-patch+yaml"),
+        ] {
+            let request = Request::builder()
+                .method(method)
+                .uri(format!("{CORE}/endpoints/e?fieldManager=me"))
+                .header("content-type", kind)
+                .extension(UserInfo::new("jane", &["system:authenticated"]))
+                .body(full_body(endpoints))
+                .unwrap();
+            let status = api.handle(request).await.status().as_u16();
+            assert_eq!(
+                status,
+                if exists { 200 } else { 403 },
+                "{method}, exists: {exists}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_node_port_is_shared_by_tcp_and_udp_and_survives_an_update() {
+    let api = server().await;
+    let service = |port: i32| {
+        json!({"metadata": {"name": "dns"}, "spec": {"type": "NodePort", "ports": [
+            {"name": "udp", "port": port, "protocol": "UDP"}, {"name": "tcp", "port": port}]}})
+        .to_string()
+    };
+    let numbers = |answer: &Value| {
+        let ports = answer["spec"]["ports"].as_array().unwrap();
+        [ports[0]["nodePort"].clone(), ports[1]["nodePort"].clone()]
+    };
+    let (status, created) = ask(&api, "POST", &format!("{CORE}/services"), &service(53)).await;
+    assert_eq!(status, 201, "{created}");
+    assert_eq!(numbers(&created)[0], numbers(&created)[1]);
+    let (status, changed) = ask(&api, "PUT", &format!("{CORE}/services/dns"), &service(54)).await;
+    assert_eq!(
+        (status, numbers(&changed)),
+        (200, numbers(&created)),
+        "{changed}"
+    );
+}
+
+#[tokio::test]
+async fn a_service_cidr_provides_cluster_ips_once_it_is_ready() {
+    let api = server().await;
+    let cidrs = "/apis/networking.k8s.io/v1/servicecidrs";
+    let cidr = r#"{"metadata":{"name":"more"},"spec":{"cidrs":["10.99.0.0/28"]}}"#;
+    let service = |name: &str| {
+        json!({"metadata": {"name": name}, "spec": {"clusterIP": "10.99.0.5", "ports": [{"port": 80}]}}).to_string()
+    };
+    let services = format!("{CORE}/services");
+    assert_eq!(ask(&api, "POST", cidrs, cidr).await.0, 201);
+    let (status, refused) = ask(&api, "POST", &services, &service("early")).await;
+    assert_eq!(status, 422, "{refused}");
+    let ready = r#"{"status":{"conditions":[{"type":"Ready","status":"True","reason":"","message":"","lastTransitionTime":"2026-01-01T00:00:00Z"}]}}"#;
+    let (status, answer) = ask(&api, "PATCH", &format!("merge:{cidrs}/more/status"), ready).await;
+    assert_eq!(status, 200, "{answer}");
+    let (status, created) = ask(&api, "POST", &services, &service("s")).await;
+    assert_eq!(
+        (status, &created["spec"]["clusterIP"]),
+        (201, &json!("10.99.0.5")),
+        "{created}"
+    );
+}
+
+/// The controller creates a namespace's default service account a moment after the namespace. A pod
+/// that arrives in between must wait for it instead of being refused.
+#[tokio::test]
+async fn a_pod_waits_for_the_default_service_account() {
+    let api = server().await;
+    let namespace = r#"{"metadata":{"name":"new"}}"#;
+    assert_eq!(
+        ask(&api, "POST", "/api/v1/namespaces", namespace).await.0,
+        201
+    );
+    let pod = r#"{"metadata":{"name":"p"},"spec":{"containers":[{"name":"c","image":"i"}]}}"#;
+    let account = r#"{"metadata":{"name":"default"}}"#;
+    let ((pod, answer), (account, _)) = tokio::join!(
+        ask(&api, "POST", "/api/v1/namespaces/new/pods", pod),
+        ask(
+            &api,
+            "POST",
+            "/api/v1/namespaces/new/serviceaccounts",
+            account
+        ),
+    );
+    assert_eq!((pod, account), (201, 201), "{answer}");
+}
+
+#[tokio::test]
+async fn a_review_cannot_be_returned_as_a_table() {
+    let api = server().await;
+    let review = r#"{"spec":{"resourceAttributes":{"verb":"get","resource":"pods"}}}"#;
+    let table = "application/json;as=Table;v=v1;g=meta.k8s.io";
+    for (accept, status) in [
+        (table.to_owned(), 406),
+        (format!("{table},application/json"), 201),
+    ] {
+        let request = Request::post("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews")
+            .header("accept", &accept)
+            .extension(UserInfo::new("admin", &["system:masters"]))
+            .body(full_body(review))
+            .unwrap();
+        assert_eq!(api.handle(request).await.status(), status, "{accept}");
+    }
+}
+
+#[tokio::test]
+async fn strict_validation_names_duplicate_yaml_keys_and_undeclared_applied_fields() {
+    let api = crate::support::ask::prepared(
+        crate::server::server(crate::server::authority(), None).await,
+    )
+    .await;
+    let (maps, head) = (
+        "/api/v1/namespaces/default/configmaps",
+        "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n",
+    );
+    let (post, apply) = (
+        format!("yaml:{maps}?dryRun=All"),
+        format!("apply:{maps}/a?dryRun=All&fieldManager=m"),
+    );
+    for (method, path, rest, expected) in [
+        (
+            "POST",
+            &post,
+            "data:\n  k: a\n  k: b",
+            "line 6: key \"k\" already set in map",
+        ),
+        (
+            "PATCH",
+            &apply,
+            "data:\n  k: a\n  k: b",
+            "line 6: key \"k\" already set in map",
+        ),
+        (
+            "PATCH",
+            &apply,
+            "colour: red",
+            ".colour: field not declared in schema",
+        ),
+    ] {
+        let body = format!("{head}{rest}");
+        let (code, status) = ask(
+            &api,
+            method,
+            &format!("{path}&fieldValidation=Strict"),
+            &body,
+        )
+        .await;
+        assert!(
+            code == 400 && status["message"].as_str().unwrap().contains(expected),
+            "{status}"
+        );
+        assert_eq!(ask(&api, method, path, &body).await.0, 201);
+    }
+}
+
+#[tokio::test]
+async fn an_update_gets_the_default_tolerations_back() {
+    let api = crate::support::ask::prepared(
+        crate::server::server(crate::server::authority(), None).await,
+    )
+    .await;
+    let pods = "/api/v1/namespaces/default/pods";
+    ask(
+        &api,
+        "POST",
+        pods,
+        r#"{"metadata":{"name":"a"},"spec":{"containers":[{"name":"c","image":"a"}]}}"#,
+    )
+    .await;
+    let patch = r#"{"spec":{"tolerations":[{"key":"a","operator":"Exists"}]}}"#;
+    let (_, pod) = ask(&api, "PATCH", &format!("merge:{pods}/a"), patch).await;
+    assert_eq!(
+        pod["spec"]["tolerations"].as_array().map(Vec::len),
+        Some(3),
+        "{pod}"
+    );
+}
