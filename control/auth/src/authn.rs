@@ -3,22 +3,31 @@
 //! An invalid credential is rejected with 401, and never treated as anonymous. Follows upstream's
 //! `apiserver/pkg/authentication/request/{x509,bearertoken,headerrequest,websocket}` and the service-account validator.
 
+pub mod bootstrap_token;
+pub mod impersonation;
+pub mod inherited;
+pub mod join;
+pub mod oidc;
+pub mod revocation;
+pub mod tls;
+pub mod token;
+
 use crate::authority::Authority;
-use crate::bootstrap_token::{self, BootstrapToken};
 use crate::certificate::UID_ATTRIBUTE;
-use crate::revocation::{MACHINE_EXTRA, Machine, NODE_EXTRA};
-use crate::tls::TlsError;
-use crate::token::{Claims, TokenError};
 use crate::user::{AUTHENTICATED, UNAUTHENTICATED, UserInfo};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bootstrap_token::BootstrapToken;
 use caravel_api::percent;
 use http::{HeaderMap, HeaderValue};
+use revocation::{MACHINE_EXTRA, Machine, NODE_EXTRA};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use tls::TlsError;
+use token::{Claims, TokenError};
 
 /// The message of every 401, as upstream's.
 pub const UNAUTHORIZED: &str = "Unauthorized";
@@ -210,22 +219,23 @@ impl Authenticator {
                 )));
             }
         }
-        let check =
-            |kind: &str, claimed: &crate::token::ObjectRef, live: Option<BoundObject>| match live {
-                None => Err(AuthnError::Gone(format!(
-                    "service account token has been invalidated: {kind} {:?} not found",
-                    claimed.name
-                ))),
-                Some(live) if live.uid != claimed.uid => Err(AuthnError::Gone(format!(
-                    "the {kind}'s UID does not match claim"
-                ))),
-                // As upstream, a token stays valid for a minute after its object's deletion timestamp, to allow
-                // cleanup.
-                Some(live) if live.deleted.is_some_and(|at| at + 60 < self.now()) => Err(
-                    AuthnError::Gone(format!("the token's {kind} has been deleted")),
-                ),
-                Some(_) => Ok(()),
-            };
+        let check = |kind: &str,
+                     claimed: &crate::authn::token::ObjectRef,
+                     live: Option<BoundObject>| match live {
+            None => Err(AuthnError::Gone(format!(
+                "service account token has been invalidated: {kind} {:?} not found",
+                claimed.name
+            ))),
+            Some(live) if live.uid != claimed.uid => Err(AuthnError::Gone(format!(
+                "the {kind}'s UID does not match claim"
+            ))),
+            // As upstream, a token stays valid for a minute after its object's deletion timestamp, to allow
+            // cleanup.
+            Some(live) if live.deleted.is_some_and(|at| at + 60 < self.now()) => Err(
+                AuthnError::Gone(format!("the token's {kind} has been deleted")),
+            ),
+            Some(_) => Ok(()),
+        };
         if let Some(pod) = &private.pod {
             return check("pod", pod, view.pod(ns, &pod.name));
         }
@@ -248,7 +258,7 @@ impl Authenticator {
         let verifier = self.authority.cas().inherited_clients.clone()?;
         self.verify(&*verifier, leaf, chain).ok()?;
         let user = certificate_user(leaf).ok()?;
-        (!crate::inherited::is_component(&user)).then_some(user)
+        (!crate::authn::inherited::is_component(&user)).then_some(user)
     }
 
     fn verify(

@@ -11,14 +11,15 @@
 
 mod lineage;
 
+use crate::authn::inherited::Inherited;
+use crate::authn::revocation::Machine;
+use crate::authn::tls::{self, TlsError};
+use crate::authn::token::{IssuerConfig, KeyRotation, TokenError, Tokens};
+use crate::certificate::signing_time;
 use crate::certificate::{
     Approved, Ca, CertificateError, Issued, LEAF_VALIDITY, NotBefore, Profile, parse_pem,
 };
-use crate::inherited::Inherited;
-use crate::revocation::Machine;
-use crate::tls::{self, TlsError};
-use crate::token::{IssuerConfig, KeyRotation, TokenError, Tokens};
-use crate::{signing_time, user};
+use crate::user;
 use lineage::is_valid;
 pub use lineage::{Lineage, Predecessors};
 use rustls::pki_types::CertificateDer;
@@ -183,7 +184,8 @@ impl Authority {
         old_key: &str,
         inherited: Inherited,
     ) -> Result<Self, AuthorityError> {
-        let old_key = crate::encoding::pkcs8(old_key).unwrap_or_else(|| old_key.to_owned());
+        let old_key =
+            crate::certificate::encoding::pkcs8(old_key).unwrap_or_else(|| old_key.to_owned());
         let old = Ca::load(old_cert, &old_key)?;
         let (ca, cross_certificate) = old.successor(CLUSTER_CA, signing_time::now())?;
         let pem = AuthorityPem {

@@ -2,9 +2,17 @@
 //!
 //! Follows upstream's union authorizer with `--authorization-mode=Node,RBAC`.
 
-use crate::attributes::Attributes;
-use crate::node_authorizer::{self, NodeView};
-use crate::rbac::{self, RbacView};
+pub mod attributes;
+pub mod escalation;
+pub mod node_authorizer;
+pub mod node_restriction;
+pub mod policy;
+pub mod rbac;
+pub mod review;
+
+use attributes::Attributes;
+use node_authorizer::NodeView;
+use rbac::RbacView;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {

@@ -4,9 +4,13 @@
 //! public key is taken from a signing request. Certificates are backdated: see [`NotBefore`].
 
 mod approved;
+pub(crate) mod encoding;
+pub mod signing_time;
+pub mod user_request;
+pub mod validity;
 
-use crate::encoding::ec_private_key;
 pub use approved::Approved;
+use encoding::ec_private_key;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber,

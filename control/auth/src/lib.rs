@@ -4,41 +4,25 @@
 //! view traits [`IdentityView`], [`RbacView`] and [`NodeView`], which the API server implements over a
 //! snapshot. Follows upstream's `apiserver/pkg/authentication`, `plugin/pkg/auth` and `pkg/serviceaccount`.
 //!
-//! A request passes through [`tls`] (the handshake), [`authn`], [`impersonation`], [`authz`] ([`node_authorizer`], then
-//! [`rbac`]), and at admission through [`node_restriction`] and [`escalation`].
+//! A request passes through [`authn::tls`] (the handshake), [`authn`], [`authn::impersonation`], [`authz`] ([`authz::node_authorizer`], then
+//! [`authz::rbac`]), and at admission through [`authz::node_restriction`] and [`authz::escalation`].
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
-pub mod attributes;
 pub mod authn;
 pub mod authority;
 pub mod authz;
-pub mod bootstrap_token;
 pub mod certificate;
-mod encoding;
-pub mod escalation;
-pub mod impersonation;
-pub mod inherited;
-pub mod join;
-pub mod node_authorizer;
-pub mod node_restriction;
-pub mod oidc;
-pub mod policy;
-pub mod rbac;
-pub mod review;
-pub mod revocation;
-pub mod signing_time;
-pub mod tls;
-pub mod token;
 pub mod user;
-pub mod user_request;
-pub mod validity;
 
-pub use attributes::Attributes;
+pub use authn::token::{Bound, Claims, IssuedToken, TokenError, TokenSpec, Tokens};
 pub use authn::{Authenticator, AuthnError, IdentityView, Method};
+pub use authn::{bootstrap_token, impersonation, inherited, join, oidc, revocation, tls, token};
 pub use authority::{Authority, AuthorityError, AuthorityPem};
+pub use authz::attributes::Attributes;
+pub use authz::node_authorizer::NodeView;
+pub use authz::rbac::RbacView;
 pub use authz::{Authorizer, Decision};
+pub use authz::{attributes, escalation, node_authorizer, node_restriction, policy, rbac, review};
 pub use certificate::{CertificateError, Issued};
-pub use node_authorizer::NodeView;
-pub use rbac::RbacView;
-pub use token::{Bound, Claims, IssuedToken, TokenError, TokenSpec, Tokens};
+pub use certificate::{signing_time, user_request, validity};
 pub use user::UserInfo;

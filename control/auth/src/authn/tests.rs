@@ -1,7 +1,7 @@
 //! Tests which certificates and tokens authenticate.
 
 use super::*;
-use crate::token::{Bound, TokenSpec};
+use crate::authn::token::{Bound, TokenSpec};
 
 /// A cluster with the service account `sa` and one pod. The fields are the pod's UID, which is
 /// empty if there is no pod, and its deletion timestamp.
@@ -171,7 +171,7 @@ fn tokens_stay_valid_when_the_issuer_changes() {
     let authenticator = Authenticator::new(authority.clone()).unwrap();
     let list = |text: &str| Vec::from_iter(text.split_whitespace().map(str::to_owned));
     let configure = |issuers| {
-        let config = crate::token::IssuerConfig {
+        let config = crate::authn::token::IssuerConfig {
             issuers: list(issuers),
             jwks_uri: None,
         };

@@ -11,8 +11,8 @@
 //! trust bundle:   CA 2 and CA 1 until the rotation is finished, then only CA 2
 //! ```
 
+use crate::authn::tls::{self, TlsError};
 use crate::certificate::{Ca, CertificateError, Issued, parse_pem};
-use crate::tls::{self, TlsError};
 use rustls::pki_types::CertificateDer;
 use rustls::server::danger::ClientCertVerifier;
 use serde::{Deserialize, Serialize};

@@ -168,7 +168,7 @@ mod tests {
         let now = caravel_host::clock::machine();
         let ca = Ca::create("ca", now).unwrap();
         let leaf = parse_pem(&ca.sign_approved(&approved, now, 2 * CA_VALIDITY).unwrap()).remove(0);
-        let verifier = crate::tls::chain_verifier(&[ca.der().clone()]).unwrap();
+        let verifier = crate::authn::tls::chain_verifier(&[ca.der().clone()]).unwrap();
         verifier
             .verify_client_cert(&leaf, &[], rustls::pki_types::UnixTime::now())
             .unwrap();

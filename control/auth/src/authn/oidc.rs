@@ -4,7 +4,7 @@
 //!
 //! Follows upstream's `pkg/serviceaccount/openidmetadata.go`.
 
-use crate::token::Tokens;
+use crate::authn::token::Tokens;
 use serde_json::{Value, json};
 
 /// The document at `/.well-known/openid-configuration`. Its `jwks_uri` is under the issuer's URL

@@ -86,7 +86,7 @@ pub fn create(expires: Option<Timestamp>, description: &str) -> (String, Secret)
     let stored = Secret {
         metadata: ObjectMeta {
             name: Some(secret_name(&id)),
-            namespace: Some(crate::join::SECRET_NAMESPACE.to_owned()),
+            namespace: Some(crate::authn::join::SECRET_NAMESPACE.to_owned()),
             ..ObjectMeta::default()
         },
         type_: Some(SECRET_TYPE.to_owned()),

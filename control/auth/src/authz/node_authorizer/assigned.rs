@@ -1,6 +1,6 @@
 //! Authorizes a node for objects that `spec.nodeName` assigns to it, and for the ResourceClaims of its pods.
 
-use crate::attributes::Attributes;
+use crate::authz::attributes::Attributes;
 use k8s_openapi::api::core::v1::Pod;
 
 pub(super) const EVERY_VERB: &[&str] = &[

@@ -1,7 +1,7 @@
 //! The write that a NodeRestriction rule checks, with typed access to its old and new object.
 
-use crate::node_authorizer::NodeView;
-use crate::rbac::RbacView;
+use crate::authz::node_authorizer::NodeView;
+use crate::authz::rbac::RbacView;
 use crate::user::UserInfo;
 use std::any::Any;
 

@@ -9,9 +9,9 @@ mod view;
 
 pub use view::NodeView;
 
-use crate::attributes::Attributes;
 use crate::authz::Decision;
-use crate::{policy, rbac};
+use crate::authz::attributes::Attributes;
+use crate::authz::{policy, rbac};
 use caravel_api::ObjectMetaExt;
 use caravel_api::storage::claims_of;
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, PodSpec};

@@ -3,10 +3,10 @@
 //! The verbs `escalate` (on the role) and `bind` (on the role that a binding names) lift this restriction. Follows
 //! upstream's `pkg/registry/rbac/{role,rolebinding}/policybased` and `pkg/registry/rbac/validation`.
 
-use crate::attributes::Attributes;
 use crate::authz::Authorizer;
-use crate::node_authorizer::NodeView;
-use crate::rbac::{self, GROUP, RbacView, url_covers};
+use crate::authz::attributes::Attributes;
+use crate::authz::node_authorizer::NodeView;
+use crate::authz::rbac::{self, GROUP, RbacView, url_covers};
 use crate::user::UserInfo;
 use k8s_openapi::api::rbac::v1::{PolicyRule, RoleRef};
 use std::collections::BTreeMap;
@@ -250,7 +250,7 @@ fn describe(rule: &PolicyRule) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rbac::tests::rule;
+    use crate::authz::rbac::tests::rule;
 
     #[test]
     fn the_error_lists_the_missing_permissions() {

@@ -2,7 +2,7 @@
 //!
 //! It is encoded here because rcgen's subjects hold only one attribute of each type, and so one group.
 
-use crate::encoding::{der, ec_private_key, pem};
+use crate::certificate::encoding::{der, ec_private_key, pem};
 use rcgen::{KeyPair, PublicKeyData as _, SigningKey as _};
 use x509_parser::asn1_rs::Tag;
 

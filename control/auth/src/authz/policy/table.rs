@@ -130,7 +130,7 @@ pub(crate) fn binding(namespace: &str, name: &str, role: &str, subjects: &str) -
 
 fn role_ref(kind: &str, name: &str) -> RoleRef {
     RoleRef {
-        api_group: Some(crate::rbac::GROUP.into()),
+        api_group: Some(crate::authz::rbac::GROUP.into()),
         kind: kind.into(),
         name: name.into(),
     }
@@ -138,7 +138,7 @@ fn role_ref(kind: &str, name: &str) -> RoleRef {
 
 fn subject(text: &str) -> Subject {
     let (kind, name) = text.split_once(':').unwrap_or(("user", text));
-    let group = || Some(crate::rbac::GROUP.to_owned());
+    let group = || Some(crate::authz::rbac::GROUP.to_owned());
     match (kind, name.split_once('/')) {
         ("sa", Some((namespace, name))) => Subject {
             kind: "ServiceAccount".into(),

@@ -2,7 +2,7 @@
 //! runs on it, and only from a signer that one of the pod's volumes names.
 
 use super::change::{Operation, Request};
-use crate::node_authorizer::is_mirror;
+use crate::authz::node_authorizer::is_mirror;
 use k8s_openapi::api::certificates::v1::PodCertificateRequest;
 
 pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {

@@ -2,7 +2,7 @@
 //! updates, evicts and deletes only its own pods.
 
 use super::change::{Operation, Request};
-use crate::node_authorizer::{MIRROR, config_map_names, is_mirror, secret_names};
+use crate::authz::node_authorizer::{MIRROR, config_map_names, is_mirror, secret_names};
 use k8s_openapi::api::core::v1::{Pod, PodSpec, Volume};
 use serde_json::Value;
 

@@ -3,7 +3,7 @@
 
 use super::Bootstrap;
 use super::table::{binding, cluster_binding, cluster_role, role};
-use crate::bootstrap_token::KUBEADM_GROUP;
+use crate::authn::bootstrap_token::KUBEADM_GROUP;
 
 const REQUESTS: &str = "system:certificates.k8s.io:certificatesigningrequests";
 

@@ -2,8 +2,8 @@
 //! is bound to one of its own pods.
 
 use super::change::{Change, Operation, Request, View};
-use crate::attributes::Attributes;
 use crate::authz::Authorizer;
+use crate::authz::attributes::Attributes;
 use k8s_openapi::api::authentication::v1::TokenRequest;
 use k8s_openapi::api::core::v1::Pod;
 
@@ -66,7 +66,7 @@ fn admit_audience(
         change.namespace,
     );
     if named
-        || crate::node_authorizer::csi::needs_audience(pod, audience, view)
+        || crate::authz::node_authorizer::csi::needs_audience(pod, audience, view)
         || Authorizer
             .authorize(&audience_request.named(change.name), view)
             .is_allowed()

@@ -35,7 +35,7 @@ impl Validity {
         let validity = Self::of_der(leaf)?;
         let issued = validity.issued().duration_since(SystemTime::UNIX_EPOCH);
         let issued = UnixTime::since_unix_epoch(issued.ok()?);
-        let verifier = crate::tls::chain_verifier(&parse_pem(ca_pem)).ok()?;
+        let verifier = crate::authn::tls::chain_verifier(&parse_pem(ca_pem)).ok()?;
         verifier.verify_client_cert(leaf, rest, issued).ok()?;
         Some(validity)
     }

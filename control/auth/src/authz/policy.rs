@@ -53,8 +53,8 @@ pub fn bootstrap() -> Bootstrap {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::attributes::Attributes;
-    use crate::rbac::rule_allows;
+    use crate::authz::attributes::Attributes;
+    use crate::authz::rbac::rule_allows;
     use crate::user::UserInfo;
 
     #[test]

@@ -3,8 +3,8 @@
 //! Reads roles and bindings through [`RbacView`] at every request, so a change applies at once. Follows upstream's
 //! `plugin/pkg/auth/authorizer/rbac` and `pkg/registry/rbac/validation/rule.go`, reasons included.
 
-use crate::attributes::Attributes;
 use crate::authz::Decision;
+use crate::authz::attributes::Attributes;
 use crate::user::{UserInfo, service_account_name};
 use caravel_api::ObjectMetaExt;
 use k8s_openapi::api::rbac::v1::{
@@ -16,7 +16,7 @@ use std::sync::Arc;
 pub const GROUP: &str = "rbac.authorization.k8s.io";
 
 /// The current roles and bindings. Aggregated ClusterRoles must have their rules filled in, by the
-/// aggregation controller or by [`crate::policy::aggregate`].
+/// aggregation controller or by [`crate::authz::policy::aggregate`].
 pub trait RbacView {
     fn cluster_role(&self, name: &str) -> Option<Arc<ClusterRole>>;
     fn role(&self, namespace: &str, name: &str) -> Option<Arc<Role>>;

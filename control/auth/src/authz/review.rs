@@ -2,10 +2,10 @@
 //!
 //! Follows upstream's `pkg/registry/authorization`. Decides only; nothing is stored.
 
-use crate::attributes::Attributes;
+use crate::authz::attributes::Attributes;
+use crate::authz::node_authorizer::NodeView;
+use crate::authz::rbac::{self, RbacView};
 use crate::authz::{Authorizer, Decision};
-use crate::node_authorizer::NodeView;
-use crate::rbac::{self, RbacView};
 use crate::user::UserInfo;
 use caravel_api::selector::FieldRequirement;
 use k8s_openapi::api::authorization::v1::{

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Pod};
 
-use crate::attributes::Attributes;
+use crate::authz::attributes::Attributes;
 
 pub trait NodeView {
     /// Whether a pod that is bound to `node` passes `test`. Pods outside `namespace`, if one is given, need not be tested.

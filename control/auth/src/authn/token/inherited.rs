@@ -2,7 +2,7 @@
 //! (ADR 103).
 
 use super::{Claims, MAX_TTL, ObjectRef, PrivateClaims};
-use crate::inherited::Inherited;
+use crate::authn::inherited::Inherited;
 use serde::Deserialize;
 
 /// The claims of a token in a Secret, as in `pkg/serviceaccount/legacy.go`.

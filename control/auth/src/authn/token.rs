@@ -8,7 +8,7 @@ mod inherited;
 mod keys;
 mod verified;
 
-use crate::inherited::Inherited;
+use crate::authn::inherited::Inherited;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 pub use keys::{KEY_ID, KeyRotation, PublicKey, key_id_of};
 use serde::{Deserialize, Serialize};
@@ -109,7 +109,7 @@ pub struct Claims {
     #[serde(rename = "kubernetes.io")]
     pub kubernetes: PrivateClaims,
     /// Distinguishes the token's node from a revoked machine of the same name. See
-    /// [`crate::revocation`].
+    /// [`crate::authn::revocation`].
     #[serde(
         rename = "caravel.io/machine-uid",
         default,

@@ -89,7 +89,8 @@ mod tests {
     use crate::authn::{BoundObject, IdentityView};
     use crate::authority::DEFAULT_ISSUER;
     use crate::certificate::{Ca, LEAF_VALIDITY, Profile, parse_pem};
-    use crate::{Authenticator, Authority, AuthorityPem, encoding, signing_time};
+    use crate::certificate::{encoding, signing_time};
+    use crate::{Authenticator, Authority, AuthorityPem};
 
     #[derive(Deserialize)]
     struct Samples {
@@ -114,7 +115,10 @@ mod tests {
             let uid = self.0.to_owned();
             Some(BoundObject { uid, deleted: None })
         }
-        fn bootstrap_token(&self, _: &str) -> Option<crate::bootstrap_token::BootstrapToken> {
+        fn bootstrap_token(
+            &self,
+            _: &str,
+        ) -> Option<crate::authn::bootstrap_token::BootstrapToken> {
             None
         }
         fn node(&self, _: &str) -> Option<BoundObject> {
@@ -178,7 +182,7 @@ mod tests {
 
     #[test]
     fn the_stored_format_round_trips_and_accepts_the_old_tokens() {
-        let recorded = include_str!("../../../tests/upgrade/formats/inherited-credentials.json");
+        let recorded = include_str!("../../../../tests/upgrade/formats/inherited-credentials.json");
         let mut pem = Authority::create(DEFAULT_ISSUER).unwrap().to_pem();
         let mut record = serde_json::to_value(pem).unwrap();
         let recorded: serde_json::Value = serde_json::from_str(recorded).unwrap();

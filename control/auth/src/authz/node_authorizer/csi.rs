@@ -5,7 +5,7 @@ use caravel_api::storage::claims_of;
 use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Pod};
 
 use super::view::NodeView;
-use crate::attributes::Attributes;
+use crate::authz::attributes::Attributes;
 
 fn sources<V: NodeView + ?Sized>(
     pod: &Pod,

@@ -3,10 +3,10 @@
 //! Follows upstream's `apiserver/pkg/endpoints/filters/impersonation.go`. The impersonated identity replaces the
 //! real one for the rest of the request. The audit log records both.
 
-use crate::attributes::Attributes;
 use crate::authz::Authorizer;
-use crate::node_authorizer::NodeView;
-use crate::rbac::RbacView;
+use crate::authz::attributes::Attributes;
+use crate::authz::node_authorizer::NodeView;
+use crate::authz::rbac::RbacView;
 use crate::user::{ANONYMOUS, AUTHENTICATED, SERVICE_ACCOUNTS, UNAUTHENTICATED, UserInfo};
 use caravel_api::percent;
 use http::HeaderMap;

@@ -80,7 +80,9 @@ fn member(sequence: &[u8], index: usize) -> Option<&[u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Authority, certificate, tls, user_request};
+    use crate::authn::tls;
+    use crate::certificate::user_request;
+    use crate::{Authority, certificate};
     use rustls::sign::CertifiedKey;
     use x509_parser::asn1_rs::Oid;
 

@@ -10,8 +10,8 @@ mod pod;
 mod pod_certificate;
 mod token;
 
-use crate::node_authorizer::NodeView;
-use crate::rbac::RbacView;
+use crate::authz::node_authorizer::NodeView;
+use crate::authz::rbac::RbacView;
 use crate::user::{NODE_PREFIX, NODES};
 use change::Request;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
