@@ -6,19 +6,14 @@
 //! matter which server provides them.
 
 mod api;
-mod busy;
 mod decide;
 mod graph_data;
 mod history;
+mod inputs;
 mod limits;
-mod measure;
 mod memory;
-mod observe;
-mod pods;
 mod replicas;
 pub mod runner;
-mod selection;
-mod signals;
 pub(crate) mod sleep;
 mod status;
 mod timeline;
@@ -27,8 +22,8 @@ mod timeline;
 mod fake;
 
 pub use api::Api;
-pub use busy::{Activity, BusyPods};
-pub use signals::{Signals, gateway_namespaces};
+pub use inputs::busy::{Activity, BusyPods};
+pub use inputs::signals::{Signals, gateway_namespaces};
 pub use timeline::Timelines;
 
 use std::time::Duration;

@@ -16,18 +16,12 @@
 //!   -> execution:  the executor applies both, and the key stays busy until a snapshot contains them
 //! ```
 
-pub mod action;
 pub mod controller;
-pub mod deferred;
 pub mod events;
-pub(crate) mod execution;
-pub mod executor;
 mod leadership;
 pub mod metrics;
 pub(crate) mod offload;
-pub mod outcomes;
 pub mod pacer;
-pub mod payload;
 pub mod progress;
 pub mod queue;
 mod reconciler;
@@ -35,3 +29,4 @@ pub mod recorder;
 pub(crate) mod revision_clock;
 pub mod runner;
 pub(crate) mod wakes;
+pub mod writes;

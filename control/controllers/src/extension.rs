@@ -10,8 +10,9 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
-use crate::engine::action::Action;
+use crate::engine::writes::action::Action;
 
+pub mod api_service;
 pub mod cleanup;
 pub mod names;
 

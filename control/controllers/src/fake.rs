@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-use crate::engine::action::{Action, Deletion, Propagation};
-use crate::engine::executor::{Applied, Executor};
+use crate::engine::writes::action::{Action, Deletion, Propagation};
+use crate::engine::writes::executor::{Applied, Executor};
 
 pub struct FakeExecutor {
     store: Store,

@@ -3,6 +3,7 @@
 
 pub mod account_token;
 pub mod bootstrap_token;
+pub mod certificates;
 pub mod cluster_roles;
 pub mod kubeadm;
 pub mod root_ca;

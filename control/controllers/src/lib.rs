@@ -9,10 +9,8 @@
 //! kube-controller-manager.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
-pub mod api_service;
 pub mod autoscaling;
 pub mod batch;
-pub mod certificates;
 pub mod cleanup;
 pub mod cluster;
 pub mod devices;
@@ -20,39 +18,33 @@ pub mod engine;
 pub mod extension;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod fake;
-pub mod flow_control;
 pub mod identity;
-#[cfg(test)]
-mod interference_tests;
-#[cfg(test)]
-mod memory_tests;
 mod names;
 pub mod network;
 pub mod node;
 pub mod policy;
-#[cfg(test)]
-mod property_tests;
 pub mod query;
-#[cfg(test)]
-mod scale_tests;
 pub mod settings;
 pub mod storage;
 #[cfg(test)]
-mod tenant_tests;
-#[cfg(test)]
 mod testing;
+#[cfg(test)]
+mod tests;
 pub mod workload;
 
 pub use cluster::Cluster;
-pub use engine::action::{Action, Deletion, Note, Operation, Plan, Propagation};
 pub use engine::controller::{Controller, ReconcileContext};
 pub use engine::events::EventRecord;
-pub use engine::executor::{Applied, Executor};
-pub use engine::outcomes::{Attempt, Outcomes, Verb};
-pub use engine::payload::Payload;
 pub use engine::runner::run;
+pub use engine::writes::action::{Action, Deletion, Note, Operation, Plan, Propagation};
+pub use engine::writes::executor::{Applied, Executor};
+pub use engine::writes::outcomes::{Attempt, Outcomes, Verb};
+pub use engine::writes::payload::Payload;
+pub use extension::api_service;
 pub use identity::account_token::Signer;
-pub use network::kubernetes::{ApiService, Server};
+pub use identity::certificates;
+pub use network::discovery::kubernetes::{ApiService, Server};
+pub use policy::flow_control;
 pub use settings::Settings;
 
 /// Every controller, in the order in which they start.
@@ -76,10 +68,10 @@ pub static CONTROLLERS: &[Controller] = &[
     batch::untracked::CONTROLLER,
     batch::cron_job::CONTROLLER,
     batch::ttl::CONTROLLER,
-    network::endpoints::CONTROLLER,
-    network::slices::CONTROLLER,
-    network::mirroring::CONTROLLER,
-    network::kubernetes::CONTROLLER,
+    network::discovery::endpoints::CONTROLLER,
+    network::discovery::slices::CONTROLLER,
+    network::discovery::mirroring::CONTROLLER,
+    network::discovery::kubernetes::CONTROLLER,
     network::service_cidr::CONTROLLER,
     network::load_balancer::CONTROLLER,
     network::gateway::CONTROLLER,

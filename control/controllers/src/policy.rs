@@ -2,6 +2,7 @@
 //! ValidatingAdmissionPolicies. The API server enforces them.
 
 pub mod disruption_budget;
+pub mod flow_control;
 pub mod quota;
 pub mod stale_disruption;
 pub mod type_checking;

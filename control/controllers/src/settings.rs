@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::autoscaling::BusyPods;
-use crate::certificates::Issuer;
 use crate::engine::metrics::Metrics;
 use crate::identity::account_token::Signer;
-use crate::network::kubernetes::ApiService;
+use crate::identity::certificates::Issuer;
+use crate::network::discovery::kubernetes::ApiService;
 use caravel_api::Selector;
 use caravel_exporter::QueueMetrics;
 use caravel_net::{Cidrs, Pool, Port};

@@ -10,9 +10,9 @@ use jiff::Timestamp;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::engine::action::{Action, Plan, flattened};
 use crate::engine::controller::{Controller, ReconcileContext};
-use crate::engine::outcomes::Outcomes;
+use crate::engine::writes::action::{Action, Plan, flattened};
+use crate::engine::writes::outcomes::Outcomes;
 use crate::fake::FakeExecutor;
 use crate::settings::Settings;
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use caravel_api::{ObjectMetaExt, ObjectName, time};
 use caravel_controllers::devices::claims::{self, MAX_CLAIMS, MAX_CONSUMERS};
-use caravel_controllers::engine::action::name_of;
+use caravel_controllers::engine::writes::action::name_of;
 use caravel_pod::placement::NodeTerm;
 use caravel_store::Snapshot;
 use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, Pod};

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use caravel_api::ObjectName;
-use caravel_controllers::engine::action::name_of;
+use caravel_controllers::engine::writes::action::name_of;
 use caravel_controllers::node::health::UNREACHABLE;
 use caravel_store::Snapshot;
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};

@@ -2,7 +2,7 @@
 //! node, and what would help. Pure.
 
 use caravel_controllers::devices::claims;
-use caravel_controllers::engine::action::name_of;
+use caravel_controllers::engine::writes::action::name_of;
 use caravel_pod::status::{condition, is_terminal, phase};
 use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{Node, Pod};

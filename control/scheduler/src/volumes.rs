@@ -16,7 +16,7 @@ use caravel_api::storage::{
 use caravel_api::{ObjectMetaExt, ObjectName};
 use caravel_controllers::Action;
 use caravel_controllers::cluster::Cluster;
-use caravel_controllers::engine::action::name_of;
+use caravel_controllers::engine::writes::action::name_of;
 use caravel_controllers::storage::local_path::{Fit, Ledger, Request};
 use caravel_controllers::storage::{binding, indexes, local_path, matching};
 use caravel_pod::placement::NodeTerm;

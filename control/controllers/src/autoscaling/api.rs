@@ -18,8 +18,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::{Value, json};
 
 use super::decide::Scale;
-use super::measure::{Reading, go_style_selector};
-use super::pods::{Sample, Samples};
+use super::inputs::measure::{Reading, go_style_selector};
+use super::inputs::pods::{Sample, Samples};
 
 /// In-process access to the cluster's API.
 #[async_trait]

@@ -25,11 +25,11 @@ use k8s_openapi::api::autoscaling::v2::{
 use k8s_openapi::api::core::v1::Pod;
 
 use super::Tuning;
+use super::inputs::measure::{Reading, measure};
+use super::inputs::selection::{AMBIGUOUS, Unselected};
 use super::limits::{Bounds, limit};
-use super::measure::{Reading, measure};
 use super::memory::{Memory, Moment};
 use super::replicas::{ReplicaCalculator, Tolerance};
-use super::selection::{AMBIGUOUS, Unselected};
 use super::sleep::{DRAIN, Sleep};
 use super::status::{Draft, is_scaled_to_zero};
 use crate::query::outline::Outline;

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::Tuning;
-use super::pods::{self, Sample, Samples};
+use super::inputs::pods::{self, Sample, Samples};
 use crate::query::outline::Outline;
 use crate::workload::pods::{is_ready, phase};
 

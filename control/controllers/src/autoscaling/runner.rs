@@ -27,17 +27,17 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::api::{self, Api};
 use super::decide::{Decision, Observed, decide};
 use super::history::History;
-use super::measure::Reading;
+use super::inputs::measure::Reading;
+use super::inputs::observe::observe;
+use super::inputs::selection::Selectors;
 use super::memory::{LONGEST, Memory};
-use super::observe::observe;
-use super::selection::Selectors;
 use super::sleep::{BY_SERVICE, DRAIN};
 use super::{IDENTITY, Signals, Timelines, Tuning, status};
-use crate::engine::action::{Action, name_of, reference};
 use crate::engine::events::EventRecord;
-use crate::engine::executor::Executor;
 use crate::engine::queue::Queue;
 use crate::engine::recorder;
+use crate::engine::writes::action::{Action, name_of, reference};
+use crate::engine::writes::executor::Executor;
 
 /// The number of autoscalers that are evaluated concurrently.
 const WORKERS: usize = 16;

@@ -27,7 +27,7 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, decoded};
 use crate::engine::controller::Changed;
-use crate::network::backends::offers_port;
+use crate::network::discovery::backends::offers_port;
 use crate::query::selectors::{Selects as _, selecting};
 use crate::query::summary::versions;
 use crate::workload::pods::is_active;

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::decide::Decision;
 use super::graph_data;
-use crate::engine::action::name_of;
+use crate::engine::writes::action::name_of;
 
 /// The resolution in seconds: one point is kept for each step.
 const STEP: u32 = 15;

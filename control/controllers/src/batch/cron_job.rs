@@ -18,9 +18,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::job::conditions;
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Deletion, Note, Plan, Propagation, name_of, reference};
 use crate::engine::controller::{Controller, ReconcileContext, its_controller, itself, on};
 use crate::engine::events::EventRecord;
+use crate::engine::writes::action::{
+    Action, Deletion, Note, Plan, Propagation, name_of, reference,
+};
 use crate::query::annotations::DUE;
 use crate::query::namespaces::{self, is_active};
 use crate::query::outline::Outline;

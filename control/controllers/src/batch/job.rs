@@ -16,9 +16,9 @@ use k8s_openapi::api::batch::v1::{Job, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Note, Plan, reference};
 use crate::engine::controller::{Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
+use crate::engine::writes::action::{Action, Note, Plan, reference};
 use crate::query::namespaces::{self, is_active};
 use crate::query::outline::Outline;
 use crate::query::selectors::Selects;

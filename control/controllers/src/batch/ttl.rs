@@ -9,8 +9,8 @@ use k8s_openapi::api::batch::v1::Job;
 
 use super::job::conditions;
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Deletion, Plan, Propagation};
 use crate::engine::controller::{Controller, ReconcileContext, itself, on};
+use crate::engine::writes::action::{Action, Deletion, Plan, Propagation};
 
 pub const CONTROLLER: Controller = Controller {
     name: "ttl-after-finished",

@@ -10,8 +10,8 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::job::{self, conditions, member};
 use crate::cluster::Cluster;
-use crate::engine::action::Plan;
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::engine::writes::action::Plan;
 use crate::query::outline::Outline;
 use crate::query::ownership::OwnerId;
 use crate::workload::adoption::controller_of;

@@ -12,8 +12,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Event, Namespace};
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Deletion, Plan};
 use crate::engine::controller::{Controller, ReconcileContext, on};
+use crate::engine::writes::action::{Action, Deletion, Plan};
 use crate::query::time_index;
 
 pub const CONTROLLER: Controller = Controller {

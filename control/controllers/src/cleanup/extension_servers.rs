@@ -7,8 +7,8 @@ use caravel_store::Undecodable;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Operation, Plan};
 use crate::engine::controller::{Controller, ReconcileContext, on};
+use crate::engine::writes::action::{Action, Operation, Plan};
 
 pub const CONTROLLER: Controller = Controller {
     name: "extension-garbage",

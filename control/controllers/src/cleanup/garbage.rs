@@ -20,9 +20,11 @@ use serde_json::Value;
 
 use crate::cleanup::extension_servers;
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Attempts, Batching, Deletion, Operation, Plan, Propagation};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on, on_any};
 use crate::engine::events::EventRecord;
+use crate::engine::writes::action::{
+    Action, Attempts, Batching, Deletion, Operation, Plan, Propagation,
+};
 use crate::query::ownership::OwnerId;
 
 pub const CONTROLLER: Controller = Controller {

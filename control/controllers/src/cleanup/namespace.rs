@@ -16,9 +16,9 @@ use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 
 use crate::cleanup::extension_servers;
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Deletion, Operation, Plan, Propagation};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on, on_any};
-use crate::engine::outcomes::Verb;
+use crate::engine::writes::action::{Action, Deletion, Operation, Plan, Propagation};
+use crate::engine::writes::outcomes::Verb;
 
 pub const CONTROLLER: Controller = Controller {
     name: "namespace",

@@ -13,8 +13,8 @@ use k8s_openapi::api::resource::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::engine::action::name_of;
 use crate::engine::controller::Changed;
+use crate::engine::writes::action::name_of;
 use crate::query::mentions;
 use crate::workload::adoption::{controller_of, controller_reference};
 use crate::workload::pods;

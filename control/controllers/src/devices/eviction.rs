@@ -17,8 +17,8 @@ use k8s_openapi::api::resource::v1::{
 
 use super::{claims, taints};
 use crate::cluster::{Cluster, decoded};
-use crate::engine::action::{Action, Note, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::engine::writes::action::{Action, Note, Plan, reference};
 use crate::query::summary::versions;
 use crate::workload::pods;
 

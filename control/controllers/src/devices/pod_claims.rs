@@ -16,11 +16,11 @@ use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 
 use super::claims::{self, MAX_CONSUMERS};
 use crate::cluster::{Cluster, decoded};
-use crate::engine::action::{Action, Note, Plan, name_of, reference};
 use crate::engine::controller::{
     Changed, Controller, ReconcileContext, its_controller, itself, on,
 };
 use crate::engine::events::EventRecord;
+use crate::engine::writes::action::{Action, Note, Plan, name_of, reference};
 
 pub const CONTROLLER: Controller = Controller {
     name: "resource-claim",

@@ -12,8 +12,8 @@ use k8s_openapi::api::resource::v1::ResourceClaim;
 
 use super::claims::{self, FINALIZER};
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Controller, ReconcileContext, itself, on};
+use crate::engine::writes::action::{Action, Plan};
 use crate::workload::adoption::controller_of;
 
 pub const CONTROLLER: Controller = Controller {

@@ -11,8 +11,8 @@ use jiff::Timestamp;
 use std::sync::Arc;
 
 use crate::cluster::Cluster;
-use crate::engine::action::Plan;
-use crate::engine::outcomes::Outcomes;
+use crate::engine::writes::action::Plan;
+use crate::engine::writes::outcomes::Outcomes;
 use crate::settings::Settings;
 
 /// The inputs of a reconcile besides the cluster's state.

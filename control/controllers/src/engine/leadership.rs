@@ -13,13 +13,13 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::Cluster;
-use crate::engine::action::Plan;
 use crate::engine::controller::{Controller, ReconcileContext};
 use crate::engine::events::EventRecord;
-use crate::engine::executor::Executor;
 use crate::engine::offload::Offload;
-use crate::engine::outcomes::Outcomes;
 use crate::engine::revision_clock::RevisionClock;
+use crate::engine::writes::action::Plan;
+use crate::engine::writes::executor::Executor;
+use crate::engine::writes::outcomes::Outcomes;
 use crate::settings::Settings;
 
 /// How often to check whether the store accepts writes, and whether the system clock has jumped.

@@ -15,9 +15,9 @@ use k8s_openapi::api::batch::v1::{Job, JobCondition, JobStatus};
 use k8s_openapi::api::core::v1::Node;
 use parking_lot::Mutex;
 
-use crate::engine::action::{Action, Batching};
-use crate::engine::executor::{Applied, Executor};
 use crate::engine::progress::Progress;
+use crate::engine::writes::action::{Action, Batching};
+use crate::engine::writes::executor::{Applied, Executor};
 
 /// Limits the values of the `zone` label, since nodes choose their own zones. Evictions in further zones are counted
 /// with an empty label.

@@ -34,14 +34,14 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan};
 use crate::engine::controller::Controller;
-use crate::engine::execution::{Done, Execution};
 use crate::engine::leadership::Leadership;
 use crate::engine::metrics;
-use crate::engine::outcomes::Outcomes;
 use crate::engine::queue::Queue;
 use crate::engine::wakes::Inbox;
+use crate::engine::writes::action::{Action, Plan};
+use crate::engine::writes::execution::{Done, Execution};
+use crate::engine::writes::outcomes::Outcomes;
 
 /// How long to wait for a plan's writes to appear in this replica's snapshot.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);

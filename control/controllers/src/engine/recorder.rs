@@ -17,9 +17,9 @@ use k8s_openapi::api::core::v1::Event;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::engine::action::{Action, name_of};
 use crate::engine::events::{Correlator, EventRecord, EventWrite};
-use crate::engine::executor::Executor;
+use crate::engine::writes::action::{Action, name_of};
+use crate::engine::writes::executor::Executor;
 
 /// The number of records that may wait in the channel, and in each namespace's queue. Further records are dropped.
 pub const WAITING: usize = 1024;
@@ -152,7 +152,7 @@ fn action(store: &Store, name: &ObjectName, event: Event) -> Action {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::executor::Applied;
+    use crate::engine::writes::executor::Applied;
     use k8s_openapi::api::core::v1::ObjectReference;
 
     /// Never finishes a write of the component `stuck`, and sends the names of all other writing

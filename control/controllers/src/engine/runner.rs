@@ -11,7 +11,6 @@ use tokio::time::Instant;
 
 use crate::CONTROLLERS;
 use crate::engine::controller::Controller;
-use crate::engine::executor::Executor;
 use crate::engine::leadership::Leadership;
 use crate::engine::metrics::MeteredExecutor;
 use crate::engine::offload::Offload;
@@ -19,6 +18,7 @@ use crate::engine::reconciler::Reconciler;
 use crate::engine::recorder;
 use crate::engine::revision_clock::RevisionClock;
 use crate::engine::wakes::Wakes;
+use crate::engine::writes::executor::Executor;
 use crate::settings::Settings;
 
 /// Runs every controller for as long as this server is the leader. Returns only if one of the loops

@@ -12,8 +12,8 @@ use serde_json::Value;
 
 use super::{CrdCondition, with_status};
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Deletion, Plan, Propagation};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on, on_any};
+use crate::engine::writes::action::{Action, Deletion, Plan, Propagation};
 
 pub const CONTROLLER: Controller = Controller {
     name: "definition-cleanup",

@@ -15,8 +15,8 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 
 use super::{CrdCondition, with_status};
 use crate::cluster::Cluster;
-use crate::engine::action::Plan;
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
+use crate::engine::writes::action::Plan;
 
 pub const CONTROLLER: Controller = Controller {
     name: "definition-names",

@@ -17,8 +17,8 @@ use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use serde::Deserialize;
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::engine::writes::action::{Action, Plan};
 
 pub const CONTROLLER: Controller = Controller {
     name: "serviceaccount-token",

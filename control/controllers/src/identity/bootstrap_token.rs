@@ -11,8 +11,8 @@ use caravel_store::{Index, Undecodable};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
+use crate::engine::writes::action::{Action, Plan};
 
 pub const SIGNER: Controller = Controller {
     name: "bootstrap-signer",

@@ -11,8 +11,8 @@ use caravel_store::{Index, Undecodable};
 use k8s_openapi::api::rbac::v1::ClusterRole;
 
 use crate::cluster::{Cluster, decoded};
-use crate::engine::action::{Action, Plan, name_of};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
+use crate::engine::writes::action::{Action, Plan, name_of};
 use crate::query::summary::entries;
 
 pub const CONTROLLER: Controller = Controller {

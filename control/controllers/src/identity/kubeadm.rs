@@ -23,8 +23,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::bootstrap_token::{cluster_info, cluster_info_if, of_token, tokens};
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
+use crate::engine::writes::action::{Action, Plan};
 use crate::settings::Settings;
 
 pub const CONTROLLER: Controller = Controller {

@@ -15,7 +15,7 @@ use super::acme_request::{Requester, Unreachable};
 use super::gateway;
 use super::ingress_routes::Routes;
 use crate::cluster::{Cluster, decoded};
-use crate::engine::action::{name_of, reference};
+use crate::engine::writes::action::{name_of, reference};
 
 /// The datastore key ranges of all Ingresses and all Gateways. They can be watched even before the
 /// Gateway CRD exists.

@@ -46,8 +46,8 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 
 use crate::cluster::Cluster;
-use crate::engine::action::Plan;
 use crate::engine::controller::{Controller, ReconcileContext, on, on_any};
+use crate::engine::writes::action::Plan;
 use object::Kind;
 
 pub const CONTROLLER: Controller = Controller {

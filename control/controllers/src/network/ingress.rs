@@ -31,14 +31,14 @@ use k8s_openapi::api::networking::v1::{
     Ingress, IngressClass, IngressClassSpec, IngressLoadBalancerIngress, IngressLoadBalancerStatus,
 };
 
+use super::discovery::proxy_endpoints::MAX_NODES;
 use super::gateway::configs::Configs;
 use super::ingress_address;
 use super::ingress_nodes::{self, ProxyAddresses};
 use super::ingress_routes::Routes;
-use super::proxy_endpoints::MAX_NODES;
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
+use crate::engine::writes::action::{Action, Plan};
 use crate::query::summary::{Summaries, Summary, versions};
 
 pub const CONTROLLER: Controller = Controller {

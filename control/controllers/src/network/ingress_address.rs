@@ -10,9 +10,9 @@ use caravel_net::balancer;
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Service, ServicePort};
 
-use super::proxy_endpoints::Proxies;
+use super::discovery::proxy_endpoints::Proxies;
 use crate::cluster::Cluster;
-use crate::engine::action::Action;
+use crate::engine::writes::action::Action;
 
 const MANAGER: &str = "ingress.caravel.io";
 const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
@@ -25,7 +25,7 @@ pub fn name() -> ObjectName {
 /// Whether this is the Service that the controller created. Another Service with the same name is left alone.
 pub fn is_own(service: &Service) -> bool {
     let mut labels = service.metadata.labels.iter().flatten();
-    crate::engine::action::name_of(service) == name()
+    crate::engine::writes::action::name_of(service) == name()
         && labels.any(|(key, value)| key == MANAGED_BY && value == MANAGER)
 }
 

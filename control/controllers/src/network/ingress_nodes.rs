@@ -8,7 +8,7 @@ use caravel_net::external::INGRESS_PORTS;
 use caravel_net::{Family, node};
 use k8s_openapi::api::core::v1::Node;
 
-use super::proxy_endpoints::MAX_NODES;
+use super::discovery::proxy_endpoints::MAX_NODES;
 use crate::query::summary::Summary;
 
 /// The addresses of a Ready Caravel node on which no other program uses the Ingress ports.

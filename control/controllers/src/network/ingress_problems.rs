@@ -31,9 +31,9 @@ use super::ingress::built_in;
 use super::ingress_routes::Routes;
 use super::shared_ports::{self, Records};
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 use crate::engine::events::EventRecord;
+use crate::engine::writes::action::{Action, Plan, reference};
 use crate::query::summary::{differs, versions};
 use secret_limits::NamedSecrets;
 

@@ -26,11 +26,12 @@ use k8s_openapi::api::networking::v1::Ingress;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use serde_json::Value;
 
-use super::{ingress, ingress_address, service_slices};
+use super::discovery::service_slices;
+use super::{ingress, ingress_address};
 use crate::cluster::Cluster;
-use crate::engine::action::{Attempts, Plan, name_of};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on, on_any};
-use crate::engine::outcomes::Verb;
+use crate::engine::writes::action::{Attempts, Plan, name_of};
+use crate::engine::writes::outcomes::Verb;
 use crate::query::summary::{Summaries, Summary, entries, versions};
 use nodes::NodeNetwork;
 use request::Request;

@@ -14,8 +14,8 @@ use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan, name_of};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
+use crate::engine::writes::action::{Action, Plan, name_of};
 
 pub const CONTROLLER: Controller = Controller {
     name: "service-cidr",

@@ -13,9 +13,9 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 
 use crate::cluster::{Cluster, decoded};
-use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 use crate::engine::events::EventRecord;
+use crate::engine::writes::action::{Action, Plan, reference};
 use crate::query::summary::{entries, versions};
 use allocated::{Allocated, ranges_of};
 

@@ -35,9 +35,9 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Taint};
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 use crate::engine::events::EventRecord;
+use crate::engine::writes::action::{Action, Plan, reference};
 use crate::node::fields::LEASES;
 use crate::node::{pod_gc, pods_on, revocation};
 use crate::query::mentions;

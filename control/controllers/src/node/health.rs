@@ -11,9 +11,9 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
+use crate::engine::writes::action::{Action, Plan, reference};
 pub use crate::node::fields::{LEASES, NOT_READY, UNREACHABLE, condition, evicting_since};
 use crate::node::zone_rate_limit::{Eviction, Zones};
 use crate::node::{IDENTITY, heartbeat, unready_pods};
@@ -302,7 +302,7 @@ fn with_required_taints(node: &Node, evicts: bool, now: Timestamp) -> Option<Nod
 mod tests {
     use std::time::Duration;
 
-    use crate::engine::outcomes::Outcomes;
+    use crate::engine::writes::outcomes::Outcomes;
     use crate::settings::Settings;
     use crate::testing::{cluster, decide_deferred, plan_after};
 

@@ -13,8 +13,8 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 
 use crate::cluster::Cluster;
-use crate::engine::action::Plan;
 use crate::engine::controller::ReconcileContext;
+use crate::engine::writes::action::Plan;
 use crate::node::fields::{LEASES, condition};
 use crate::node::revocation;
 

@@ -10,8 +10,8 @@ use caravel_store::{Entry, Undecodable};
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Deletion, Plan, name_of};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::engine::writes::action::{Action, Deletion, Plan, name_of};
 use crate::workload::pods;
 use caravel_pod::status::disrupted;
 

@@ -15,9 +15,9 @@ use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Taint, Toleration};
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Note, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
+use crate::engine::writes::action::{Action, Note, Plan, reference};
 use crate::query::summary::{Summaries, Summary};
 use crate::workload::pods;
 

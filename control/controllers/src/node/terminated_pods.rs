@@ -15,8 +15,8 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 
 use super::pod_status::PodStatus;
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Deletion, Plan};
 use crate::engine::controller::{Controller, ReconcileContext, on};
+use crate::engine::writes::action::{Action, Deletion, Plan};
 use crate::query::mentions;
 
 pub const CONTROLLER: Controller = Controller {

@@ -18,9 +18,9 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::cluster::{Cluster, decoded};
-use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::ReconcileContext;
 use crate::engine::events::EventRecord;
+use crate::engine::writes::action::{Action, Plan, reference};
 use crate::node::IDENTITY;
 use crate::query::pod_summary::PodSummary;
 

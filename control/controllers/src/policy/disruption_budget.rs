@@ -17,9 +17,9 @@ use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatu
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 use crate::cluster::{Cluster, decoded};
-use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on, on_any};
 use crate::engine::events::EventRecord;
+use crate::engine::writes::action::{Action, Plan, reference};
 use crate::query::ownership::OwnerId;
 use crate::query::pod_summary::PodSummary;
 use crate::query::selectors::{Selects, selecting};

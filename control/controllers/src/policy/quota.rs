@@ -18,8 +18,8 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
 
 use crate::cluster::{Cluster, decoded};
-use crate::engine::action::{Action, Plan, name_of};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on, on_any};
+use crate::engine::writes::action::{Action, Plan, name_of};
 use crate::query::time_index;
 
 mod totals;

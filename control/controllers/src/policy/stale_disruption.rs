@@ -11,8 +11,8 @@ use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::engine::writes::action::{Action, Plan};
 use crate::query::mentions;
 
 pub const CONTROLLER: Controller = Controller {

@@ -8,8 +8,8 @@ use caravel_store::Undecodable;
 use k8s_openapi::api::admissionregistration::v1::{TypeChecking, ValidatingAdmissionPolicy};
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Controller, ReconcileContext, itself, on};
+use crate::engine::writes::action::{Action, Plan};
 
 pub const CONTROLLER: Controller = Controller {
     name: "validatingadmissionpolicy-status",

@@ -15,7 +15,7 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::engine::action::Action;
+use crate::engine::writes::action::Action;
 use crate::query::annotations::{
     DELETION_COST, DESIRED, DISMISSED, DUE, FAILURES, IGNORED_FAILURES, INDEX, MAX, REVISION,
 };

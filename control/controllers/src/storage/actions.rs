@@ -2,8 +2,8 @@
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 
-use crate::engine::action::{Action, Plan, reference};
 use crate::engine::events::EventRecord;
+use crate::engine::writes::action::{Action, Plan, reference};
 use crate::storage::binding;
 
 /// The `source` of events about volumes and claims.

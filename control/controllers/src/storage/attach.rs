@@ -31,9 +31,9 @@ use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 
 use super::binding;
 use crate::cluster::{Cluster, decoded};
-use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::{Controller, ReconcileContext};
 use crate::engine::events::EventRecord;
+use crate::engine::writes::action::{Action, Plan, reference};
 
 const IDENTITY: &str = "attachdetach-controller";
 /// If a NotReady node still reports a volume as in use although no pod needs it, the volume is

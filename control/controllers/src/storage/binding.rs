@@ -9,7 +9,7 @@ use caravel_api::storage::{BIND_COMPLETED, BOUND_BY_CONTROLLER, annotation};
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::engine::action::reference;
+use crate::engine::writes::action::reference;
 use crate::storage::matching;
 
 pub fn annotate(meta: &mut ObjectMeta, name: &str, value: &str) {

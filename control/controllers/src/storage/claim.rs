@@ -19,8 +19,8 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 
 use crate::cluster::{Cluster, decoded};
-use crate::engine::action::{Action, Plan, name_of};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::engine::writes::action::{Action, Plan, name_of};
 use crate::query::mentions;
 use crate::query::summary::versions;
 use crate::storage::actions::{event, warning};

@@ -30,9 +30,9 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::ReconcileContext;
-use crate::engine::outcomes::Verb;
+use crate::engine::writes::action::{Action, Plan, reference};
+use crate::engine::writes::outcomes::Verb;
 use crate::query::summary::{Summaries, Summary};
 use crate::settings::Settings;
 use crate::storage::actions::{FINALIZER, event, warning};

@@ -12,9 +12,9 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Controller, ReconcileContext, itself, on};
-use crate::engine::outcomes::Verb;
+use crate::engine::writes::action::{Action, Plan};
+use crate::engine::writes::outcomes::Verb;
 
 pub const CONTROLLER: Controller = Controller {
     name: "storage-version-migrator",

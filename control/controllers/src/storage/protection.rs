@@ -10,8 +10,8 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 
 use super::indexes::{claims_in, pods_of};
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::engine::writes::action::{Action, Plan};
 
 pub const CLAIMS: Controller = Controller {
     name: "persistentvolumeclaim-protection",

@@ -10,9 +10,9 @@ use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan};
 use crate::engine::controller::ReconcileContext;
-use crate::engine::outcomes::Verb;
+use crate::engine::writes::action::{Action, Plan};
+use crate::engine::writes::outcomes::Verb;
 use crate::settings::Settings;
 use crate::storage::actions::{FINALIZER, failed, remove_object};
 use crate::storage::local_path::{self, ON_NODE};

@@ -13,9 +13,9 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::{Changed, ReconcileContext};
 use crate::engine::events::EventRecord;
+use crate::engine::writes::action::{Action, Plan, reference};
 use crate::names;
 use crate::storage::actions::{self, COMPONENT};
 use crate::storage::binding;

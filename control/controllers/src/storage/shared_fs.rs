@@ -25,10 +25,10 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::storage::v1::StorageClass;
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Attempts, Plan, reference};
 use crate::engine::controller::ReconcileContext;
 use crate::engine::events::EventRecord;
-use crate::engine::outcomes::Verb;
+use crate::engine::writes::action::{Action, Attempts, Plan, reference};
+use crate::engine::writes::outcomes::Verb;
 use crate::query::summary::{Summaries, Summary};
 use crate::storage::actions::{self, COMPONENT, FINALIZER, event, warning};
 use crate::storage::binding::annotate;

@@ -14,9 +14,9 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan, name_of, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
+use crate::engine::writes::action::{Action, Plan, name_of, reference};
 use crate::storage::actions::{COMPONENT, warning};
 use crate::storage::indexes::{claim_name, unbound_claims, volumes_of};
 use crate::storage::{binding, matching, reclaim, recycler};

@@ -13,9 +13,9 @@ use caravel_store::Entry;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
 use crate::cluster::Cluster;
-use crate::engine::action::Action;
 use crate::engine::controller::{Changed, its_controller};
-use crate::engine::deferred::BURST;
+use crate::engine::writes::action::Action;
+use crate::engine::writes::deferred::BURST;
 use crate::query::outline::{Outline, Outlined, outlines};
 use crate::query::ownership::OwnerId;
 use crate::query::selectors::{Selects, selecting};

@@ -12,8 +12,8 @@ use std::time::Duration;
 use caravel_api::time;
 use jiff::Timestamp;
 
-use crate::engine::action::{Attempts, Plan};
 use crate::engine::controller::ReconcileContext;
+use crate::engine::writes::action::{Attempts, Plan};
 
 #[derive(Clone, Copy)]
 pub struct Backoff {
@@ -70,7 +70,7 @@ impl Backoff {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::outcomes::Outcomes;
+    use crate::engine::writes::outcomes::Outcomes;
     use crate::settings::Settings;
     use crate::testing::{cluster, decide_deferred, now};
     use crate::workload::replica_set;

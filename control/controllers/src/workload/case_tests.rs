@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 
 use super::{daemon_set, deployment, stateful_set};
 use crate::batch::job;
-use crate::engine::execution::Execution;
+use crate::engine::writes::execution::Execution;
 use crate::testing::{cluster, name, now};
 use crate::{Action, Controller, Outcomes, ReconcileContext, Settings};
 

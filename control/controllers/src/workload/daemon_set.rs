@@ -16,9 +16,9 @@ use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetStatus}
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Note, Plan, name_of, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
+use crate::engine::writes::action::{Action, Note, Plan, name_of, reference};
 use crate::query::namespaces::{self, is_active};
 use crate::query::outline::outlines;
 use crate::query::selectors::Selects;

@@ -17,10 +17,10 @@ use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Note, Plan, name_of, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
-use crate::engine::outcomes::Verb;
+use crate::engine::writes::action::{Action, Note, Plan, name_of, reference};
+use crate::engine::writes::outcomes::Verb;
 use crate::node::fields::UNREACHABLE;
 use crate::node::unreachable::{affected_pods, is_unreachable};
 use crate::query::namespaces::{self, is_active};

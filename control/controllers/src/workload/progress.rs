@@ -10,8 +10,8 @@ use caravel_api::{Meta, ObjectMetaExt, time};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus};
 
-use crate::engine::action::{Action, Plan};
 use crate::engine::controller::ReconcileContext;
+use crate::engine::writes::action::{Action, Plan};
 use crate::workload::deployment::Rollout;
 use crate::workload::scaling;
 

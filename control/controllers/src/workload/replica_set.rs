@@ -12,10 +12,10 @@ use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStat
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Note, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
-use crate::engine::deferred::BURST;
-use crate::engine::outcomes::Verb;
+use crate::engine::writes::action::{Action, Note, Plan, reference};
+use crate::engine::writes::deferred::BURST;
+use crate::engine::writes::outcomes::Verb;
 use crate::node::unreachable::{affected_pods, is_unreachable};
 use crate::query::namespaces::{self, is_active};
 use crate::query::outline::{Outline, outlines};

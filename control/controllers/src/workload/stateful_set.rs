@@ -22,8 +22,8 @@ use k8s_openapi::api::apps::v1::{
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::engine::writes::action::{Action, Plan};
 use crate::query::namespaces::{self, is_active};
 use crate::query::outline::Outline;
 use crate::query::selectors::Selects;

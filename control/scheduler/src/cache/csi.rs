@@ -10,7 +10,7 @@ use caravel_api::selector::Selector;
 use caravel_api::storage::claim_class;
 use caravel_api::{ObjectName, Quantity};
 use caravel_controllers::cluster::decoded;
-use caravel_controllers::engine::action::name_of;
+use caravel_controllers::engine::writes::action::name_of;
 use caravel_controllers::query::summary::{Summaries, Summary};
 use caravel_controllers::storage::binding;
 use caravel_store::{Entry, Index, Snapshot, Undecodable, View};

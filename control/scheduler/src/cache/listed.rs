@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use caravel_api::meta::MetaError;
 use caravel_api::{Encoded, Key, Kind};
-use caravel_controllers::engine::action::name_of;
+use caravel_controllers::engine::writes::action::name_of;
 use caravel_store::Snapshot;
 
 #[derive(Default)]

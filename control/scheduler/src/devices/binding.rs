@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use caravel_controllers::devices::claims::{allocation, results};
-use caravel_controllers::engine::action::name_of;
+use caravel_controllers::engine::writes::action::name_of;
 use jiff::Timestamp;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 

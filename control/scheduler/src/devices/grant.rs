@@ -7,7 +7,7 @@ use caravel_controllers::Action;
 use caravel_controllers::devices::claims::{
     FINALIZER, allocation, consumers, has_finalizer, is_reserved_for, reserved_for, results,
 };
-use caravel_controllers::engine::action::name_of;
+use caravel_controllers::engine::writes::action::name_of;
 use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, Pod};
 use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
 

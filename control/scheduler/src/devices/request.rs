@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use caravel_api::ObjectName;
-use caravel_controllers::engine::action::name_of;
+use caravel_controllers::engine::writes::action::name_of;
 use k8s_openapi::api::resource::v1::{
     DeviceClaim, DeviceClass, DeviceConstraint, DeviceRequest, DeviceSubRequest, ResourceClaim,
 };

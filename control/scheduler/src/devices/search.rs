@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use caravel_api::Quantity;
 use caravel_cel::Budget;
-use caravel_controllers::engine::action::name_of;
+use caravel_controllers::engine::writes::action::name_of;
 use k8s_openapi::api::resource::v1::{DeviceAttribute, DeviceTaintRule};
 
 use super::inventory::{Inventory, PoolId};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use caravel_api::{ApiError, Kind, NodeName, Revision, time};
-use caravel_controllers::engine::action::name_of;
+use caravel_controllers::engine::writes::action::name_of;
 use caravel_controllers::{Action, Applied, Deletion, EventRecord, Executor};
 use caravel_host::fair::FairSemaphore;
 use caravel_host::memory::large_object_turn;

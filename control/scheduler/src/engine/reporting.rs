@@ -5,7 +5,7 @@
 
 use caravel_api::time;
 use caravel_controllers::EventRecord;
-use caravel_controllers::engine::action::reference;
+use caravel_controllers::engine::writes::action::reference;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use caravel_api::{Kind, ObjectName, Revision, time};
 use caravel_controllers::Action;
 use caravel_controllers::devices::claims;
-use caravel_controllers::engine::action::name_of;
+use caravel_controllers::engine::writes::action::name_of;
 use caravel_registry::policy::extended_usage::made_for;
 use caravel_store::{Entry, Snapshot};
 use k8s_openapi::api::core::v1::Pod;

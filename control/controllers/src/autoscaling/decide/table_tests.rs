@@ -15,8 +15,8 @@ use caravel_api::time;
 use serde_json::{Value, from_value, json};
 
 use super::*;
-use crate::autoscaling::pods::Sample;
-use crate::autoscaling::selection;
+use crate::autoscaling::inputs::pods::Sample;
+use crate::autoscaling::inputs::selection;
 use crate::query::outline::Outline;
 use crate::testing::now;
 

@@ -8,7 +8,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::autoscaling::pods::{Sample, Samples};
+use crate::autoscaling::inputs::pods::{Sample, Samples};
 use crate::query::outline::Outline;
 use crate::testing::now;
 

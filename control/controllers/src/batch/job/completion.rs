@@ -15,7 +15,7 @@ use super::member::is_dismissed;
 use super::success_policy;
 use super::tally::Tally;
 use super::work::Work;
-use crate::engine::action::Plan;
+use crate::engine::writes::action::Plan;
 use crate::workload::pods;
 
 /// A Job's final result, with the reason and message for its conditions.

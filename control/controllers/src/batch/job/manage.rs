@@ -19,8 +19,8 @@ use super::member::Indexed;
 use super::tally::Tally;
 use super::work::Work;
 use super::{active, backoff, member, pod_events};
-use crate::engine::action::{Action, Plan};
-use crate::engine::deferred::BURST;
+use crate::engine::writes::action::{Action, Plan};
+use crate::engine::writes::deferred::BURST;
 use crate::query::outline::Outline;
 use crate::workload::{pods, ranking};
 

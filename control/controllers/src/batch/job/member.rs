@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Container, EnvVar, EnvVarSource, ObjectFieldSel
 
 use super::failure_policy::{self, Verdict};
 use super::work::Work;
-use crate::engine::action::Action;
+use crate::engine::writes::action::Action;
 use crate::query::annotations::{DISMISSED, FAILURES, IGNORED_FAILURES, INDEX};
 use crate::query::outline::Outline;
 use crate::workload::{pods, template};

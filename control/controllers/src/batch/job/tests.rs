@@ -295,7 +295,7 @@ impl Simulation {
             &context,
         )
         .unwrap();
-        let writes = crate::engine::action::flattened(plan.actions)
+        let writes = crate::engine::writes::action::flattened(plan.actions)
             .into_iter()
             .filter(|action| !matches!(action, Action::Emit(_)));
         for action in writes {

@@ -16,8 +16,8 @@ use super::references::Referrer;
 use super::spec::{self, Reference};
 use super::wakes;
 use crate::cluster::Cluster;
-use crate::engine::action::Plan;
 use crate::engine::controller::ReconcileContext;
+use crate::engine::writes::action::Plan;
 
 const KIND: Kind = Kind::BackendTlsPolicy;
 /// The CRD's limit on `status.ancestors`, for all controllers together.

@@ -9,8 +9,8 @@ use super::condition::{self, Condition, problem};
 use super::object::{CONTROLLER_NAME, Kind, Object};
 use super::spec;
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan};
 use crate::engine::controller::ReconcileContext;
+use crate::engine::writes::action::{Action, Plan};
 
 /// The supported features, by their names in upstream's conformance suite, which tests exactly these. The CRD requires
 /// them to be sorted.

@@ -27,7 +27,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::condition::{Problem, problem};
 use crate::cluster::Cluster;
-use crate::engine::action::Action;
+use crate::engine::writes::action::Action;
 
 /// The ConfigMap key whose JSON maps each hostname to the revision at which it was first published.
 const CLAIMS: &str = "claims";

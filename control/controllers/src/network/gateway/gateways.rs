@@ -18,8 +18,8 @@ use super::references::Referrer;
 use super::service::{self, Frontend};
 use super::{acme, class, sharing, spec};
 use crate::cluster::Cluster;
-use crate::engine::action::Plan;
 use crate::engine::controller::ReconcileContext;
+use crate::engine::writes::action::Plan;
 
 pub fn reconcile(
     cluster: &Cluster,

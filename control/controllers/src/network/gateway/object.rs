@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::cluster::Cluster;
-use crate::engine::action::Action;
+use crate::engine::writes::action::Action;
 
 pub const GROUP: &str = "gateway.networking.k8s.io";
 /// The `controllerName` of the built-in GatewayClasses.

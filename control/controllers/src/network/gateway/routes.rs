@@ -24,8 +24,8 @@ use super::references::Referrer;
 use super::spec::{self, Reference};
 use super::{backend_tls, configs, matches, parents, sharing};
 use crate::cluster::Cluster;
-use crate::engine::action::Plan;
 use crate::engine::controller::ReconcileContext;
+use crate::engine::writes::action::Plan;
 
 pub fn reconcile(
     cluster: &Cluster,

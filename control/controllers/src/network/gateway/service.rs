@@ -24,11 +24,11 @@ use super::condition::{Problem, problem};
 use super::object::{GROUP, Object};
 use super::{configs, spec};
 use crate::cluster::Cluster;
-use crate::engine::action::Action;
 use crate::engine::controller::ReconcileContext;
-use crate::engine::outcomes::Verb;
+use crate::engine::writes::action::Action;
+use crate::engine::writes::outcomes::Verb;
+use crate::network::discovery::proxy_endpoints::{MAX_NODES, Proxies, set_controller};
 use crate::network::ingress;
-use crate::network::proxy_endpoints::{MAX_NODES, Proxies, set_controller};
 use crate::network::shared_ports;
 use crate::query::summary::{Summaries, Summary};
 

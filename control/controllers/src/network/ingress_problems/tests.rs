@@ -10,7 +10,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::engine::action::name_of;
+use crate::engine::writes::action::name_of;
 use crate::settings::Settings;
 use crate::testing::{cluster, decide};
 

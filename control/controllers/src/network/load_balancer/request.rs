@@ -16,8 +16,9 @@ use caravel_net::{Family, Port};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use crate::engine::action::name_of;
-use crate::network::{ingress_address, service_slices, shared_ports};
+use crate::engine::writes::action::name_of;
+use crate::network::discovery::service_slices;
+use crate::network::{ingress_address, shared_ports};
 
 /// The annotations that request one address, or one for each IP family. Those of other load balancers work too, since
 /// charts use them.

@@ -13,8 +13,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 use super::metallb;
 use super::request::Outcome;
-use crate::engine::action::{Action, reference};
 use crate::engine::events::EventRecord;
+use crate::engine::writes::action::{Action, reference};
 
 pub(super) const IDENTITY: &str = "service-controller";
 const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";

@@ -10,7 +10,7 @@ use caravel_net::Port;
 use serde_json::{Value, json};
 
 use crate::Action;
-use crate::engine::action::Plan;
+use crate::engine::writes::action::Plan;
 use crate::settings::{LoadBalancer, Settings};
 use crate::testing::{cluster, decide};
 

@@ -23,8 +23,8 @@ use caravel_store::Entry;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 
-use crate::engine::action::{Action, Attempts, Plan};
 use crate::engine::controller::ReconcileContext;
+use crate::engine::writes::action::{Action, Attempts, Plan};
 use crate::node::pod_status::PodStatus;
 use crate::query::mentions;
 use crate::workload::pods;

@@ -18,7 +18,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 
 use super::support;
 use crate::cluster::{Cluster, decoded};
-use crate::engine::action::name_of;
+use crate::engine::writes::action::name_of;
 use crate::query::summary::{Summaries, Summary};
 use crate::storage::{binding, indexes};
 

@@ -4,7 +4,7 @@
 use caravel_api::ApiError;
 
 use crate::engine::controller::Controller;
-use crate::engine::outcomes::{Attempt, Outcomes, Verb};
+use crate::engine::writes::outcomes::{Attempt, Outcomes, Verb};
 use crate::settings::Settings;
 use crate::storage::{claim, volume};
 use crate::testing::{cluster, decide_deferred, plan_waited};

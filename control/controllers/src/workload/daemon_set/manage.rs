@@ -8,7 +8,7 @@
 
 use super::rollout::surges;
 use super::{Daemon, NodePods, PodChanges, event};
-use crate::engine::action::Plan;
+use crate::engine::writes::action::Plan;
 use crate::workload::member::Member;
 use crate::workload::{backoff, pods};
 

@@ -216,7 +216,7 @@ async fn a_rollout_keeps_its_limits() {
                     &context,
                 )
                 .unwrap();
-                for action in crate::engine::action::flattened(plan.actions)
+                for action in crate::engine::writes::action::flattened(plan.actions)
                     .into_iter()
                     .filter(|action| !matches!(action, Action::Emit(_)))
                 {

@@ -16,8 +16,8 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
 use super::{IDENTITY, Stateful, member};
-use crate::engine::action::{Action, Note, Plan, reference};
 use crate::engine::events::EventRecord;
+use crate::engine::writes::action::{Action, Note, Plan, reference};
 use crate::query::ownership::OwnerId;
 use crate::workload::adoption;
 

@@ -15,8 +15,8 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::claims::{self, Claims};
 use super::{Stateful, has_revision, is_terminating, member, recovery};
-use crate::engine::action::{Action, Note, Plan, reference};
-use crate::engine::deferred::BURST;
+use crate::engine::writes::action::{Action, Note, Plan, reference};
+use crate::engine::writes::deferred::BURST;
 use crate::workload::{backoff, pods};
 
 /// Plans the creations and deletions. Returns whether a rolling update may proceed after them.

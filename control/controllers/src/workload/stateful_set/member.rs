@@ -13,7 +13,7 @@ use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Pod, Volume};
 
 use super::{Stateful, claims};
-use crate::engine::action::Action;
+use crate::engine::writes::action::Action;
 use crate::names;
 use crate::query::outline::Outline;
 use crate::workload::{revision, template};

@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::manage::delete;
 use super::{Stateful, has_revision, member, recovery};
-use crate::engine::action::Plan;
+use crate::engine::writes::action::Plan;
 use crate::query::outline::Outline;
 use crate::workload::pods;
 use crate::workload::scaling::resolve;

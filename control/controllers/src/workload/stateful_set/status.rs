@@ -10,7 +10,7 @@ use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetStatus};
 use k8s_openapi::api::core::v1::Pod;
 
 use super::{Stateful, has_revision, is_terminating};
-use crate::engine::action::{Action, Plan};
+use crate::engine::writes::action::{Action, Plan};
 use crate::query::outline::Outline;
 use crate::workload::pods;
 

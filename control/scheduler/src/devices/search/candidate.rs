@@ -9,7 +9,7 @@ use std::ptr;
 
 use caravel_cel::device;
 use caravel_controllers::devices::taints;
-use caravel_controllers::engine::action::name_of;
+use caravel_controllers::engine::writes::action::name_of;
 use k8s_openapi::api::resource::v1::DeviceAttribute;
 
 use super::{Pick, RequestRef, Search, Stop};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use caravel_api::{ApiError, Kind, ObjectName, Revision};
 use caravel_controllers::Action;
-use caravel_controllers::engine::action::name_of;
+use caravel_controllers::engine::writes::action::name_of;
 use caravel_store::Snapshot;
 use k8s_openapi::api::core::v1::{Pod, PodExtendedResourceClaimStatus};
 use k8s_openapi::api::resource::v1::ResourceClaim;

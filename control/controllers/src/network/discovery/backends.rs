@@ -14,7 +14,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::cluster::Cluster;
 use crate::engine::controller::Changed;
-use crate::network::cluster_dns::{self, DnsServer};
+use crate::network::discovery::cluster_dns::{self, DnsServer};
 use crate::query::pod_summary::{NamedPorts, PodSummary};
 use crate::query::selectors;
 use crate::query::summary::entries;

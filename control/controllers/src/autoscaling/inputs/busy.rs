@@ -50,7 +50,7 @@ impl BusyPods {
     }
 
     /// Records that the pods in `names` have load, and that the rest of `pods` do not.
-    pub(super) fn record_load(&self, pods: &[Outline<Pod>], names: &BTreeSet<String>) {
+    pub(crate) fn record_load(&self, pods: &[Outline<Pod>], names: &BTreeSet<String>) {
         let now = Instant::now();
         let mut loaded = self.loaded.lock();
         loaded.retain(|_, at| now < *at + LIFETIME);

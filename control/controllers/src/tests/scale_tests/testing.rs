@@ -15,8 +15,8 @@ use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use serde_json::Value;
 
-use crate::engine::action::flattened;
 use crate::engine::controller::Changed;
+use crate::engine::writes::action::flattened;
 use crate::fake::FakeExecutor;
 use crate::identity::account_token::Signer;
 use crate::settings::LoadBalancer;

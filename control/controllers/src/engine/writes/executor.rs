@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use caravel_api::{ApiError, Revision};
 use caravel_store::Epoch;
 
-use crate::engine::action::Action;
+use crate::engine::writes::action::Action;
 
 /// The result of a successful action.
 #[derive(Clone, Debug, PartialEq, Eq)]

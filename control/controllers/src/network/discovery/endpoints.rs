@@ -15,9 +15,9 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
-use crate::network::backends::{self, Backend, Port};
+use crate::engine::writes::action::{Action, Plan};
+use crate::network::discovery::backends::{self, Backend, Port};
 
 pub const CONTROLLER: Controller = Controller {
     name: "endpoints",

@@ -8,7 +8,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
-use crate::engine::deferred::BURST;
+use crate::engine::writes::deferred::BURST;
 use crate::testing::{cluster, decide, decide_deferred};
 use crate::{Action, CONTROLLERS, Controller, Executor, Outcomes, Settings};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use caravel_api::{ApiError, Kind, ObjectName, ResourceTypeRef};
 
-use crate::engine::action::{Action, Attempts, Operation};
+use crate::engine::writes::action::{Action, Attempts, Operation};
 
 /// The type of an [`Action`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

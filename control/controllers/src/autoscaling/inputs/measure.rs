@@ -13,7 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use caravel_api::quantity::Quantity;
 
 use super::pods::Samples;
-use super::replicas::{Proposal, ReplicaCalculator};
+use crate::autoscaling::replicas::{Proposal, ReplicaCalculator};
 
 /// A metric as the API returned it.
 #[derive(Clone, Debug, PartialEq)]

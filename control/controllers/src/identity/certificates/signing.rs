@@ -17,8 +17,8 @@ use k8s_openapi::api::certificates::v1::{
 
 use super::{Issuer, bootstrap};
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Controller, ReconcileContext, itself, on};
+use crate::engine::writes::action::{Action, Plan};
 
 pub const CONTROLLER: Controller = Controller {
     name: "certificatesigningrequest-signing",

@@ -13,8 +13,8 @@ use k8s_openapi::api::flowcontrol::v1::{
 };
 
 use crate::cluster::{Cluster, decoded};
-use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
+use crate::engine::writes::action::{Action, Plan};
 
 pub const CONTROLLER: Controller = Controller {
     name: "priority-and-fairness-config",

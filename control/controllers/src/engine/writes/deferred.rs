@@ -11,7 +11,7 @@ use caravel_api::Kind;
 use caravel_store::Entry;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 
-use crate::engine::action::{Action, Batching, Deferred};
+use crate::engine::writes::action::{Action, Batching, Deferred};
 
 /// The maximum number of objects that one plan creates, adopts or releases. Upstream's
 /// `BurstReplicas`.

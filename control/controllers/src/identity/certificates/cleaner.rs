@@ -8,8 +8,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, PodCertificateRequest};
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Controller, ReconcileContext, itself, on};
+use crate::engine::writes::action::{Action, Plan};
 
 const HOUR: i64 = 3600;
 

@@ -19,10 +19,10 @@ use futures::future::join_all;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-use crate::engine::action::{Action, Batching, Note};
 use crate::engine::events::EventRecord;
-use crate::engine::executor::{Applied, Executor};
-use crate::engine::outcomes::{Attempt, Outcomes, Verb};
+use crate::engine::writes::action::{Action, Batching, Note};
+use crate::engine::writes::executor::{Applied, Executor};
+use crate::engine::writes::outcomes::{Attempt, Outcomes, Verb};
 
 /// The batch size of deletes and of pod updates.
 const BATCH_SIZE: usize = 32;

@@ -14,10 +14,10 @@ use futures::{StreamExt, stream};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use parking_lot::Mutex;
 
-use super::api::{self, Api};
-use super::decide::{First, Observed, first};
 use super::selection::{self, Selectors};
-use super::{Signals, sleep};
+use crate::autoscaling::api::{self, Api};
+use crate::autoscaling::decide::{First, Observed, first};
+use crate::autoscaling::{Signals, sleep};
 use crate::node::unreachable::has_lost_node;
 use crate::workload::pods::is_active;
 

@@ -24,9 +24,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::BusyPods;
 use super::selection::Selectors;
-use super::sleep::BY_SERVICE;
+use crate::autoscaling::BusyPods;
+use crate::autoscaling::sleep::BY_SERVICE;
 
 /// How long a report keeps a Service in use. Nodes repeat their reports within this time.
 const IN_USE: Duration = LOAD_PERIOD.saturating_add(Duration::from_secs(3));
@@ -159,11 +159,11 @@ impl Signals {
         }
     }
 
-    pub(super) fn is_in_use(&self, autoscaler: &ObjectName) -> bool {
+    pub(crate) fn is_in_use(&self, autoscaler: &ObjectName) -> bool {
         self.in_use_until.lock().get(autoscaler) > Some(&Instant::now())
     }
 
-    pub(super) async fn until_in_use(&self, autoscaler: &ObjectName) {
+    pub(crate) async fn until_in_use(&self, autoscaler: &ObjectName) {
         loop {
             let changed = self.came_into_use.notified();
             if self.is_in_use(autoscaler) {
@@ -175,7 +175,7 @@ impl Signals {
 
     /// Registers an autoscaler for nodes' reports of CPU load, if it has a CPU metric. `selector` selects its target's
     /// pods.
-    pub(super) fn watch(
+    pub(crate) fn watch(
         &self,
         name: &ObjectName,
         hpa: &HorizontalPodAutoscaler,
@@ -197,18 +197,18 @@ impl Signals {
         }
     }
 
-    pub(super) fn remove(&self, name: &ObjectName) {
+    pub(crate) fn remove(&self, name: &ObjectName) {
         self.by_cpu.lock().remove(name);
         self.in_use_until.lock().remove(name);
     }
 
-    pub(super) fn clear(&self) {
+    pub(crate) fn clear(&self) {
         *self.by_cpu.lock() = Selectors::default();
         self.in_use_until.lock().clear();
     }
 
     /// Waits for autoscalers to evaluate. It is cancel-safe.
-    pub(super) async fn next(&self) -> BTreeSet<ObjectName> {
+    pub(crate) async fn next(&self) -> BTreeSet<ObjectName> {
         self.arrived.notified().await;
         std::mem::take(&mut self.due.lock())
     }

@@ -17,8 +17,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{APIService, APIServiceSpec};
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Deletion, Plan, name_of};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
+use crate::engine::writes::action::{Action, Deletion, Plan, name_of};
 
 pub const CONTROLLER: Controller = Controller {
     name: "autoregister",

@@ -11,7 +11,7 @@ use caravel_api::quantity::Quantity;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
-use super::Tuning;
+use crate::autoscaling::Tuning;
 use crate::query::outline::Outline;
 use crate::workload::pods::{condition, is_active, phase};
 

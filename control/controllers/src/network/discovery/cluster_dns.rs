@@ -99,7 +99,7 @@ pub fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::network::backends;
+    use crate::network::discovery::backends;
     use crate::testing::{cluster, name};
 
     #[tokio::test]

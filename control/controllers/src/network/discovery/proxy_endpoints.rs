@@ -11,7 +11,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
 use crate::cluster::Cluster;
-use crate::engine::action::Action;
+use crate::engine::writes::action::Action;
 
 /// The maximum number of nodes that are listed as endpoints. The same limit applies to the nodes in
 /// a LoadBalancer Service's status.

@@ -16,7 +16,7 @@ use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVo
 use serde_json::Value;
 
 use crate::engine::events::EventRecord;
-use crate::engine::payload::Payload;
+use crate::engine::writes::payload::Payload;
 
 /// The propagation policy of a deletion, which decides what happens to the object's dependents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

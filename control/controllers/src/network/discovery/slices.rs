@@ -19,10 +19,10 @@ use k8s_openapi::api::discovery::v1::{
 
 use crate::autoscaling::sleep;
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
-use crate::network::backends::{self, Backend, Port};
-use crate::network::service_slices;
+use crate::engine::writes::action::{Action, Plan};
+use crate::network::discovery::backends::{self, Backend, Port};
+use crate::network::discovery::service_slices;
 use crate::query::summary::entries;
 
 pub const CONTROLLER: Controller = Controller {
@@ -292,7 +292,7 @@ fn slice(
 #[cfg(test)]
 mod tests {
     use crate::engine::controller::ReconcileContext;
-    use crate::network::endpoints;
+    use crate::network::discovery::endpoints;
     use crate::settings::Settings;
     use crate::testing::{cluster, decide, name, now, plan};
 

@@ -14,10 +14,10 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
-use crate::engine::deferred::BURST;
-use crate::network::service_slices;
+use crate::engine::writes::action::{Action, Plan};
+use crate::engine::writes::deferred::BURST;
+use crate::network::discovery::service_slices;
 use crate::query::summary::versions;
 
 pub const CONTROLLER: Controller = Controller {

@@ -21,9 +21,9 @@ use serde_json::{Value, json};
 
 use super::testing::{Harness, Reconcile, Rule, writes};
 use super::{SHARED, application, cluster, mutate, parse};
-use crate::certificates::Issuer;
-use crate::engine::action::{Batching, flattened};
-use crate::engine::outcomes::{Attempt, Verb};
+use crate::engine::writes::action::{Batching, flattened};
+use crate::engine::writes::outcomes::{Attempt, Verb};
+use crate::identity::certificates::Issuer;
 use crate::testing::{NOW, now};
 use crate::{Action, ApiService, CONTROLLERS, Outcomes, Plan, Server};
 

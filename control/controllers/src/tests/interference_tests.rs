@@ -7,8 +7,8 @@ use tokio::sync::mpsc;
 
 use crate::batch::{cron_job, job};
 use crate::cleanup::garbage;
-use crate::engine::execution::Execution;
-use crate::network::endpoints;
+use crate::engine::writes::execution::Execution;
+use crate::network::discovery::endpoints;
 use crate::node::health;
 use crate::testing::{cluster, name, now};
 use crate::workload::{replica_set, stateful_set};
