@@ -4,26 +4,16 @@
 //! requested it. Its result is a list of *findings*, at most one for each object. A change that is still in progress is
 //! not a finding.
 
-pub mod backups;
-mod bindings;
-mod certificates;
-mod conditions;
+mod checks;
 mod events;
 pub mod failure;
-mod ingresses;
-mod jobs;
-mod k3s;
-mod network;
 mod object;
-mod pods;
 mod report;
 mod scan;
-mod storage;
 #[cfg(test)]
 mod tests;
-mod warnings;
-mod workloads;
 
+pub use checks::backups;
 pub use report::{Finding, Fix, Reference, Report, Severity};
 pub use scan::{BuiltIns, Certificate, Request};
 
@@ -32,19 +22,19 @@ pub fn diagnose(snapshot: &caravel_store::Snapshot, request: &Request<'_>) -> Re
     let catalog = snapshot.catalog();
     let scan = scan::Scan::new(snapshot, &catalog, request);
     // Only the first finding about an object is kept, so the specific checks come before the general ones.
-    conditions::check_nodes(&scan);
-    let pods = pods::Pods::read(&scan);
-    let idle_templates = workloads::check(&scan, &pods);
-    jobs::check(&scan, &pods);
+    checks::conditions::check_nodes(&scan);
+    let pods = checks::pods::Pods::read(&scan);
+    let idle_templates = checks::workloads::check(&scan, &pods);
+    checks::jobs::check(&scan, &pods);
     pods.check(&scan);
-    storage::check(&scan);
-    ingresses::check_refused(&scan);
-    network::check(&scan, &pods, &idle_templates);
-    certificates::check(&scan);
-    ingresses::check_degraded(&scan);
-    k3s::check(&scan);
-    bindings::check(&scan);
-    conditions::check_all_kinds(&scan);
-    warnings::check(&scan, &pods.in_transition);
+    checks::storage::check(&scan);
+    checks::ingresses::check_refused(&scan);
+    checks::network::check(&scan, &pods, &idle_templates);
+    checks::certificates::check(&scan);
+    checks::ingresses::check_degraded(&scan);
+    checks::k3s::check(&scan);
+    checks::bindings::check(&scan);
+    checks::conditions::check_all_kinds(&scan);
+    checks::warnings::check(&scan, &pods.in_transition);
     scan.finish()
 }

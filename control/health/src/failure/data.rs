@@ -3,7 +3,7 @@
 
 use super::machine::Machine;
 use super::report::{Impact, Outcome};
-use crate::backups::{Destination, Reason};
+use crate::checks::backups::{Destination, Reason};
 use crate::report::Reference;
 use crate::scan::Scan;
 use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY, annotation, volume_class};

@@ -5,9 +5,9 @@ mod egress;
 mod routes;
 mod services;
 
-use crate::pods::Pods;
+use crate::checks::pods::Pods;
+use crate::checks::workloads::IdleTemplates;
 use crate::scan::Scan;
-use crate::workloads::IdleTemplates;
 
 /// `idle` has the pod labels of the workloads that have no ready pod.
 pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>, idle: &IdleTemplates) {

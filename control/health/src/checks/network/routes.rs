@@ -1,8 +1,8 @@
 //! Finds Ingresses, HTTPRoutes and GRPCRoutes that nothing serves, or whose backends fail.
 
 use super::services::{LoadBalancer, Port, backend_failure};
+use crate::checks::pods::Pods;
 use crate::object::{AnyStatus, Object};
-use crate::pods::Pods;
 use crate::report::{Finding, Fix, count, truncated};
 use crate::scan::{GRACE_SECONDS, MAX_CAUSE_BYTES, SETTLE_SECONDS, Scan};
 use caravel_api::ObjectName;

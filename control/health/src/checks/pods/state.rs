@@ -1,6 +1,6 @@
 //! Decides whether one pod is healthy, is still starting or stopping, or has a fault.
 
-use crate::conditions::TERMINATION_SECONDS;
+use crate::checks::conditions::TERMINATION_SECONDS;
 use crate::events;
 use crate::object::{Condition, Conditions, Labels, Object};
 use crate::report::Severity::{self, Problem, Warning};

@@ -1,9 +1,9 @@
 //! Finds workloads whose replicas differ from their spec. A difference is reported once no pod is
 //! starting or stopping.
 
+use crate::checks::pods::Pods;
 use crate::events;
 use crate::object::{Conditions, Labels, Object};
-use crate::pods::Pods;
 use crate::report::{Finding, Fix, Reference, Severity};
 use crate::scan::{GRACE_SECONDS, SETTLE_SECONDS, Scan};
 use caravel_store::Entry;

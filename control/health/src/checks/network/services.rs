@@ -1,11 +1,11 @@
 //! Finds Services without pods, ports or an address, and resolves a route's backend to its endpoints.
 
+use crate::checks::pods::Pods;
+use crate::checks::workloads::IdleTemplates;
 use crate::events;
 use crate::object::{Conditions, Labels, Metadata, Object};
-use crate::pods::Pods;
 use crate::report::{Finding, Fix};
 use crate::scan::{GRACE_SECONDS, SETTLE_SECONDS, STARTUP_SECONDS, Scan, VISIT_COST};
-use crate::workloads::IdleTemplates;
 use caravel_api::{ObjectName, Selector};
 use caravel_net::balancer;
 use caravel_store::Entry;

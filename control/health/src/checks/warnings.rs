@@ -1,8 +1,8 @@
 //! Finds the Warning events that keep repeating.
 
+use crate::checks::pods;
 use crate::events::{self, Event, SKEW_SECONDS, SPAM_FILTER_BURST};
 use crate::object::AnyObject;
-use crate::pods;
 use crate::report::{Finding, Reference};
 use crate::scan::Scan;
 use caravel_api::time;

@@ -1,7 +1,7 @@
 //! Finds PersistentVolumeClaims that are lost, unbound or not expanded, volumes that could not be
 //! reclaimed or backed up, and misconfigured StorageClasses.
 
-use crate::backups::{Destination, Fault, Reason, fault_of_class};
+use crate::checks::backups::{Destination, Fault, Reason, fault_of_class};
 use crate::events;
 use crate::object::{Conditions, Labels, Object};
 use crate::report::{Finding, Fix, Reference};

@@ -1,11 +1,11 @@
 //! Finds Jobs that have failed, keep retrying or get no pods. A CronJob with a failed Job is
 //! reported until a later Job succeeds.
 
+use crate::checks::pods::Pods;
+use crate::checks::workloads::stuck;
 use crate::object::{Conditions, Object};
-use crate::pods::Pods;
 use crate::report::{Finding, Reference, Severity, count, truncated};
 use crate::scan::{GRACE_SECONDS, MAX_CAUSE_BYTES, Scan};
-use crate::workloads::stuck;
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
