@@ -7,12 +7,9 @@
 //! `pkg/apis/*/v1/defaults.go` and `pkg/registry/*/strategy.go`. A new kind needs one strategy file
 //! and one line in the `RESOURCES` of its API group.
 
-pub mod admissionregistration;
-pub mod aggregation;
 pub mod decoding;
-pub mod members;
+mod groups;
 mod object;
-pub mod ownership;
 mod resource;
 mod strategy;
 pub mod support;
@@ -24,29 +21,19 @@ mod tests;
 pub mod tolerated;
 mod validation;
 
-pub mod apps;
-pub mod autoscaling;
-pub mod batch;
-pub mod certificates;
-pub mod coordination;
-pub mod core;
-mod devices;
-pub mod discovery;
-pub mod events;
-pub mod extension;
-pub mod flowcontrol;
 pub mod meta;
-pub mod networking;
-pub mod policy;
-pub mod rbac;
-pub mod storage;
 
 pub use decoding::decode::{DecodeError, stored_api_version};
 pub use decoding::fields::{
     drops_nulls, is_string, replicas, strict_violations, types, unknown_fields,
 };
+pub use groups::{
+    admissionregistration, aggregation, apps, autoscaling, batch, certificates, coordination, core,
+    discovery, events, extension, flowcontrol, networking, policy, rbac, storage,
+};
 pub use meta::AUTOSCALED_TO_ZERO;
 pub use object::Object;
 pub use resource::{Resource, Typed, UpdateStrategy};
 pub use strategy::{Grace, NameRule, Strategy};
+pub use strategy::{members, ownership};
 pub use table::{resource, resource_for};

@@ -4,6 +4,9 @@
 //! A strategy never reads the datastore, so it sees only the objects that it is given. Follows
 //! `k8s.io/apiserver/pkg/registry/rest` (create, update and delete strategies).
 
+pub mod members;
+pub mod ownership;
+
 use caravel_api::{FieldErrors, Kind};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 

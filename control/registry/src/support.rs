@@ -13,7 +13,7 @@ use caravel_schema::{Schema, TypeRef};
 use k8s_openapi::api::core::v1::{PodSpec, Volume};
 use serde_json::Value;
 
-use crate::core::pod::volume;
+use crate::groups::core::pod::volume;
 use crate::validation::error_list::At;
 
 /// The maximum number of fields that are reported for one object.

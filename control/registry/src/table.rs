@@ -2,11 +2,11 @@
 
 use caravel_api::ResourceType;
 
-use crate::resource::Resource;
-use crate::{
+use crate::groups::{
     aggregation, apps, autoscaling, batch, coordination, core, discovery, events, extension,
     networking, policy, rbac, storage,
 };
+use crate::resource::Resource;
 
 /// The strategies of each API group.
 static GROUPS: &[&[&dyn Resource]] = &[
@@ -23,10 +23,10 @@ static GROUPS: &[&[&dyn Resource]] = &[
     policy::RESOURCES,
     extension::RESOURCES,
     aggregation::RESOURCES,
-    crate::admissionregistration::RESOURCES,
-    crate::certificates::RESOURCES,
-    crate::devices::RESOURCES,
-    crate::flowcontrol::RESOURCES,
+    crate::groups::admissionregistration::RESOURCES,
+    crate::groups::certificates::RESOURCES,
+    crate::groups::devices::RESOURCES,
+    crate::groups::flowcontrol::RESOURCES,
 ];
 
 /// Returns the strategy of a stored kind, in any of its versions. A test checks that every stored

@@ -6,7 +6,7 @@ use caravel_schema::tree::{Scalar, Schema, Shape, TypeRef};
 use caravel_yaml::Step;
 use serde_json::Value;
 
-use crate::extension::custom::{self, Replicas};
+use crate::groups::extension::custom::{self, Replicas};
 
 /// Returns the types of a kind's fields, which managedFields and patches need.
 pub fn types(resource_type: &ResourceType) -> TypeRef<'_> {

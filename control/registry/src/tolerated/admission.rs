@@ -8,7 +8,7 @@ use k8s_openapi::api::admissionregistration::v1::{
 };
 
 use super::{SPEC, STATUS, each, not_empty};
-use crate::admissionregistration::webhook;
+use crate::groups::admissionregistration::webhook;
 use crate::validation::conditions;
 use crate::validation::error_list::{At, ErrorList};
 

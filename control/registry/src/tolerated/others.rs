@@ -13,7 +13,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 
 use super::{SPEC, STATUS, each, not_empty, not_negative};
 use crate::Strategy;
-use crate::policy::resource_quota;
+use crate::groups::policy::resource_quota;
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::validation::{conditions, names, quantities};
 

@@ -6,7 +6,7 @@ use caravel_pod::spec::containers;
 use k8s_openapi::api::core::v1::{Container, PodSpec, WindowsSecurityContextOptions};
 
 use super::{each, not_empty};
-use crate::core::pod::spec::RESTART_POLICIES;
+use crate::groups::core::pod::spec::RESTART_POLICIES;
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::validation::names;
 

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass};
 
 use super::{SPEC, STATUS, each, not_empty};
-use crate::storage::claim::not_negative;
+use crate::groups::storage::claim::not_negative;
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::validation::{names, quantities};
 

@@ -6,8 +6,8 @@ use k8s_openapi::api::batch::v1::{CronJob, Job, JobSpec};
 use k8s_openapi::api::core::v1::{PodTemplate, PodTemplateSpec, ReplicationController};
 
 use super::{SPEC, STATUS, each, not_empty, not_negative, pod_spec};
-use crate::apps::daemon_set::TEMPLATE_GENERATION;
-use crate::batch::job::GENERATED_LABELS;
+use crate::groups::apps::daemon_set::TEMPLATE_GENERATION;
+use crate::groups::batch::job::GENERATED_LABELS;
 use crate::validation::error_list::{At, ErrorList, text};
 
 const TEMPLATE: At = At::Member(&SPEC, "template");
@@ -18,7 +18,7 @@ const TERMINATING: At = At::Member(&STATUS, "terminatingReplicas");
 fn template(errors: &mut ErrorList, template: Option<&PodTemplateSpec>, at: &At) {
     if let Some(spec) = template.and_then(|template| template.spec.as_ref()) {
         pod_spec::check(errors, spec, &at.child("spec"));
-        crate::core::pod::references::validate(errors, spec, &at.child("spec"));
+        crate::groups::core::pod::references::validate(errors, spec, &at.child("spec"));
     }
 }
 

@@ -1,0 +1,82 @@
+//! Validates a workload's selector and pod template, whose labels the selector must match.
+//!
+//! Follows `ValidatePodTemplateSpecForReplicaSet` of `pkg/apis/apps/validation`.
+
+use caravel_codec::tape::Tape;
+use caravel_schema::Schema;
+use caravel_schema::equality::{Quantities, equal};
+use k8s_openapi::api::core::v1::{PodSpec, PodTemplateSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use serde_json::json;
+
+use crate::groups::core::pod::spec;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::labels;
+
+/// Whether two templates have semantically equal pod specs. For example, the quantities `1Gi` and
+/// `1024Mi` are equal.
+pub fn same_spec(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
+    fn images(spec: &PodSpec) -> impl Iterator<Item = &Option<String>> {
+        spec.containers.iter().map(|container| &container.image)
+    }
+    match (&a.spec, &b.spec) {
+        // Two revisions of a workload usually differ in an image. The specs are therefore encoded
+        // and compared by value only if their images are the same.
+        (Some(a), Some(b)) if a != b && images(a).eq(images(b)) => {
+            let (a, b) = (caravel_codec::to_vec(a), caravel_codec::to_vec(b));
+            let ty = Schema::get().of("io.k8s.api.core.v1.PodSpec");
+            // A `Tape` is a parsed view of JSON bytes.
+            let tapes = Tape::new(&a).zip(Tape::new(&b));
+            tapes.is_some_and(|(a, b)| equal(a.root(), b.root(), ty, Quantities::ByValue))
+        }
+        (a, b) => a == b,
+    }
+}
+
+/// Validates a selector and a template. `at` is the path of the workload's spec.
+pub fn validate(
+    errors: &mut ErrorList,
+    selector: &LabelSelector,
+    template: Option<&PodTemplateSpec>,
+    at: &At,
+) {
+    let selector_at = at.child("selector");
+    // Upstream distinguishes a missing selector from an empty one. The Rust type cannot, so both
+    // are reported as missing, which is the common mistake.
+    let missing = labels::is_empty(selector);
+    if missing {
+        errors.required(&selector_at, "");
+    }
+    let before = errors.len();
+    labels::validate_selector(errors, selector, &selector_at);
+    let valid = errors.len() == before;
+    let at = at.child("template");
+    let Some(template) = template else {
+        return errors.required(&at, "");
+    };
+    let template_labels = template
+        .metadata
+        .as_ref()
+        .and_then(|meta| meta.labels.as_ref());
+    if missing || (valid && !labels::selects(selector, template_labels)) {
+        errors.invalid(
+            &at.child("metadata").child("labels"),
+            json!(template_labels),
+            "`selector` does not match template `labels`",
+        );
+    }
+    spec::validate_template(errors, template, &at);
+    if let Some(spec) = &template.spec {
+        let at = at.child("spec");
+        let policy = spec.restart_policy.as_deref().unwrap_or_default();
+        if policy != "Always" && spec::RESTART_POLICIES.contains(&policy) {
+            errors.not_supported(&at.child("restartPolicy"), policy, &["Always"]);
+        }
+        if spec.active_deadline_seconds.is_some() {
+            errors.forbidden(
+                &at.child("activeDeadlineSeconds"),
+                "activeDeadlineSeconds in ReplicaSet is not Supported",
+            );
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! Validates a ResourceClaim's status: the allocated devices, their state, and the pods that
+//! reserved them.
+
+use std::collections::BTreeSet;
+
+use caravel_api::FieldErrors;
+use k8s_openapi::api::resource::v1::{
+    AllocatedDeviceStatus, AllocationResult, ResourceClaim, ResourceClaimStatus,
+};
+
+use super::fields::{self, LIST_MAX};
+use crate::groups::core::pod::placement::validate_node_selector;
+use crate::validation::error_list::{At, ErrorList};
+use crate::{validation::conditions, validation::names};
+
+/// Identifies an allocated device by its driver, pool and name, and by its `shareID` if several
+/// allocations can use it.
+type DeviceId<'a> = (&'a str, &'a str, &'a str, Option<&'a str>);
+
+fn id(device: &AllocatedDeviceStatus) -> DeviceId<'_> {
+    (
+        &device.driver,
+        &device.pool,
+        &device.device,
+        device.share_id.as_deref(),
+    )
+}
+
+fn allocated(status: Option<&ResourceClaimStatus>) -> BTreeSet<DeviceId<'_>> {
+    let results = status.and_then(|status| {
+        status
+            .allocation
+            .as_ref()?
+            .devices
+            .as_ref()?
+            .results
+            .as_ref()
+    });
+    let results = results.into_iter().flatten();
+    results
+        .map(|result| {
+            (
+                &*result.driver,
+                &*result.pool,
+                &*result.device,
+                result.share_id.as_deref(),
+            )
+        })
+        .collect()
+}
+
+/// Drops the status of each device that this update deallocates, so that a scheduler need not
+/// remove it.
+pub fn drop_deallocated(new: &mut ResourceClaim, old: &ResourceClaim) {
+    let status = new.status.get_or_insert_default();
+    let mut devices = status.devices.take().unwrap_or_default();
+    let (before, now) = (allocated(old.status.as_ref()), allocated(Some(status)));
+    devices.retain(|device| now.contains(&id(device)) || !before.contains(&id(device)));
+    status.devices = Some(devices).filter(|devices| !devices.is_empty());
+}
+
+pub fn validate(
+    claim: &ResourceClaim,
+    old: &ResourceClaim,
+    requests: &BTreeSet<String>,
+) -> FieldErrors {
+    let (mut errors, at) = (ErrorList::new(), At::Root.child("status"));
+    let [new, old] = [claim, old].map(|claim| claim.status.clone().unwrap_or_default());
+    let list = at.child("reservedFor");
+    errors.no_duplicates(
+        &list,
+        new.reserved_for
+            .iter()
+            .flatten()
+            .map(|consumer| &consumer.uid),
+    );
+    errors.bounded(&list, &new.reserved_for, 256, |errors, consumer, at| {
+        for (field, value) in [("resource", &consumer.resource), ("name", &consumer.name), ("uid", &consumer.uid)] {
+            errors.required_name(&at.child(field), value, |_| Vec::new());
+        }
+        if new.allocation.is_none() {
+            errors.forbidden(&list, "may not be specified when `allocated` is not set");
+        } else if claim.metadata.deletion_timestamp.is_some() && !old.reserved_for.iter().flatten().any(|known| known == consumer) {
+            errors.forbidden(&list, "new entries may not be added while `deallocationRequested` or `deletionTimestamp` are set");
+        }
+    });
+    let (allocated, mut seen) = (allocated(Some(&new)), BTreeSet::new());
+    for (index, device) in new.devices.iter().flatten().enumerate() {
+        let list = at.child("devices");
+        let at = list.index(index);
+        if !allocated.contains(&id(device)) {
+            errors.invalid(
+                &at,
+                device.device.as_str(),
+                "must be an allocated device in the claim",
+            );
+        } else if !seen.insert(id(device)) {
+            errors.duplicate(&at, device.device.as_str());
+        }
+        device_status(&mut errors, device, &at);
+    }
+    match (&new.allocation, &old.allocation) {
+        (Some(new), Some(old)) => errors.immutable(&at.child("allocation"), new, old),
+        (Some(new), None) => allocation(&mut errors, new, requests, &at.child("allocation")),
+        (None, _) => {}
+    }
+    errors.into_errors()
+}
+
+fn allocation(
+    errors: &mut ErrorList,
+    allocation: &AllocationResult,
+    requests: &BTreeSet<String>,
+    at: &At,
+) {
+    if let Some(selector) = &allocation.node_selector {
+        validate_node_selector(errors, selector, &at.child("nodeSelector"));
+    }
+    let (Some(devices), at) = (&allocation.devices, at.child("devices")) else {
+        return;
+    };
+    errors.bounded(
+        &at.child("results"),
+        &devices.results,
+        LIST_MAX,
+        |errors, result, at| {
+            reference(errors, &result.request, requests, &at.child("request"));
+            errors.driver_name(&at.child("driver"), &result.driver);
+            fields::pool_name(errors, &result.pool, &at.child("pool"));
+            errors.faults(
+                &at.child("device"),
+                &result.device,
+                names::dns_label(&result.device),
+            );
+            fields::binding_conditions(
+                errors,
+                &result.binding_conditions,
+                &result.binding_failure_conditions,
+                at,
+            );
+            let is_uuid = |id: &str| {
+                id.len() == 36 && id == id.to_lowercase() && caravel_cel::formats::holds("uuid", id)
+            };
+            if let Some(share) = result.share_id.as_deref().filter(|share| !is_uuid(share)) {
+                errors.invalid(
+                    &at.child("shareID"),
+                    share,
+                    "must be a lowercase UUID in RFC 4122 form",
+                );
+            }
+        },
+    );
+    errors.bounded(
+        &at.child("config"),
+        &devices.config,
+        2 * LIST_MAX,
+        |errors, config, at| {
+            errors.one_of(
+                &at.child("source"),
+                Some(&config.source),
+                &["FromClaim", "FromClass"],
+            );
+            references(errors, &config.requests, requests, at);
+            fields::opaque(errors, config.opaque.as_ref(), at);
+        },
+    );
+}
+
+fn device_status(errors: &mut ErrorList, device: &AllocatedDeviceStatus, at: &At) {
+    conditions::validate(errors, &device.conditions, 8, &at.child("conditions"));
+    if let Some(data) = &device.data {
+        fields::driver_data(errors, &data.0, &at.child("data"));
+    }
+    let (network, at) = (
+        device.network_data.clone().unwrap_or_default(),
+        at.child("networkData"),
+    );
+    errors.at_most_bytes(
+        &at.child("interfaceName"),
+        &network.interface_name.unwrap_or_default(),
+        256,
+    );
+    errors.at_most_bytes(
+        &at.child("hardwareAddress"),
+        &network.hardware_address.unwrap_or_default(),
+        128,
+    );
+    errors.no_duplicates(&at.child("ips"), network.ips.iter().flatten());
+    errors.bounded(&at.child("ips"), &network.ips, 16, |errors, ip, at| {
+        errors.faults(at, ip, names::cidr(ip))
+    });
+}
+
+/// Validates the `requests` of a constraint or configuration, which must name the claim's requests.
+pub fn references(
+    errors: &mut ErrorList,
+    names: &Option<Vec<String>>,
+    known: &BTreeSet<String>,
+    at: &At,
+) {
+    let at = at.child("requests");
+    errors.no_duplicates(&at, names.iter().flatten());
+    errors.bounded(&at, names, LIST_MAX, |errors, name, at| {
+        reference(errors, name, known, at)
+    });
+}
+
+fn reference(errors: &mut ErrorList, name: &str, known: &BTreeSet<String>, at: &At) {
+    if !known.contains(name) {
+        errors.invalid(at, name, "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'");
+    }
+}
