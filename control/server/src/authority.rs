@@ -1,6 +1,7 @@
 //! Stores the cluster's [`Authority`] (its CAs and token key) as one datastore record, encrypted at rest, and builds
 //! this server's TLS configurations from it.
 
+pub mod ca_follower;
 pub(crate) mod clocks;
 mod live;
 pub(crate) mod renewal;

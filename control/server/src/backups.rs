@@ -4,6 +4,7 @@
 //! A *trial restore* restores a snapshot into a scratch directory and opens the result. If that succeeds, the snapshot
 //! is *proven*. Only a proven snapshot lets retention delete older ones that may be good.
 
+pub(crate) mod last_backup;
 mod proof;
 mod restore;
 mod retention;

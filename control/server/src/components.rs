@@ -7,15 +7,18 @@
 //! A `while_leader` component runs only on the Raft leader, and gets that leader's term as its
 //! `epoch`. A `graceful` one is given time to finish at shutdown, and a `finite` one may return.
 
-use crate::assembly::Assembly;
+use crate::authority::ca_follower::CaFollower;
 use crate::authority::renewal::PeerCertificate;
-use crate::ca_follower::CaFollower;
-use crate::controllers::Controllers;
-use crate::datastore_quota::QuotaMonitor;
-use crate::kubeconfig::{self, Written};
+use crate::backups;
+use crate::config::settings::drift;
+use crate::control_loops::controllers::Controllers;
+use crate::control_loops::manifests;
+use crate::datastore::datastore_quota::QuotaMonitor;
+use crate::datastore::rotation;
 use crate::quorum::{self, Quorum};
-use crate::settings::drift;
-use crate::{backups, contact, level, manifests, rotation, trial};
+use crate::quorum::{contact, level, trial};
+use crate::start::assembly::Assembly;
+use crate::start::kubeconfig::{self, Written};
 use anyhow::{Context as _, Result};
 use caravel_apiserver::ApiServer;
 use caravel_controllers::Executor;
@@ -93,7 +96,7 @@ pub(crate) fn in_memory(
             "volume-operations",
             store.leadership(),
             api.clone(),
-            crate::volumes::run,
+            crate::control_loops::volumes::run,
         ),
         Component::restarting(
             "datastore-quota",

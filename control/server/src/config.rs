@@ -3,6 +3,7 @@
 mod cluster;
 mod declare;
 pub mod duration;
+pub mod settings;
 mod value;
 
 pub use cluster::{ClusterSettings, Component, DECLARATIONS, Overlay, PodNetwork};

@@ -13,16 +13,22 @@
 //! If `db` is an empty mount point or symlink, the new store is written to `db/restore.part`, committed as
 //! `db/restore.committed`, and its files are then moved into `db`.
 
+pub mod datastore_quota;
+pub mod import;
 mod keys;
+pub mod metrics;
+pub mod reset;
 mod revision;
+pub mod rotation;
+pub mod salvage;
 mod saved_files;
+pub mod stored_objects;
 #[cfg(test)]
 mod tests;
 
 use crate::config::ServerConfig;
-use crate::enrollment::{self, Enrollment};
-use crate::rotation;
-use crate::settings::cache::Cache;
+use crate::config::settings::cache::Cache;
+use crate::quorum::enrollment::{self, Enrollment};
 use anyhow::{Context as _, Result, bail, ensure};
 use caravel_api::KeyRange;
 use caravel_client::describe;

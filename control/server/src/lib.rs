@@ -4,56 +4,30 @@
 //! This crate is wiring; the components' behaviour is in their own crates.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
-mod assembly;
+mod admin;
 mod authority;
 pub mod backups;
-mod bootstrap;
-mod ca_follower;
-mod cluster;
 mod components;
 mod config;
-mod contact;
-mod controllers;
+mod control_loops;
 mod datastore;
-mod datastore_quota;
-mod enrollment;
-mod event;
-mod executor;
-mod gathering;
-pub mod import;
-mod join;
-mod kubeconfig;
-mod last_backup;
-mod level;
-mod liveness;
-mod manifests;
-mod metrics;
-mod node_token;
-pub mod preflight;
 mod quorum;
-pub mod reset;
-mod rotation;
-pub mod salvage;
-pub mod settings;
-#[cfg(any(test, feature = "simulation"))]
-pub mod simulation;
-mod site_certificates;
 mod start;
-pub mod stored_objects;
 #[cfg(test)]
 mod tests;
-mod tls_secrets;
-mod trial;
-mod ui;
-mod volumes;
 
 pub use caravel_acme::{Config as AcmeConfig, ExternalAccount as AcmeExternalAccount};
 pub use caravel_adapter::PrometheusConfig;
 pub use caravel_apiserver::AuditLog;
 pub use caravel_apiserver::AuthenticationSettings;
 pub use caravel_apiserver::ui::File as UiFile;
+pub use config::settings;
+pub use config::settings::joining::is_first_join;
 pub use config::{FileAccess, MetricsConfig, ServerConfig, ServerConfigError, UiConfig, duration};
-pub use contact::QuorumContact;
-pub use settings::joining::is_first_join;
+pub use control_loops::volumes::claim_repository;
+pub use datastore::{import, reset, salvage, stored_objects};
+pub use quorum::contact::QuorumContact;
+pub use start::preflight;
 pub use start::run;
-pub use volumes::claim_repository;
+#[cfg(any(test, feature = "simulation"))]
+pub use start::simulation;

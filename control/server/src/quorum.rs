@@ -17,16 +17,22 @@
 //! absent    admitted        no        error: the disk was lost
 //! ```
 
+pub mod contact;
+pub mod enrollment;
+pub mod join;
+pub mod level;
+pub mod liveness;
 mod log_throttle;
 mod registration;
 #[cfg(test)]
 mod tests;
+pub mod trial;
 
 use crate::authority::{self, renewal::PeerCertificate};
 use crate::config::ServerConfig;
+use crate::config::settings::RestartNeeded;
+use crate::config::settings::cache::Cache;
 use crate::datastore::Datastore;
-use crate::enrollment::{self, Enrollment};
-use crate::settings::{RestartNeeded, cache::Cache};
 use anyhow::{Context, Result, bail, ensure};
 use caravel_auth::Authority;
 use caravel_auth::certificate;
@@ -37,6 +43,7 @@ use caravel_peers::membership::Membership;
 use caravel_peers::{GrpcTransport, Member, PeerServer, PeerTls, PortCertificate, retired_keys};
 use caravel_rpc::cluster::v1::{Settings, SignServerRequest};
 use caravel_store::{Identity, Lost, OpenError, Store, StoreConfig, Target};
+use enrollment::Enrollment;
 use futures::FutureExt as _;
 use log_throttle::LogThrottle;
 use registration::Refused;

@@ -2,14 +2,23 @@
 //!
 //! The API is served only after the built-in objects exist.
 
-use crate::assembly::{Assembly, retry_temporary};
-use crate::cluster::ClusterService;
+pub mod assembly;
+pub mod bootstrap;
+pub mod kubeconfig;
+pub mod node_token;
+pub mod preflight;
+#[cfg(any(test, feature = "simulation"))]
+pub mod simulation;
+
+use crate::admin::cluster::ClusterService;
 use crate::config::ServerConfig;
-use crate::executor::ApiExecutor;
-use crate::join::secrets;
+use crate::control_loops::executor::ApiExecutor;
+use crate::control_loops::gathering;
+use crate::quorum::join::secrets;
 use crate::quorum::{self, Quorum};
-use crate::{authority, components, gathering, kubeconfig, node_token};
+use crate::{authority, components};
 use anyhow::{Context, Result};
+use assembly::{Assembly, retry_temporary};
 use caravel_tunnel::Dialer;
 use futures::FutureExt as _;
 use std::net::SocketAddr;
@@ -62,7 +71,7 @@ async fn serve(
     started: Instant,
 ) -> Result<()> {
     let (store, authority) = (quorum.store.clone(), quorum.authority.clone());
-    let inherited = crate::settings::reconcile(&store, config).boxed_local();
+    let inherited = crate::config::settings::reconcile(&store, config).boxed_local();
     let inherited = unless_removed(quorum, inherited).boxed_local();
     let Some(inherited) = shutdown.run_until_cancelled(inherited).await else {
         return Ok(());
@@ -99,7 +108,7 @@ async fn serve(
         &server, quorum, listener, tls, kubeconfig, &stop,
     ));
     tracing::info!(listen = %config.listen, took = ?started.elapsed(), "the server is up");
-    let _serving = crate::preflight::Serving::begin(&quorum.store, config);
+    let _serving = crate::start::preflight::Serving::begin(&quorum.store, config);
     components::run(list, &config.components, stop).await
 }
 

@@ -6,7 +6,7 @@
 
 use super::clocks::Clocks;
 use super::{local, peer, rotation, stored};
-use crate::enrollment;
+use crate::quorum::enrollment;
 use anyhow::{Context as _, Result};
 use caravel_api::clock;
 use caravel_auth::authority::DEFAULT_ISSUER;

@@ -7,9 +7,9 @@
 
 use super::upload::{self, Saved};
 use super::{Proof, S3Config, file_name, open, retention, scratch, verify};
+use crate::backups::last_backup;
 use crate::config::ServerConfig;
-use crate::event::Recorder;
-use crate::last_backup;
+use crate::control_loops::event::Recorder;
 use anyhow::{Context as _, Result, ensure};
 use caravel_apiserver::ApiServer;
 use caravel_client::describe;

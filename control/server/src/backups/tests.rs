@@ -2,10 +2,10 @@
 //! of it into a scratch directory succeeded.
 
 use super::*;
+use crate::backups::last_backup;
 use crate::config::ServerConfig;
 use crate::datastore::Datastore;
-use crate::last_backup;
-use crate::simulation::{Nodes, Server};
+use crate::start::simulation::{Nodes, Server};
 use caravel_api::{Encoded, Key, KeyRange};
 use caravel_exporter::warnings;
 use caravel_store::{Change, Expect, Store, Txn};

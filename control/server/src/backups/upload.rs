@@ -2,7 +2,7 @@
 
 use super::s3::{Name, Remote, S3Config};
 use super::{Proof, file_name, list};
-use crate::event::Recorder;
+use crate::control_loops::event::Recorder;
 use anyhow::{Context as _, Result, ensure};
 use caravel_client::describe;
 use caravel_exporter::warnings::Warning;

@@ -2,7 +2,7 @@
 //! unless it is *essential*, which stops the server. Another test checks that the metrics API
 //! serves what was scraped from a node.
 
-use crate::simulation::{Nodes, Server};
+use crate::start::simulation::{Nodes, Server};
 use caravel_api::Kind as _;
 use caravel_apiserver::{ApiServer, empty_body};
 use caravel_auth::UserInfo;

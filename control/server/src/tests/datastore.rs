@@ -3,9 +3,9 @@
 
 use crate::config::ServerConfig;
 use crate::datastore::Datastore;
-use crate::datastore_quota::QuotaMonitor;
-use crate::simulation::{Nodes, Server};
-use crate::stored_objects::{self, Selection};
+use crate::datastore::datastore_quota::QuotaMonitor;
+use crate::datastore::stored_objects::{self, Selection};
+use crate::start::simulation::{Nodes, Server};
 use caravel_api::{KeyRange, Kind as _};
 use caravel_apiserver::DeleteOptions;
 use caravel_auth::UserInfo;

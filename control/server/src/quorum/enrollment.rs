@@ -156,7 +156,7 @@ mod tests {
     #[test]
     fn only_an_unfinished_join_may_be_repeated_and_only_with_another_token() {
         // This enrollment is not admitted yet, and its token's ID is "abcdef".
-        let recorded = include_str!("../../../tests/upgrade/formats/enrollment.json");
+        let recorded = include_str!("../../../../tests/upgrade/formats/enrollment.json");
         let mut enrollment: Enrollment = serde_json::from_str(recorded).unwrap();
         assert!(enrollment.may_rejoin_with("other1"));
         assert!(!enrollment.may_rejoin_with("abcdef"));

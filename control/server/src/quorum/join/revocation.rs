@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn a_stored_revocation_is_read() {
-        let stored = include_str!("../../../../tests/upgrade/formats/revocation.json");
+        let stored = include_str!("../../../../../tests/upgrade/formats/revocation.json");
         let key = caravel_api::Key::from("/registry/caravel/revocations/a");
         let snapshot = Snapshot::detached([(key, Encoded::new(stored.trim().to_owned()).unwrap())]);
         let uid = machine_uid(&snapshot, "a").unwrap();

@@ -87,7 +87,7 @@ pub(super) fn is_local(address: IpAddr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::join::claims::{Claim, granted};
+    use crate::quorum::join::claims::{Claim, granted};
     use serde_json::json;
 
     fn ip(text: &str) -> IpAddr {

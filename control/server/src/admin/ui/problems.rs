@@ -3,7 +3,7 @@
 //! core.
 
 use super::spawn;
-use crate::tls_secrets;
+use crate::admin::tls_secrets;
 use caravel_api::{ApiError, ObjectName};
 use caravel_apiserver::ui::MayList;
 use caravel_health::{BuiltIns, Certificate, Request};

@@ -5,9 +5,11 @@
 //! The *peer certificate* authenticates this server to the other servers. A new one is put to use
 //! last, after it is on disk, because a CA rotation counts this server as switched from then on.
 
+use crate::authority;
 use crate::authority::renewal::{self, PeerCertificate};
-use crate::join::refusals::Refusals;
-use crate::{authority, bootstrap, enrollment, node_token};
+use crate::quorum::enrollment;
+use crate::quorum::join::refusals::Refusals;
+use crate::start::{bootstrap, node_token};
 use anyhow::{Context as _, Result};
 use caravel_api::Revision;
 use caravel_apiserver::ApiServer;

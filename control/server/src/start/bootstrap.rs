@@ -206,7 +206,7 @@ async fn service_cidr(client: &Internal, store: &Store, config: &ServerConfig) -
 /// Annotates the ServiceCIDR with the cluster's stored network settings. A node refreshes its own
 /// settings when these annotations change. Returns whether that changed the object.
 fn set_node_settings(object: &mut ServiceCIDR, store: &Store) -> bool {
-    let Some(stored) = crate::settings::for_node(&store.snapshot(), None) else {
+    let Some(stored) = crate::config::settings::for_node(&store.snapshot(), None) else {
         return false;
     };
     let value =

@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn a_stored_join_secret_is_read() {
-        let stored = include_str!("../../../../tests/upgrade/formats/join-secret.json");
+        let stored = include_str!("../../../../../tests/upgrade/formats/join-secret.json");
         let key = Key::from(format!("{PREFIX}0f0e0d0c-1111-4222-8333-444444444444"));
         let snapshot = Snapshot::detached([(key, Encoded::new(stored.trim().to_owned()).unwrap())]);
         let (_, secret) = all(&snapshot).pop().unwrap();

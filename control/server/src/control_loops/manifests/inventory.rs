@@ -203,7 +203,7 @@ mod tests {
 
     #[test]
     fn a_stored_inventory_opens() {
-        let stored = include_bytes!("../../../../tests/upgrade/manifests/inventory.json");
+        let stored = include_bytes!("../../../../../tests/upgrade/manifests/inventory.json");
         let inventory = decode(stored).unwrap();
         assert_eq!(inventory.servers["server-1"], inventory.checksum);
         assert_eq!(inventory.objects, objects("a"));

@@ -6,9 +6,9 @@ mod problems;
 mod spawn;
 mod traffic;
 
+use crate::admin::{site_certificates, tls_secrets};
 use crate::config::{Component, ServerConfig};
-use crate::gathering::Gathering;
-use crate::{site_certificates, tls_secrets};
+use crate::control_loops::gathering::Gathering;
 use caravel_adapter::Adapter;
 use caravel_api::{ApiError, ObjectName};
 use caravel_apiserver::ui::{Report, Ui};

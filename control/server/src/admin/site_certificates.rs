@@ -2,7 +2,7 @@
 //!
 //! Both are derived from stored objects, so every server reports the same.
 
-use crate::tls_secrets;
+use crate::admin::tls_secrets;
 use caravel_acme::FailingOrder;
 use caravel_api::Key;
 use caravel_store::{Entry, Snapshot, View};
@@ -123,7 +123,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_secrets_of_ingresses_and_gateways_are_sites() {
-        let stored: Value = include_str!("../../../tests/upgrade/acme/secrets.json")
+        let stored: Value = include_str!("../../../../tests/upgrade/acme/secrets.json")
             .parse()
             .unwrap();
         let secret = |name, kind| {

@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn the_smallest_voter_sets_the_datastore_quota() {
-        let fixture = include_str!("../../../tests/upgrade/formats/datastore-quota.json");
+        let fixture = include_str!("../../../../tests/upgrade/formats/datastore-quota.json");
         let snapshot = Snapshot::detached([
             (
                 Key::from("/registry/caravel/quotas/00000000000000000002"),

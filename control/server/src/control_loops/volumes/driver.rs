@@ -294,7 +294,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::simulation::{Nodes, Server};
+    use crate::start::simulation::{Nodes, Server};
 
     /// Returns a record in a cluster without nodes and pods. `epoch` is the leader's term for its
     /// writes.

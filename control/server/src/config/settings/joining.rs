@@ -3,7 +3,7 @@
 
 use super::table::{self, Kind, shown};
 use super::{Record, Values};
-use crate::enrollment::Enrollment;
+use crate::quorum::enrollment::Enrollment;
 use crate::quorum::{Disk, Start, decide};
 use std::path::Path;
 

@@ -46,7 +46,7 @@ impl Cache {
             .recursive(true)
             .mode(0o700)
             .create(store_dir)?;
-        crate::enrollment::write(&store_dir.join(FILE), &serde_json::to_vec_pretty(self)?)
+        crate::quorum::enrollment::write(&store_dir.join(FILE), &serde_json::to_vec_pretty(self)?)
     }
 
     /// Returns the cached values with this server's edits: the differences between `given`, its

@@ -3,9 +3,9 @@
 //! A metric that upstream or etcd also has keeps their name (`apiserver_storage_objects`). The rest begin with
 //! `caravel_`.
 
-use crate::last_backup;
-use crate::site_certificates;
-use crate::volumes;
+use crate::admin::site_certificates;
+use crate::backups::last_backup;
+use crate::control_loops::volumes;
 use caravel_exporter::prometheus::core::{Collector, Desc};
 use caravel_exporter::prometheus::proto::{
     Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType,

@@ -2,14 +2,15 @@
 //! the supervised loops, such as the controllers and the scheduler. The real server and the
 //! simulated one of the tests both use it.
 
-use crate::cluster::ClusterService;
+use crate::admin::cluster::ClusterService;
+use crate::authority;
 use crate::config::ServerConfig;
-use crate::gathering::Gathering;
-use crate::join::JoinService;
-use crate::join::issuer::ClusterIssuer;
-use crate::join::refusals::Refusals;
-use crate::metrics::StoreMetrics;
-use crate::{authority, bootstrap};
+use crate::control_loops::gathering::Gathering;
+use crate::datastore::metrics::StoreMetrics;
+use crate::quorum::join::JoinService;
+use crate::quorum::join::issuer::ClusterIssuer;
+use crate::quorum::join::refusals::Refusals;
+use crate::start::bootstrap;
 use anyhow::Result;
 use caravel_apiserver::{AdmissionSettings, ApiServer, Config, Leader, LeaderLocation};
 use caravel_auth::{Authority, TokenSpec, node_restriction};
@@ -88,12 +89,12 @@ impl Assembly {
                 ..config.cluster.admission()
             },
             authentication: config.authentication.clone(),
-            ui: crate::ui::new(&config, store.clone(), &gathering),
+            ui: crate::admin::ui::new(&config, store.clone(), &gathering),
             leader: Leader {
                 who: leader(store.clone()),
                 address: {
                     let store = store.clone();
-                    Arc::new(move |id| crate::liveness::address(&store, id))
+                    Arc::new(move |id| crate::quorum::liveness::address(&store, id))
                 },
                 tls: authority::proxy_client(&authority)?,
             },
@@ -185,7 +186,7 @@ fn join(
 ) -> JoinService {
     JoinService {
         refusals: refusals.clone(),
-        secrets: crate::join::secrets::configured(config),
+        secrets: crate::quorum::join::secrets::configured(config),
         attempts: Default::default(),
         store: store.clone(),
         authority: authority.clone(),
@@ -220,7 +221,7 @@ fn leader(store: Store) -> Arc<dyn Fn() -> LeaderLocation + Send + Sync> {
         }
         let own = store.identity().node;
         let other = store.members().leader().filter(|leader| leader.id != own);
-        let address = other.and_then(|leader| crate::liveness::address(&store, leader.id));
+        let address = other.and_then(|leader| crate::quorum::liveness::address(&store, leader.id));
         address.map_or(LeaderLocation::Nobody, LeaderLocation::At)
     })
 }
@@ -249,7 +250,7 @@ fn controller_settings(
         acme: config.acme.is_some(),
         api: Some(ApiService {
             ip: config.kubernetes_ip(),
-            servers: Arc::new(move || crate::liveness::servers(&store)),
+            servers: Arc::new(move || crate::quorum::liveness::servers(&store)),
         }),
         node_grace_seconds: config
             .cluster

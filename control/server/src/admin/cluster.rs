@@ -8,8 +8,10 @@ mod recent;
 mod tokens;
 mod view;
 
-use crate::join::revocation;
-use crate::{authority, last_backup, rotation};
+use crate::authority;
+use crate::backups::last_backup;
+use crate::datastore::rotation;
+use crate::quorum::join::revocation;
 use caravel_auth::join::JoinToken;
 use caravel_client::describe;
 use caravel_peers::membership::{Membership, MembershipError};
@@ -81,7 +83,7 @@ impl ClusterService {
             data_dir: config.data_dir.clone(),
             shared_flags: config.shared_flags(),
             shared_url: config.shared_url(),
-            server_token: crate::join::server_token::configured(config),
+            server_token: crate::quorum::join::server_token::configured(config),
             flushes: Arc::default(),
             doctor: Arc::new(Doctor::new(config)),
             watches: Arc::new(Semaphore::new(WATCHES)),
@@ -267,7 +269,7 @@ impl Cluster for ClusterService {
             members: view.members,
             level: self.store().level().0,
             shared_flags: self.shared_flags.clone(),
-            inherits_settings: crate::settings::Record::load(&self.store().snapshot())
+            inherits_settings: crate::config::settings::Record::load(&self.store().snapshot())
                 .is_ok_and(|record| record.values.is_some()),
             shared_url: self.shared_url.clone().unwrap_or_default(),
         }))

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use tokio_util::bytes::Bytes;
 
 use super::*;
-use crate::simulation::{Nodes, Server};
+use crate::start::simulation::{Nodes, Server};
 
 const JOB_DURATION: Duration = Duration::from_secs(10);
 
@@ -321,7 +321,7 @@ async fn the_metrics_name_the_claim_and_its_fault() {
     fixture.perform("a", Request::Backup).boxed_local().await;
     let registry = caravel_exporter::Registry::new();
     registry
-        .register(crate::metrics::StoreMetrics(
+        .register(crate::datastore::metrics::StoreMetrics(
             fixture.server.api().store().clone(),
         ))
         .unwrap();

@@ -13,7 +13,7 @@ mod objects;
 mod parse;
 mod scan;
 
-use crate::event::Recorder;
+use crate::control_loops::event::Recorder;
 use caravel_apiserver::ApiServer;
 use caravel_exporter::warnings::Warning;
 use caravel_host::Backoff;

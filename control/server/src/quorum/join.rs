@@ -21,7 +21,7 @@ mod secret_records;
 pub(crate) mod secrets;
 pub(crate) mod server_token;
 
-use crate::settings::{self, Record, Values, joining};
+use crate::config::settings::{self, Record, Values, joining};
 use attempts::{Attempts, is_weak};
 use caravel_api::{ObjectName, names, time};
 use caravel_apiserver::Peer as Connection;

@@ -2,9 +2,9 @@
 //! the API server and the *components*, the supervised loops such as the controllers. The released
 //! program does not include it.
 
-use crate::assembly::Assembly;
 use crate::config::ServerConfig;
-use crate::executor::ApiExecutor;
+use crate::control_loops::executor::ApiExecutor;
+use crate::start::assembly::Assembly;
 use crate::{authority, components};
 use anyhow::Result;
 use caravel_apiserver::ApiServer;

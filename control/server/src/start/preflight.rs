@@ -4,10 +4,10 @@
 //! One of those files is the *enrollment*, which says which member of which cluster the server is.
 
 use crate::config::ServerConfig;
-use crate::enrollment::{self, Enrollment};
-use crate::join::server_token;
+use crate::config::settings::Values;
+use crate::quorum::enrollment::{self, Enrollment};
+use crate::quorum::join::server_token;
 use crate::quorum::{self, Disk, Start};
-use crate::settings::Values;
 use anyhow::{Context as _, Result, ensure};
 use caravel_auth::join::JoinToken;
 use caravel_host::PerHost;

@@ -335,19 +335,19 @@ fn a_server_with_a_bind_address_does_not_inherit_the_api_address() {
 
 #[test]
 fn the_stored_formats_are_read_without_loss() {
-    let text = include_str!("../../../../tests/upgrade/settings/record.json");
+    let text = include_str!("../../../../../tests/upgrade/settings/record.json");
     let mut json: serde_json::Value = serde_json::from_str(text).unwrap();
     json.as_object_mut().unwrap().remove("metadata");
     let record: Record = serde_json::from_str(text).unwrap();
     assert_eq!(serde_json::to_value(&record).unwrap(), json);
-    let text = include_str!("../../../../tests/upgrade/settings/db/settings.json");
+    let text = include_str!("../../../../../tests/upgrade/settings/db/settings.json");
     let cache: Cache = serde_json::from_str(text).unwrap();
     assert_eq!(Some(cache.values), record.values);
 }
 
 #[test]
 fn the_manual_lists_the_settings_that_need_care() {
-    let page = include_str!("../../../../docs/operate/settings.md");
+    let page = include_str!("../../../../../docs/operate/settings.md");
     for setting in SETTINGS.iter().filter(|row| row.kind != Kind::Changeable) {
         let family = ["oidc-", "acme-"]
             .into_iter()

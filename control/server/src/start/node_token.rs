@@ -4,12 +4,12 @@
 //! the server revokes it and creates another. The cluster stores only its hash. The file is in
 //! `/etc/caravel` and not in the data directory, which is more often copied to other places.
 
-use crate::bootstrap::ensure;
 use crate::config::ServerConfig;
-use crate::enrollment::Enrollment;
-use crate::join::revocation;
-use crate::join::server_token::{configured, parse, with_id};
-use crate::kubeconfig;
+use crate::quorum::enrollment::Enrollment;
+use crate::quorum::join::revocation;
+use crate::quorum::join::server_token::{configured, parse, with_id};
+use crate::start::bootstrap::ensure;
+use crate::start::kubeconfig;
 use anyhow::{Context, Result};
 use caravel_api::{Kind as _, ObjectName, time};
 use caravel_apiserver::{ApiServer, DeleteOptions, Internal};
