@@ -20,12 +20,12 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::disk::encryption::Encryptor;
+use crate::disk::keys::{KeyError, KeyRing};
 use crate::disk::open::OpenError;
-use crate::entry::Entry;
-use crate::keys::{KeyError, KeyRing};
+use crate::objects::entry::Entry;
+use crate::objects::state::{Image, State};
 use crate::replication::level::{Level, LevelError};
 use crate::replication::transfer::TransferError;
-use crate::state::{Image, State};
 
 mod reader;
 mod restore;
@@ -252,11 +252,11 @@ pub fn read<'a>(from: impl Read + Send + 'a, keys: &Path) -> Result<Backup<'a>, 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::StoreConfig;
+    use crate::disk::keys::retired;
     use crate::disk::open::is_begun;
-    use crate::keys::retired;
+    use crate::objects::txn::{Change, Expect, Txn};
     use crate::store::Store;
-    use crate::txn::{Change, Expect, Txn};
+    use crate::store::config::StoreConfig;
     use crate::watch::WatchError;
     use caravel_api::KeyRange;
 

@@ -16,6 +16,7 @@ pub(crate) mod durable;
 pub(crate) mod encryption;
 pub(crate) mod guard;
 pub(crate) mod io;
+pub mod keys;
 pub(crate) mod open;
 pub(crate) mod record;
 pub(crate) mod repair;

@@ -16,46 +16,38 @@
 //! - A [`Level`] is a version of the replicated formats that every member supports.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
-mod background;
 pub mod backup;
-mod catalog;
-mod config;
 mod disk;
-mod entry;
-mod event;
-mod generation;
-pub mod keys;
-pub mod latency;
-mod query;
+mod objects;
 mod raft;
 mod replication;
 mod sabotage;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod simulation;
-mod snapshot;
-mod state;
 mod store;
-mod stubs;
-mod txn;
-pub mod usage;
 mod watch;
-pub mod wire;
 
-pub use config::{BackendKind, Limits, Reclaim, StoreConfig, Timing, WriteBehind};
 pub use disk::disk_space::DiskUsage;
 pub use disk::encryption::EncryptionStatus;
+pub use disk::keys;
+pub use disk::keys::KeyError;
 pub use disk::open::{OpenError, is_begun, is_open};
 pub use disk::record::{Identity, RecordError};
 pub use disk::repair::{Lost, Received};
-pub use entry::cache::{CacheUsage, Decoded, Serialization, cache_usage};
-pub use entry::decoded_size::decoded_size;
-pub use entry::{Entry, Undecodable};
-pub use event::{Event, EventKind, frame};
-pub use keys::KeyError;
-pub use query::field::{Field, digest};
-pub use query::index::{Index, label_term, label_terms, required_terms};
-pub use query::view::View;
-pub use query::visits::visits;
+pub use objects::entry::cache::{CacheUsage, Decoded, Serialization, cache_usage};
+pub use objects::entry::decoded_size::decoded_size;
+pub use objects::entry::{Entry, Undecodable};
+pub use objects::query::field::{Field, digest};
+pub use objects::query::index::{Index, label_term, label_terms, required_terms};
+pub use objects::query::view::View;
+pub use objects::query::visits::visits;
+pub use objects::snapshot::Snapshot;
+pub use objects::state::{Image, State};
+pub use objects::txn::{
+    Change, CommitError, Committed, Conflict, Epoch, Excess, Expect, MAX_CHANGES, MAX_KEY,
+    MAX_OBJECT, MAX_TRANSACTION, Txn,
+};
+pub use objects::usage;
 pub use raft::transport::{AppendResponse, Appended, ForwardError, NoPeers, Target, Transport};
 pub use raft::{Batch, Command, LogId, Outcomes, Proposal, Refusal, TypeConfig, Vote};
 pub use replication::level::{Level, LevelError, Raise, RaiseError};
@@ -63,13 +55,11 @@ pub use replication::members::{MemberError, Members, Replica};
 pub use replication::peer::Peer;
 pub use replication::splice::Splice;
 pub use replication::transfer::{Assembly, TransferError};
+pub use replication::wire;
 #[cfg(any(test, feature = "test-hooks"))]
 pub use simulation::links::Links;
-pub use snapshot::Snapshot;
-pub use state::{Image, State};
+pub use store::config::{BackendKind, Limits, Reclaim, StoreConfig, Timing, WriteBehind};
+pub use store::latency;
 pub use store::{BackupRefused, NoQuorum, Status, Store, TooNew};
-pub use txn::{
-    Change, CommitError, Committed, Conflict, Epoch, Excess, Expect, MAX_CHANGES, MAX_KEY,
-    MAX_OBJECT, MAX_TRANSACTION, Txn,
-};
+pub use watch::event::{Event, EventKind, frame};
 pub use watch::{Gone, RingLimits, Watch, WatchError, WatchFilter, WatchItem};

@@ -21,9 +21,9 @@ use openraft::alias::{LogIdOf, StoredMembershipOf};
 use openraft::{Config, SnapshotPolicy};
 use serde::{Deserialize, Serialize};
 
-use crate::config::StoreConfig;
+use crate::objects::txn::{Committed, Epoch, Txn};
 use crate::replication::level::Raise;
-use crate::txn::{Committed, Epoch, Txn};
+use crate::store::config::StoreConfig;
 
 openraft::declare_raft_types!(
     /// The types of the one Raft group.

@@ -4,6 +4,7 @@
 pub(crate) mod digests;
 pub(crate) mod election;
 pub(crate) mod forwarded;
+pub mod generation;
 pub(crate) mod level;
 pub(crate) mod members;
 pub(crate) mod peer;
@@ -13,3 +14,4 @@ pub(crate) mod retention;
 pub(crate) mod splice;
 pub(crate) mod survey;
 pub(crate) mod transfer;
+pub mod wire;

@@ -13,13 +13,13 @@ use openraft::alias::EntryPayloadOf;
 
 pub use self::disk::Disk;
 use crate::backup::{self, BackupError, Survivor};
-use crate::config::StoreConfig;
 use crate::disk::encryption::KeyRing;
 pub use crate::disk::io::simulated::Latency;
 use crate::disk::open::{OpenError, open_disk};
 use crate::raft::transport::Transport;
 use crate::raft::{LogId, TypeConfig, Vote};
 pub use crate::replication::digests::Digests;
+use crate::store::config::StoreConfig;
 use crate::store::{Owner, Store};
 
 /// The payload of a log entry.

@@ -19,9 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
-use crate::background::{self, Owned};
 use crate::backup::{self, BackupHead};
-use crate::config::{BackendKind, StoreConfig};
 use crate::disk::disk_space::Alarm;
 use crate::disk::encryption::Encryptor;
 #[cfg(any(test, feature = "test-hooks"))]
@@ -30,7 +28,9 @@ use crate::disk::io::{IoHandle, Job};
 use crate::disk::open::{OpenError, open};
 use crate::disk::record::Identity;
 use crate::disk::repair::Received;
-use crate::latency::Durations;
+use crate::objects::snapshot::Snapshot;
+use crate::objects::state::Image;
+use crate::objects::txn::{CommitError, Committed, Conflict, Epoch, Excess, Txn};
 use crate::raft::Proposal;
 use crate::raft::detector::Detector;
 use crate::raft::log::LogStore;
@@ -41,12 +41,15 @@ use crate::replication::level::Halt;
 use crate::replication::members::{Members, founders};
 use crate::replication::peer::Installation;
 use crate::replication::propose::Waiting;
-use crate::snapshot::Snapshot;
-use crate::state::Image;
-use crate::txn::{CommitError, Committed, Conflict, Epoch, Excess, Txn};
 use crate::watch::{Watch, WatchError, WatchFilter};
+use background::Owned;
+use config::{BackendKind, StoreConfig};
+use latency::Durations;
 
+pub mod background;
+pub mod config;
 mod history;
+pub mod latency;
 mod level;
 mod read;
 mod start;
@@ -64,7 +67,7 @@ pub enum BackupRefused {
     #[error(transparent)]
     NoQuorum(#[from] NoQuorum),
     #[error(transparent)]
-    Keys(#[from] crate::keys::KeyError),
+    Keys(#[from] crate::disk::keys::KeyError),
 }
 
 /// One replica of the cluster's state. It is cheap to clone, and stops when the last clone is

@@ -25,13 +25,14 @@ use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::event::Event;
-use crate::latency::{Counted, Durations};
 use crate::sabotage::{self, Sabotage};
+use crate::store::latency::{Counted, Durations};
+use event::Event;
 
 mod cursor;
 mod demand;
 mod dispatcher;
+pub mod event;
 mod filter;
 mod history;
 mod ring;

@@ -9,8 +9,8 @@ use sha2::{Digest, Sha256};
 
 use super::{BackupError, BackupHead, MAGIC, MAX_CHUNK, TREE};
 use crate::disk::encryption::{EncryptionError, Encryptor, key_of};
-use crate::entry::Entry;
-use crate::keys::{KeyError, KeyRing, retired};
+use crate::disk::keys::{KeyError, KeyRing, retired};
+use crate::objects::entry::Entry;
 use crate::replication::level::Level;
 use crate::replication::transfer::Assembly;
 

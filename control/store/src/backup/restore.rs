@@ -15,16 +15,16 @@ use openraft::impls::leader_id_adv::LeaderId;
 use tokio::sync::oneshot;
 
 use super::{Backup, BackupError, REVISIONS_APART};
-use crate::config::StoreConfig;
 use crate::disk::io::{Job, Writer};
+use crate::disk::keys::{self, KEY};
 use crate::disk::open::{DATABASE, GUARD, OpenError, Recovered, is_begun, open_directory};
 use crate::disk::record::Applied;
-use crate::generation;
-use crate::keys::{self, KEY};
+use crate::objects::state::State;
+use crate::objects::stubs::Stubs;
 use crate::raft::{LogId, Membership, Vote};
+use crate::replication::generation;
 use crate::replication::level;
-use crate::state::State;
-use crate::stubs::Stubs;
+use crate::store::config::StoreConfig;
 
 /// The bytes of sled's page cache for [`rehearse`]. It is small, because a rehearsal shares the
 /// machine with a running server and reads each page only once.

@@ -19,20 +19,20 @@ use openraft::EntryPayload;
 
 use super::restore::without_objects;
 use super::{BackupError, Survivor};
-use crate::config::StoreConfig;
 use crate::disk::backend::Backend;
 use crate::disk::backend::sled::SledBackend;
 use crate::disk::encryption::Encryptor;
 use crate::disk::guard::Guard;
+use crate::disk::keys::KeyRing;
 use crate::disk::open::{DATABASE, GUARD, OpenError, from_disk, is_begun, open};
 use crate::disk::record::{self, Applied, Identity, RecordError, Redo, names};
-use crate::keys::KeyRing;
+use crate::objects::state::State;
+use crate::objects::state::redo::Skipped;
+use crate::objects::txn::Change;
 use crate::raft::machine::replay;
 use crate::raft::{Command, LogEntry};
 use crate::replication::level;
-use crate::state::State;
-use crate::state::redo::Skipped;
-use crate::txn::Change;
+use crate::store::config::StoreConfig;
 use entries::Entries;
 
 mod entries;

@@ -11,14 +11,14 @@ use caravel_api::{Key, KeyRange};
 use openraft::EntryPayload;
 
 use super::{Backup, BackupError, BackupHead, Source};
-use crate::config::StoreConfig;
 use crate::disk::io::open_log_entry;
 use crate::disk::open::{OpenError, Recovered, is_begun, open};
 use crate::disk::record::Identity;
-use crate::entry::Entry;
+use crate::objects::entry::Entry;
+use crate::objects::state::{Image, State};
+use crate::objects::stubs::Stubs;
 use crate::raft::machine::replay;
-use crate::state::{Image, State};
-use crate::stubs::Stubs;
+use crate::store::config::StoreConfig;
 
 /// The contents of one replica's disk.
 pub struct Survivor {

@@ -12,8 +12,8 @@ use caravel_cipher::{NONCE, TAG};
 use parking_lot::RwLock;
 use rand::Rng;
 
-pub(crate) use crate::keys::KeyRing;
-use crate::keys::{KEY, KeyError};
+pub(crate) use crate::disk::keys::KeyRing;
+use crate::disk::keys::{KEY, KeyError};
 
 /// The version of the envelope, whose layout is: version, key ID, nonce, ciphertext, tag.
 const VERSION: u8 = 1;

@@ -32,12 +32,12 @@ use crate::disk::backend::Backend;
 use crate::disk::disk_space::{Alarm, DiskSpace};
 use crate::disk::encryption::Encryptor;
 use crate::disk::guard::Guard;
+use crate::disk::keys::KeyError;
 use crate::disk::record::{self, names};
-use crate::entry::Entry;
-use crate::keys::KeyError;
-use crate::latency::Durations;
+use crate::objects::entry::Entry;
 use crate::raft::{LogEntry, TypeConfig, Vote};
 use crate::sabotage::{self, Sabotage};
+use crate::store::latency::Durations;
 
 mod behind;
 mod handle;

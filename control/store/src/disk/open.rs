@@ -17,7 +17,6 @@ use std::sync::Arc;
 
 use rand::Rng;
 
-use crate::config::{BackendKind, StoreConfig};
 use crate::disk::backend::Backend;
 use crate::disk::backend::memory::MemoryDisk;
 use crate::disk::backend::sled::{self, SledBackend};
@@ -26,14 +25,15 @@ use crate::disk::encryption::Encryptor;
 use crate::disk::guard::Guard;
 use crate::disk::io::reencrypt::OldRecords;
 use crate::disk::io::{Behind, Redone, Resume, Writer, open_log_entry};
+use crate::disk::keys::{KEY, KeyRing};
 use crate::disk::record::{self, Identity, names};
 use crate::disk::repair::{self, Lost, Received};
-use crate::keys::{KEY, KeyRing};
+use crate::objects::state::State;
 use crate::raft::log::Tail;
 use crate::raft::{LogId, Membership, Vote};
 use crate::replication::level;
 use crate::replication::required_level;
-use crate::state::State;
+use crate::store::config::{BackendKind, StoreConfig};
 use meta::Meta;
 use objects::{load_applied, load_state};
 
@@ -65,7 +65,7 @@ pub enum OpenError {
     #[error("opening {file}: {cause}", file = file.display())]
     Io { file: PathBuf, cause: io::Error },
     #[error(transparent)]
-    Keys(#[from] crate::keys::KeyError),
+    Keys(#[from] crate::disk::keys::KeyError),
     #[error("{0}")]
     Config(String),
     #[error("starting consensus: {0}")]

@@ -9,11 +9,11 @@ use openraft::EntryPayload;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::collections::BTreeMap;
 
-use crate::entry::Entry;
+use crate::objects::entry::Entry;
+use crate::objects::state::redo::Skipped;
 use crate::raft::{Command, LogEntry, LogId, Membership, Vote};
 use crate::replication::level::Level;
 use crate::replication::required_level;
-use crate::state::redo::Skipped;
 
 mod bytes;
 
@@ -340,10 +340,10 @@ impl<'de> Deserialize<'de> for Command {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::objects::txn::{Change, Epoch, Expect, Txn};
     use crate::raft::{Batch, Proposal};
     use crate::replication::level::Raise;
     use crate::replication::splice::Splice;
-    use crate::txn::{Change, Epoch, Expect, Txn};
     use openraft::impls::leader_id_adv::LeaderId;
     use std::sync::Arc;
 

@@ -19,9 +19,9 @@ use crate::disk::backend::Backend as _;
 use crate::disk::backend::sled::SledBackend;
 use crate::disk::io::{Job, Resume, Writer};
 use crate::disk::record::{Applied, Identity, names};
+use crate::objects::state::Image;
 use crate::raft::transport::Target;
 use crate::raft::{LogId, TypeConfig};
-use crate::state::Image;
 
 /// The number of log records that are copied at once.
 const COPY_BATCH: usize = 512;
@@ -142,10 +142,10 @@ fn install(writer: &mut Writer, received: Received) -> io::Result<()> {
 mod tests {
     use super::*;
     use crate::Links;
-    use crate::config::{BackendKind, Limits, StoreConfig, WriteBehind};
     use crate::disk::open::OpenError;
+    use crate::objects::txn::{Change, Expect, Txn};
     use crate::store::Store;
-    use crate::txn::{Change, Expect, Txn};
+    use crate::store::config::{BackendKind, Limits, StoreConfig, WriteBehind};
     use caravel_api::{Encoded, Key, Revision};
     use openraft::async_runtime::watch::WatchReceiver as _;
     use std::collections::BTreeMap;

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{TypeConfig, Vote};
-use crate::config::Timing;
+use crate::store::config::Timing;
 
 /// A peer's round trip is the median of this many samples, so that an outage does not count as distance.
 const SAMPLES: usize = 5;

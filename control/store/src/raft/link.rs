@@ -26,8 +26,8 @@ use super::TypeConfig;
 use super::detector::Detector;
 use super::rollback::RollbackGuard;
 use super::transport::{Target, Transport, probe};
+use crate::objects::state::Image;
 use crate::replication::retention::Followers;
-use crate::state::Image;
 
 type Appends = BoxStream<'static, AppendEntriesRequest<TypeConfig>>;
 

@@ -23,19 +23,19 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{Batch, Command, LogId, Membership, Outcomes, Proposal, Refusal, TypeConfig};
-use crate::config::StoreConfig;
 use crate::disk::io::{IoHandle, Job};
 use crate::disk::record::Applied;
-use crate::entry::Entry;
-use crate::event::{Event, EventKind};
+use crate::objects::entry::Entry;
+use crate::objects::state::redo::Skipped;
+use crate::objects::state::{Changed, Image, NotDone, State};
+use crate::objects::txn::{Change, Committed, Epoch};
 use crate::replication::digests::Digests;
 use crate::replication::forwarded::Forwarded;
 use crate::replication::level::{self, Level};
 use crate::replication::required_level;
-use crate::state::redo::Skipped;
-use crate::state::{Changed, Image, NotDone, State};
-use crate::txn::{Change, Committed, Epoch};
+use crate::store::config::StoreConfig;
 use crate::watch::Hub;
+use crate::watch::event::{Event, EventKind};
 
 /// The most entries that are applied before the result is published to readers.
 const BATCH_ENTRIES: usize = 64;

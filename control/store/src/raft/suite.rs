@@ -9,12 +9,12 @@ use tokio::sync::oneshot;
 use super::TypeConfig;
 use super::log::LogStore;
 use super::machine::{Machine, SharedState};
-use crate::background;
-use crate::config::StoreConfig;
 use crate::disk::backend::memory::MemoryDisk;
 use crate::disk::encryption::KeyRing;
 use crate::disk::io::IoHandle;
 use crate::disk::open::{Recovered, open, open_memory};
+use crate::store::background;
+use crate::store::config::StoreConfig;
 use crate::watch::Hub;
 
 type Parts = (LogStore, Machine);

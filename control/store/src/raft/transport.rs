@@ -18,7 +18,7 @@ use openraft::raft::{
 };
 
 use super::{Batch, LogId, Outcomes, TypeConfig, Vote};
-use crate::state::Image;
+use crate::objects::state::Image;
 
 /// Why a request that was forwarded to the leader failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

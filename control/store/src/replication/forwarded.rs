@@ -23,8 +23,8 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
+use crate::objects::txn::{Change, CommitError, Epoch, Expect, Txn};
 use crate::raft::{Batch, Outcomes, Proposal};
-use crate::txn::{Change, CommitError, Epoch, Expect, Txn};
 
 /// The key prefix of markers. No object is stored under it, so a check for absence always passes.
 const MARKER_PREFIX: &str = "/forwarded/";

@@ -15,7 +15,7 @@ use std::fmt;
 
 use tokio::sync::watch;
 
-use crate::txn::Epoch;
+use crate::objects::txn::Epoch;
 
 /// A feature level: a version of the log entry formats and their semantics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

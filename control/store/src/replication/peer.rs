@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::disk::disk_space::Alarm;
+use crate::objects::state::Image;
 use crate::raft::detector::Detector;
 use crate::raft::log::{Tail, is_consecutive};
 use crate::raft::machine::Raft;
@@ -30,8 +31,7 @@ use crate::raft::transport::{AppendResponse, ForwardError, Target};
 use crate::raft::{Batch, Command, LogId, Outcomes, TypeConfig, Vote};
 use crate::replication::election::campaign;
 use crate::replication::level::Halt;
-use crate::state::Image;
-use crate::wire::SnapshotHead;
+use crate::replication::wire::SnapshotHead;
 
 /// The most rounds of early elections after the leader's process has exited. The ordinary election timers take over
 /// afterwards.

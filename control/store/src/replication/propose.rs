@@ -18,12 +18,12 @@ use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader, RaftErr
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::objects::txn::{CommitError, Committed, Epoch};
 use crate::raft::detector::Detector;
 use crate::raft::machine::{Raft, SharedState};
 use crate::raft::transport::{ForwardError, Target, Transport};
 use crate::raft::{Batch, Command, Outcomes, Proposal, Refusal, TypeConfig};
 use crate::sabotage::{self, Sabotage};
-use crate::txn::{CommitError, Committed, Epoch};
 
 /// The usual number of log entries in flight. While that many are, new transactions accumulate for the next entry.
 const DEPTH: usize = 3;

@@ -6,9 +6,9 @@
 
 use openraft::EntryPayload;
 
+use crate::objects::txn::Change;
 use crate::raft::{Batch, Command, LogEntry};
 use crate::replication::level::{Level, LevelError};
-use crate::txn::Change;
 
 /// The level that a replica must support to read or apply `command`.
 pub(crate) fn of_command(command: &Command) -> Level {

@@ -20,12 +20,12 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::config::Limits;
 use crate::disk::disk_space::Alarm;
 use crate::disk::encryption::Encryptor;
 use crate::raft::log::Tail;
 use crate::raft::machine::{Raft, SharedState};
 use crate::sabotage::{self, Sabotage};
+use crate::store::config::Limits;
 
 /// The log may exceed its limit by `1 / SLACK` of it before it is trimmed, since each trim costs a flush.
 const SLACK: u64 = 8;

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 use caravel_api::{Encoded, Key, Revision};
 
-use crate::entry::Entry;
+use crate::objects::entry::Entry;
+use crate::objects::snapshot::Snapshot;
+use crate::objects::state::{Image, State};
+use crate::objects::txn::{MAX_KEY, MAX_OBJECT};
 use crate::replication::level::Level;
-use crate::snapshot::Snapshot;
-use crate::state::{Image, State};
-use crate::txn::{MAX_KEY, MAX_OBJECT};
 
 /// The start of the first frame. Its last byte is the version of the format.
 const MAGIC: &[u8; 8] = b"CRVSNAP\x01";
@@ -232,7 +232,7 @@ fn length_prefixed<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], TransferError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::txn::{Change, Expect, Txn};
+    use crate::objects::txn::{Change, Expect, Txn};
 
     fn sample(objects: usize, size: usize) -> Image {
         let mut state = State::default();

@@ -1,9 +1,9 @@
 //! An in-process Raft transport, which can partition its replicas.
 
+use crate::objects::state::Image;
 use crate::raft::transport::{AppendResponse, ForwardError, Target, Transport};
 use crate::raft::{Batch, LogId, Outcomes, TypeConfig};
 use crate::replication::peer::{Fatal, Peer};
-use crate::state::Image;
 use async_trait::async_trait;
 use openraft::AnyError;
 use openraft::alias::{SnapshotOf, VoteOf};

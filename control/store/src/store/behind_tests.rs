@@ -17,17 +17,17 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::Store;
-use crate::config::{Limits, StoreConfig, WriteBehind};
 use crate::disk::encryption::KeyRing;
 use crate::disk::io::{COMMITTED_AFTER, Job, Wait};
 use crate::disk::open::open_disk;
 use crate::disk::record::Applied;
+use crate::objects::state::State;
+use crate::objects::txn::{Change, Expect, Txn};
 use crate::raft::transport::NoPeers;
 use crate::raft::{Batch, Command, LogEntry, LogId, Proposal, Vote};
 use crate::replication::digests::Digests;
 use crate::simulation::Disk;
-use crate::state::State;
-use crate::txn::{Change, Expect, Txn};
+use crate::store::config::{Limits, StoreConfig, WriteBehind};
 
 const NAMES: u32 = 12;
 

@@ -10,17 +10,17 @@ use openraft::EntryPayload;
 use tokio::time::timeout;
 
 use super::{Owner, Store};
-use crate::config::{Limits, StoreConfig};
 use crate::disk::backend::Backend as _;
 use crate::disk::backend::memory::MemoryDisk;
 use crate::disk::encryption::{Encryptor, KeyRing};
 use crate::disk::open::{OpenError, open_memory};
 use crate::disk::record;
+use crate::objects::txn::{Change, CommitError, Expect, Txn};
 use crate::raft::transport::NoPeers;
 use crate::raft::{Batch, Command, LogEntry, LogId, Proposal};
 use crate::replication::level::Level;
 use crate::replication::splice::Splice;
-use crate::txn::{Change, CommitError, Expect, Txn};
+use crate::store::config::{Limits, StoreConfig};
 
 fn put(name: &str) -> Txn {
     let object = Encoded::new(format!(r#"{{"metadata":{{"name":"{name}"}}}}"#)).unwrap();

@@ -5,10 +5,10 @@
 //! list at an exact revision needs no retained snapshot. Upstream reads etcd's history instead.
 
 use super::Store;
-use crate::event::Event;
-use crate::snapshot::Snapshot;
-use crate::state::State;
+use crate::objects::snapshot::Snapshot;
+use crate::objects::state::State;
 use crate::watch::Gone;
+use crate::watch::event::Event;
 use caravel_api::Revision;
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ fn first_of_each_key(changes: &[Arc<Event>]) -> impl Iterator<Item = &Arc<Event>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::entry::Entry;
+    use crate::objects::entry::Entry;
     use crate::{Change, Expect, RingLimits, StoreConfig, Txn};
     use caravel_api::{Encoded, Key, KeyRange};
     use rand::rngs::StdRng;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::Store;
 use crate::disk::encryption::EncryptionStatus;
 use crate::disk::io::Job;
-use crate::keys::{KEY, KeyError};
+use crate::disk::keys::{KEY, KeyError};
 
 impl Store {
     /// Returns this replica's key IDs, and the progress of its re-encryption.

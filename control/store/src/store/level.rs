@@ -10,10 +10,10 @@ use openraft::errors::{ClientWriteError, RaftError};
 use tokio::time::timeout;
 
 use super::Store;
+use crate::objects::txn::{Epoch, Txn};
 use crate::raft::Command;
 use crate::replication::level::{self, Level, Raise, RaiseError};
 use crate::replication::members::MemberError;
-use crate::txn::{Epoch, Txn};
 
 impl Store {
     /// The cluster's level, as far as this replica has applied the log.

@@ -11,10 +11,10 @@
 //! ```
 
 use super::{Inner, Store};
+use crate::objects::snapshot::Snapshot;
 use crate::raft::LogId;
 use crate::replication::propose::{leader_replaced, target};
 use crate::sabotage::{self, Sabotage};
-use crate::snapshot::Snapshot;
 use caravel_api::Revision;
 use futures::FutureExt as _;
 use openraft::async_runtime::watch::WatchReceiver as _;

@@ -10,11 +10,9 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::timeout;
 
 use super::{Inner, Owner, Store, read};
-use crate::background::{self, LeaderContact, Owned};
-use crate::config::{BackendKind, StoreConfig};
 use crate::disk::io::{IoHandle, Writer};
 use crate::disk::open::{OpenError, Recovered};
-use crate::latency::Durations;
+use crate::objects::txn::Epoch;
 use crate::raft::detector::Detector;
 use crate::raft::link::Factory;
 use crate::raft::log::LogStore;
@@ -27,7 +25,9 @@ use crate::replication::peer::Installation;
 use crate::replication::propose::Route;
 use crate::replication::retention::{Followers, Retention};
 use crate::replication::survey::{self, Survey};
-use crate::txn::Epoch;
+use crate::store::background::{self, LeaderContact, Owned};
+use crate::store::config::{BackendKind, StoreConfig};
+use crate::store::latency::Durations;
 use crate::watch::Hub;
 
 /// How long a single voter may take to elect itself.

@@ -11,9 +11,9 @@ use openraft::async_runtime::watch::WatchReceiver;
 use super::Store;
 use crate::disk::disk_space::{Alarm, DiskUsage};
 use crate::disk::io::IoHandle;
-use crate::entry;
-use crate::latency::Counted;
+use crate::objects::entry;
 use crate::replication::level::Level;
+use crate::store::latency::Counted;
 
 /// A replica's role, log positions, sizes and latencies.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -70,7 +70,7 @@ impl Store {
     /// lagging watchers. Current objects, their cached serializations and the watch history do not count.
     pub fn superseded(&self) -> u64 {
         let cached = self.inner.served.hub.retained()
-            + crate::event::cached_frame_bytes()
+            + crate::watch::event::cached_frame_bytes()
             + entry::cache::serialized_bytes();
         let known = self.snapshot().state().memory() + cached as u64;
         entry::held().saturating_sub(known)
@@ -79,7 +79,7 @@ impl Store {
     /// The cluster's generation: 0 for a new cluster, and higher after each restore or reset.
     pub fn generation(&self) -> u64 {
         let cluster = format!("{:032x}", self.inner.identity.cluster);
-        crate::generation::of(self.snapshot().state(), &cluster)
+        crate::replication::generation::of(self.snapshot().state(), &cluster)
     }
 
     pub fn status(&self) -> Status {

@@ -16,8 +16,8 @@ use tokio::time::{Instant, Sleep, sleep};
 use super::dispatcher::start_dispatcher;
 use super::ring::{READ_AHEAD, Ring, Subscription};
 use super::{DELAY_SHARDS, Gone, Hub, WatchFilter, WatchItem};
-use crate::event::Event;
-use crate::state::single_kind;
+use crate::objects::state::single_kind;
+use crate::watch::event::Event;
 
 /// Where a cursor reads its events, and what wakes it.
 enum Source {

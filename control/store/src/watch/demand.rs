@@ -9,7 +9,7 @@ use caravel_api::Revision;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::event::Event;
+use crate::watch::event::Event;
 
 /// How one kind is used by clients. A client that has listed the kind, or whose watch has ended,
 /// may soon start a watch from its last revision.

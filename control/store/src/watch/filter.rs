@@ -7,9 +7,9 @@
 
 use caravel_api::{Key, KeyRange};
 
-use crate::entry::Entry;
-use crate::event::Event;
-use crate::query::field::{Field, digest, keyed_hash};
+use crate::objects::entry::Entry;
+use crate::objects::query::field::{Field, digest, keyed_hash};
+use crate::watch::event::Event;
 
 /// The most conditions and topics of one watch. Conditions beyond these limits are not used for
 /// routing.

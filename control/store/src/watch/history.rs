@@ -10,7 +10,7 @@ use caravel_api::{KeyRange, Revision};
 use tokio::time::Instant;
 
 use super::Gone;
-use crate::event::Event;
+use crate::watch::event::Event;
 
 /// An event outside the range counts as this many bytes towards a read's limit, so that a read
 /// cannot scan for long.

@@ -20,7 +20,7 @@ use super::filter::{Attribute, TopicId, WatchFilter, topics_of};
 use super::history::History;
 use super::router::{Dispatcher, Router};
 use super::{Gone, Hub};
-use crate::event::Event;
+use crate::watch::event::Event;
 
 /// The most routers of a ring, since each adds work to every event. Beyond it, new watches are
 /// routed by namespace, name and node only.

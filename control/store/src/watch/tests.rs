@@ -11,9 +11,9 @@ use caravel_api::{Encoded, Key};
 use futures::FutureExt;
 
 use super::*;
-use crate::entry::Entry;
-use crate::event::EventKind;
-use crate::query::field::{Field, digest};
+use crate::objects::entry::Entry;
+use crate::objects::query::field::{Field, digest};
+use crate::watch::event::EventKind;
 
 const PODS: &str = "/registry/core/pods/";
 

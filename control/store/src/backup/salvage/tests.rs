@@ -11,9 +11,9 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::backup::{Source, restore};
+use crate::objects::txn::{Expect, Txn};
 use crate::raft::{Batch, LogId, Proposal};
 use crate::store::Store;
-use crate::txn::{Expect, Txn};
 
 const ENTRIES: usize = 30;
 

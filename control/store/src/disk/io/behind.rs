@@ -24,13 +24,13 @@ use caravel_api::Key;
 use tokio::time::Instant;
 
 use super::Writer;
-use crate::config::WriteBehind;
 use crate::disk::backend::StateOp;
 use crate::disk::disk_space::DiskSpace;
 use crate::disk::record::{self, Applied, Redo, names};
-use crate::entry::Entry;
+use crate::objects::entry::Entry;
+use crate::objects::state::redo::Skipped;
 use crate::raft::LogId;
-use crate::state::redo::Skipped;
+use crate::store::config::WriteBehind;
 use backlog::{Backlog, Checkpoint, cost};
 
 mod backlog;

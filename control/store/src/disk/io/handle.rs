@@ -12,12 +12,12 @@ use tokio::sync::oneshot;
 use super::Writer;
 use super::queue::{Receiver, Sender};
 use crate::disk::disk_space::InUse;
+use crate::disk::keys::KeyError;
 use crate::disk::record::Applied;
-use crate::entry::Entry;
-use crate::keys::KeyError;
+use crate::objects::entry::Entry;
+use crate::objects::state::State;
+use crate::objects::state::redo::Skipped;
 use crate::raft::{LogEntry, LogId, TypeConfig, Vote};
-use crate::state::State;
-use crate::state::redo::Skipped;
 
 /// The most jobs in one turn, which is a batch of jobs that share a flush.
 const MAX_TURN_JOBS: usize = 4096;

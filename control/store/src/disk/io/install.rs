@@ -10,7 +10,7 @@ use caravel_api::Key;
 use super::{Done, Reply, STEP, Writer};
 use crate::disk::backend::StateOp;
 use crate::disk::record::{self, Applied, names};
-use crate::state::State;
+use crate::objects::state::State;
 
 /// The bytes of objects that one step writes.
 const STEP_BYTES: usize = 64 << 10;

@@ -12,7 +12,7 @@ use caravel_api::Key;
 
 use super::{Done, Reply, Writer};
 use crate::disk::encryption::{EncryptionError, Encryptor};
-use crate::keys::KeyError;
+use crate::disk::keys::KeyError;
 
 /// The bytes of objects that one step re-encrypts.
 const STEP_BYTES: usize = 64 << 10;

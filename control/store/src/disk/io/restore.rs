@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::Writer;
 use crate::disk::record::{self, Applied};
-use crate::entry::Entry;
+use crate::objects::entry::Entry;
 
 impl Writer {
     pub fn restore_objects(&mut self, objects: &[Arc<Entry>]) -> io::Result<()> {

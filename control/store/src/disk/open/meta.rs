@@ -4,12 +4,12 @@ use std::io;
 use std::path::Path;
 
 use super::{DATABASE, OpenError, damaged, from_disk};
-use crate::config::StoreConfig;
 use crate::disk::backend::Backend;
 use crate::disk::encryption::{EncryptionError, Encryptor};
 use crate::disk::io::reencrypt::OldRecords;
 use crate::disk::record::{self, Identity, MetaRecords, RecordError, Redo, names};
 use crate::raft::{LogId, Vote};
+use crate::store::config::StoreConfig;
 
 /// The contents of the `meta` tree. A new database has none of these records.
 pub(super) struct Meta {

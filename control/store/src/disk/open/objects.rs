@@ -16,17 +16,17 @@ use parking_lot::Mutex;
 
 use super::invalid;
 use super::spawn::process_in_parallel;
-use crate::config::StoreConfig;
 use crate::disk::backend::Backend;
 use crate::disk::encryption::Encryptor;
 use crate::disk::io::reencrypt::OldRecords;
 use crate::disk::io::{Redone, open_log_entry};
 use crate::disk::record::{self, Redo};
-use crate::entry::Entry;
+use crate::objects::entry::Entry;
+use crate::objects::state::State;
+use crate::objects::state::redo::Skipped;
 use crate::raft::{Command, LogId};
 use crate::replication::level;
-use crate::state::State;
-use crate::state::redo::Skipped;
+use crate::store::config::StoreConfig;
 
 /// The number of log entries that are read at once.
 const READ_BATCH: u64 = 256;

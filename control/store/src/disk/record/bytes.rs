@@ -10,10 +10,10 @@ use caravel_api::{Encoded, Key, Revision};
 use openraft::impls::leader_id_adv::LeaderId;
 
 use super::{RecordError, VERSION};
+use crate::objects::txn::{Change, Epoch, Expect, Txn};
 use crate::raft::{Batch, LogId, Proposal, Vote};
 use crate::replication::level::{Level, Raise};
 use crate::replication::splice::Splice;
-use crate::txn::{Change, Epoch, Expect, Txn};
 
 /// A record being written.
 pub struct Out(pub(crate) Vec<u8>);

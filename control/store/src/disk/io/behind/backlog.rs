@@ -12,11 +12,11 @@ use std::time::Duration;
 use caravel_api::Key;
 use tokio::time::Instant;
 
-use crate::config::WriteBehind;
 use crate::disk::record::Applied;
-use crate::entry::Entry;
+use crate::objects::entry::Entry;
+use crate::objects::state::redo::Skipped;
 use crate::raft::LogId;
-use crate::state::redo::Skipped;
+use crate::store::config::WriteBehind;
 
 /// A checkpoint is quiet if it has at most this many changes, and at most [`WriteBehind::step`]
 /// bytes. It then collects changes for twice as long, so that an idle cluster syncs less often and

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
-use crate::entry::Entry;
+use crate::objects::entry::Entry;
 
 /// The fast path needs `metadata` to begin within this many bytes. If it begins later, the object's
 /// content precedes it, as in a ConfigMap. That content has probably changed, so comparing would be

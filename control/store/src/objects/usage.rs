@@ -9,7 +9,7 @@ use std::sync::Arc;
 use caravel_api::{Encoded, Key, Meta};
 use imbl::OrdMap;
 
-use crate::entry::{Entry, meta_size};
+use crate::objects::entry::{Entry, meta_size};
 
 mod copies;
 
@@ -137,8 +137,8 @@ impl Usage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::State;
-    use crate::txn::{Change, Expect, Txn};
+    use crate::objects::state::State;
+    use crate::objects::txn::{Change, Expect, Txn};
     use rand::rngs::StdRng;
     use rand::{RngExt, SeedableRng};
     use serde_json::json;

@@ -14,16 +14,16 @@ use std::sync::Arc;
 use caravel_api::{Encoded, Key, KeyRange, Meta, Revision, Uid};
 use imbl::{OrdMap, OrdSet};
 
-use crate::catalog::Catalogs;
-use crate::entry::{Entry, Objects, meta_size};
-use crate::event::Event;
-use crate::query::view::Views;
+use crate::objects::catalog::Catalogs;
+use crate::objects::entry::{Entry, Objects, meta_size};
+use crate::objects::query::view::Views;
+use crate::objects::stubs::Stubs;
+use crate::objects::txn::hints::SharedHints;
+use crate::objects::txn::{Change, Committed, Conflict, Expect, Txn};
+use crate::objects::usage::Usage;
 use crate::replication::level::Level;
 use crate::replication::splice::Splice;
-use crate::stubs::Stubs;
-use crate::txn::hints::SharedHints;
-use crate::txn::{Change, Committed, Conflict, Expect, Txn};
-use crate::usage::Usage;
+use crate::watch::event::Event;
 
 pub(crate) mod redo;
 mod reparse;

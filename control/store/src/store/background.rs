@@ -19,14 +19,15 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::config::{Reclaim, StoreConfig};
 use crate::disk::disk_space::{Alarm, InUse};
 #[cfg(any(test, feature = "test-hooks"))]
 use crate::disk::io::simulated::{self, Latency};
 use crate::disk::io::{self as disk, IoHandle, Job, Writer};
 use crate::disk::open::{OpenError, Recovered, open, open_with_received};
 use crate::disk::repair::Received;
-use crate::entry::cache;
+use crate::objects::entry::cache;
+use crate::objects::snapshot::Snapshot;
+use crate::objects::txn::Epoch;
 use crate::raft::Roles;
 use crate::raft::detector::Detector;
 use crate::raft::log::Tail;
@@ -36,8 +37,7 @@ use crate::replication::level::Halt;
 use crate::replication::members::Members;
 use crate::replication::propose::{self, Route, Waiting};
 use crate::replication::survey::Survey;
-use crate::snapshot::Snapshot;
-use crate::txn::Epoch;
+use crate::store::config::{Reclaim, StoreConfig};
 
 /// How often a leader checks whether its disk is full, and how long it then waits for a transfer of
 /// its leadership.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use caravel_api::{Encoded, Key, KeyRange, Meta};
 
-use crate::entry::Entry;
+use crate::objects::entry::Entry;
 
 /// The keys whose objects are not loaded.
 #[derive(Debug)]
@@ -58,8 +58,8 @@ impl Stubs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::State;
-    use crate::txn::{Change, Expect, Txn};
+    use crate::objects::state::State;
+    use crate::objects::txn::{Change, Expect, Txn};
     use caravel_api::Revision;
     use rand::rngs::StdRng;
     use rand::{RngExt, SeedableRng};

@@ -6,8 +6,8 @@ use caravel_api::{Encoded, Key};
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::state::State;
-use crate::txn::{Change, Expect, Txn};
+use crate::objects::state::State;
+use crate::objects::txn::{Change, Expect, Txn};
 
 /// No kind is stored under this prefix, so no API request reads it.
 pub(crate) const KEY: &str = "/registry/caravel/generation/current";
@@ -53,7 +53,7 @@ mod tests {
         let cluster = "5c1d0e6f7a8b49c2b3d4e5f60718293a";
         let mut state = State::default();
         assert_eq!(of(&state, cluster), 0);
-        let stored = include_str!("../../../tests/upgrade/generation/record.json");
+        let stored = include_str!("../../../../tests/upgrade/generation/record.json");
         let txn = Txn::create(Key::from(KEY), Encoded::new(stored.trim()).unwrap());
         state.apply(&txn, &mut Vec::new()).unwrap();
         assert_eq!(of(&state, cluster), 1_798_500_000);

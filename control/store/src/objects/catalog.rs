@@ -6,7 +6,7 @@ use caravel_api::Catalog;
 use caravel_api::catalog::Stored;
 use parking_lot::Mutex;
 
-use crate::entry::Objects;
+use crate::objects::entry::Objects;
 
 /// The most recent catalog, and the CRDs that it was built from. It is shared by all states of one
 /// store.

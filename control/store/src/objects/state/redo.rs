@@ -17,8 +17,8 @@ use std::sync::Arc;
 use caravel_api::{Encoded, Key};
 
 use super::{NotDone, State};
-use crate::entry::Entry;
-use crate::txn::{Change, Txn};
+use crate::objects::entry::Entry;
+use crate::objects::txn::{Change, Txn};
 
 /// A part of a log entry that had no effect: a refused proposal, or the deletion of an absent key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -98,7 +98,7 @@ mod tests {
     use caravel_api::Revision;
 
     use super::*;
-    use crate::txn::Expect;
+    use crate::objects::txn::Expect;
 
     fn key(name: &str) -> Key {
         Key::from(format!("/registry/core/configmaps/a/{name}"))

@@ -6,7 +6,7 @@
 use caravel_api::{Encoded, Key, Revision};
 use serde::{Deserialize, Serialize};
 
-use crate::entry::cache::Decoded;
+use crate::objects::entry::cache::Decoded;
 use crate::replication::splice::Splice;
 
 pub(crate) mod hints;

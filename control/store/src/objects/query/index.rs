@@ -1,7 +1,7 @@
 //! Secondary indexes. An index maps a *term*, a string such as `app=web` or a PVC's name, to the
 //! objects of one kind that have it.
 //!
-//! An index is a [view](crate::query::view): it is brought up to date when it is read. Its user
+//! An index is a [view](crate::objects::query::view): it is brought up to date when it is read. Its user
 //! declares it as a `static` beside the code that reads it.
 
 use std::cmp::Reverse;
@@ -13,8 +13,8 @@ use caravel_api::selector::{Operator, Selector};
 use caravel_api::{Key, KeyRange, Kind, Meta};
 use imbl::OrdSet;
 
-use crate::entry::Entry;
-use crate::query::visits;
+use crate::objects::entry::Entry;
+use crate::objects::query::visits;
 
 /// The most requirements of a selector that are looked up in the index. Further ones are only
 /// tested on the objects that were found.

@@ -14,11 +14,11 @@ use caravel_api::key::ROOT;
 use caravel_api::{Catalog, Encoded, Key, KeyRange, Kind, ObjectName, Revision, Uid};
 use parking_lot::Mutex;
 
-use crate::entry::{Entry, Undecodable};
-use crate::state::{State, single_kind};
-use crate::txn::Txn;
-use crate::usage::Usage;
-use crate::{query::view, query::visits};
+use crate::objects::entry::{Entry, Undecodable};
+use crate::objects::query::{view, visits};
+use crate::objects::state::{State, single_kind};
+use crate::objects::txn::Txn;
+use crate::objects::usage::Usage;
 
 mod indexed;
 
@@ -202,8 +202,8 @@ impl Snapshot {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::NotDone;
-    use crate::txn::{Change, Committed, Conflict, Expect};
+    use crate::objects::state::NotDone;
+    use crate::objects::txn::{Change, Committed, Conflict, Expect};
     use rand::rngs::StdRng;
     use rand::{RngExt, SeedableRng};
 

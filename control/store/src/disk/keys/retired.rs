@@ -61,7 +61,7 @@ fn number(path: &Path) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keys::{KeyRing, take_over};
+    use crate::disk::keys::{KeyRing, take_over};
 
     #[test]
     fn keys_with_the_same_number_do_not_overwrite_each_other() {
@@ -76,7 +76,7 @@ mod tests {
         assert_eq!(add(dir, &expected).unwrap(), 0);
         assert_eq!(all(dir).unwrap(), expected);
         assert_eq!(KeyRing::open(dir, false).unwrap().bytes(), [(2, c)].into());
-        for name in include_str!("../../../../tests/upgrade/formats/retired-keys.txt").lines() {
+        for name in include_str!("../../../../../tests/upgrade/formats/retired-keys.txt").lines() {
             assert!(dir.join(name).exists(), "{name}");
         }
     }

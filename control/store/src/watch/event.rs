@@ -13,7 +13,7 @@ use caravel_host::PerHost;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::entry::{Entry, Held, meta_size};
+use crate::objects::entry::{Entry, Held, meta_size};
 
 /// What happened to an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

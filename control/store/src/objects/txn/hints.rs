@@ -9,7 +9,7 @@ use std::sync::Arc;
 use caravel_api::{Encoded, Revision};
 use parking_lot::Mutex;
 
-use crate::entry::cache::Decoded;
+use crate::objects::entry::cache::Decoded;
 
 /// Builds the typed object, given its new revision.
 type MakeDecoded = Box<dyn FnOnce(Revision) -> Decoded + Send>;

@@ -13,10 +13,10 @@ use caravel_api::selector::Selector;
 use caravel_api::{Key, KeyRange, Kind, ResourceType};
 
 use super::Snapshot;
-use crate::entry::Entry;
-use crate::query::index::{Index, Postings, label_terms, required_terms};
-use crate::query::view::{self, Id, Update, View};
-use crate::state::single_kind;
+use crate::objects::entry::Entry;
+use crate::objects::query::index::{Index, Postings, label_terms, required_terms};
+use crate::objects::query::view::{self, Id, Update, View};
+use crate::objects::state::single_kind;
 
 type OldAndNew = (Option<Arc<Entry>>, Option<Arc<Entry>>);
 

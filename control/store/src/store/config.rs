@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::objects::stubs::Stubs;
 use crate::replication::digests::Digests;
 use crate::replication::level::Level;
-use crate::stubs::Stubs;
 use crate::watch::RingLimits;
 
 /// Where a store keeps what must survive a restart.

@@ -109,8 +109,8 @@ mod tests {
     use caravel_api::{Key, Revision};
 
     use super::*;
+    use crate::objects::txn::Expect;
     use crate::replication::splice::Splice;
-    use crate::txn::Expect;
 
     /// Assembles the object without parsing it, as the API server does.
     fn put(key_bytes: usize, data: &str) -> Change {

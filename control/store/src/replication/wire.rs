@@ -11,10 +11,10 @@ use openraft::raft::{
 };
 
 use crate::disk::record::{self, In, Out, RecordError};
+use crate::objects::txn::Committed;
 use crate::raft::transport::AppendResponse;
 use crate::raft::{Batch, LogId, NOBODY, Outcomes, Refusal, TypeConfig, Vote};
 use crate::replication::required_level;
-use crate::txn::Committed;
 
 /// A message between replicas.
 pub trait Wire: Sized {
@@ -336,9 +336,9 @@ impl Wire for Option<LogId> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::objects::txn::{Change, Epoch, Expect, Txn};
     use crate::raft::{Command, Proposal};
     use crate::replication::splice::Splice;
-    use crate::txn::{Change, Epoch, Expect, Txn};
     use openraft::impls::leader_id_adv::LeaderId;
     use openraft::{Entry, EntryPayload, Membership};
     use std::collections::BTreeSet;

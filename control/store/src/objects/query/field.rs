@@ -5,7 +5,7 @@
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::sync::{Arc, LazyLock};
 
-use crate::entry::{CachedField, Entry};
+use crate::objects::entry::{CachedField, Entry};
 
 /// The most field values that one object caches, which is more than any kind has selectable fields.
 /// The limit is needed because each update of a CRD gives its fields new IDs. The oldest values are

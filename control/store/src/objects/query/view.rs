@@ -16,7 +16,7 @@ use caravel_host::blocking;
 use imbl::ordmap::DiffItem;
 use parking_lot::{Mutex, RwLock};
 
-use crate::entry::{Entry, Objects};
+use crate::objects::entry::{Entry, Objects};
 
 /// An update of up to this many objects runs directly on an async worker. A larger one is treated
 /// as blocking work.

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use crate::entry::{Entry, Objects};
+use crate::objects::entry::{Entry, Objects};
 
 /// Shares what `entry` has in common with its previous version among `objects`, or else with its
 /// two neighbours.
