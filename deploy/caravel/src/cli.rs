@@ -1,28 +1,17 @@
 //! Declares every command and flag. The doc comments are the text of `--help`, so they give each
 //! flag's purpose, unit and default.
 
-pub(crate) mod acme;
-pub(crate) mod audit;
 mod certificate;
 mod chaos;
-pub(crate) mod cluster_wide;
-pub mod cni;
+pub mod daemon;
 mod datastore;
 mod doctor;
-pub(crate) mod eviction;
-mod fencing;
-pub(crate) mod image_flags;
 mod install;
 mod kubeconfig;
 mod lab;
 pub(crate) mod logs;
-pub(crate) mod metrics;
 mod migrate;
-mod node;
 mod quorum;
-mod resident;
-pub(crate) mod sign_in;
-pub(crate) mod snapshot_s3;
 mod ui;
 mod upgrade;
 mod volume;
@@ -30,17 +19,17 @@ mod volume;
 pub(crate) use caravel_server::duration;
 pub use certificate::CertificateCommand;
 pub use chaos::ChaosArgs;
+pub use daemon::node::{NodeArgs, NodeSettings};
+pub use daemon::resident::{
+    BalancerArgs, ConfinementArgs, DnsArgs, IngressArgs, MemoryLimitArgs, WireGuardArgs,
+};
 pub use datastore::DatastoreCommand;
 pub use doctor::DoctorArgs;
 pub use install::{InstallArgs, Part, UninstallArgs};
 pub use kubeconfig::{AdminArgs, KubeconfigArgs};
 pub use lab::{IpFamily, LabCni, LabCommand, LabDir, LabImageCommand};
 pub use migrate::{MigrateArgs, MigrateCommand};
-pub use node::{NodeArgs, NodeSettings};
 pub use quorum::{MemberCommand, SnapshotCommand, TokenCommand, TokenRole};
-pub use resident::{
-    BalancerArgs, ConfinementArgs, DnsArgs, IngressArgs, MemoryLimitArgs, WireGuardArgs,
-};
 pub use ui::UiArgs;
 pub use upgrade::{ApplyArgs, UpgradeCommand};
 pub use volume::{ClaimArgs, RecoverArgs, VolumeCommand};
@@ -198,7 +187,7 @@ pub struct ExplainPendingArgs {
 #[derive(Args, Debug, Clone)]
 pub struct ServerArgs {
     #[command(flatten)]
-    pub cluster: cluster_wide::ClusterArgs,
+    pub cluster: daemon::cluster_wide::ClusterArgs,
     /// Address of cluster DNS. It is only checked: the first one must be the tenth address of --service-cidr.
     #[arg(
         long,
@@ -311,15 +300,15 @@ pub struct ServerArgs {
     #[arg(long, env = "CARAVEL_MANIFESTS_DIR", value_name = "DIR")]
     pub manifests_dir: Option<PathBuf>,
     #[command(flatten)]
-    pub acme: crate::cli::acme::AcmeArgs,
+    pub acme: crate::cli::daemon::acme::AcmeArgs,
     #[command(flatten)]
-    pub s3: crate::cli::snapshot_s3::S3Args,
+    pub s3: crate::cli::daemon::snapshot_s3::S3Args,
     #[command(flatten)]
-    pub sign_in: crate::cli::sign_in::SignInArgs,
+    pub sign_in: crate::cli::daemon::sign_in::SignInArgs,
     #[command(flatten)]
-    pub audit: crate::cli::audit::AuditArgs,
+    pub audit: crate::cli::daemon::audit::AuditArgs,
     #[command(flatten)]
-    pub metrics: crate::cli::metrics::MetricsArgs,
+    pub metrics: crate::cli::daemon::metrics::MetricsArgs,
 }
 
 #[derive(Args, Debug, Clone)]
@@ -347,7 +336,7 @@ pub struct ImageStoreArgs {
     )]
     pub registries: PathBuf,
     #[command(flatten)]
-    pub images: crate::cli::image_flags::ImageFlags,
+    pub images: crate::cli::daemon::image_flags::ImageFlags,
 }
 
 #[derive(Subcommand, Debug)]

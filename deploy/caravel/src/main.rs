@@ -44,14 +44,16 @@ fn main() -> ExitCode {
         return supervised.unwrap_or_else(|error| fail(&error));
     }
     // If `caravel install` is waiting for this daemon, report the start to it.
-    let role = commands::install::settings::role(&args);
+    let role = commands::machine::install::settings::role(&args);
     if let Some(role) = role
         && start_report::connect(role)
     {
-        start_report::send(&match commands::install::settings::of_flags(role, &args) {
-            Ok(overrides) => Report::Started(overrides),
-            Err(error) => Report::Failed(describe(&error)),
-        });
+        start_report::send(
+            &match commands::machine::install::settings::of_flags(role, &args) {
+                Ok(overrides) => Report::Started(overrides),
+                Err(error) => Report::Failed(describe(&error)),
+            },
+        );
     }
     let (cli, file) = match parse_command_line(args, role) {
         Ok(parsed) => parsed,
@@ -91,7 +93,7 @@ fn run_helper(args: &[OsString]) -> Option<ExitCode> {
         caravel_volumes::probe::COMMAND => caravel_volumes::probe::main(&args[2..])
             .map_or_else(|error| fail(&error.into()), |()| ExitCode::SUCCESS),
         caravel_cni::builtin::COMMAND if args.len() == 3 => {
-            commands::cni_plugin::run(Path::new(&args[2]))
+            commands::machine::cni_plugin::run(Path::new(&args[2]))
         }
         caravel_node_backup::init::COMMAND if args.len() > 2 => {
             match caravel_node_backup::init::main(&args[2], &args[3..]) {
@@ -150,7 +152,7 @@ fn parse_command_line(
             }
         }
     };
-    cli::cluster_wide::add_keys(&mut cli.command, &file.settings);
+    cli::daemon::cluster_wide::add_keys(&mut cli.command, &file.settings);
     config_file::hazards::join_by_server_key(&mut cli.command, &file);
     Ok((cli, file))
 }
@@ -208,9 +210,11 @@ async fn run(
 ) -> anyhow::Result<ExitCode> {
     use cli::Command;
     match command {
-        Command::Server(args) if args.cluster_reset => commands::cluster_reset::run(*args).await,
+        Command::Server(args) if args.cluster_reset => {
+            commands::quorum::cluster_reset::run(*args).await
+        }
         Command::Up(args) if args.server.cluster_reset => {
-            commands::cluster_reset::run(args.server).await
+            commands::quorum::cluster_reset::run(args.server).await
         }
         Command::Server(args) => {
             daemons::server::run(*args, daemons::upgrade::terminated_or_upgraded())
@@ -232,54 +236,59 @@ async fn run(
             .await
             .map(|()| ExitCode::SUCCESS),
         Command::WireGuard(_) => anyhow::bail!("WireGuard starts before the runtime"),
-        Command::Image(command) => commands::image::run(command)
+        Command::Image(command) => commands::machine::image::run(command)
             .await
             .map(|()| ExitCode::SUCCESS),
-        Command::Member(command) => commands::member::run(command)
+        Command::Member(command) => commands::quorum::member::run(command)
             .await
             .map(|()| ExitCode::SUCCESS),
-        Command::Snapshot(command) => commands::snapshot::run(command)
+        Command::Snapshot(command) => commands::quorum::snapshot::run(command)
             .await
             .map(|()| ExitCode::SUCCESS),
         Command::Volume(command) => Box::pin(commands::volume::run(command)).await,
-        Command::Datastore(command) => commands::datastore::run(command).await,
-        Command::Token(command) => commands::token::run(command)
+        Command::Datastore(command) => commands::quorum::datastore::run(command).await,
+        Command::Token(command) => commands::access::token::run(command)
             .await
             .map(|()| ExitCode::SUCCESS),
-        Command::Kubeconfig(args) => commands::kubeconfig::run(&args)
+        Command::Kubeconfig(args) => commands::access::kubeconfig::run(&args)
             .await
             .map(|()| ExitCode::SUCCESS),
-        Command::Upgrade(command) => Box::pin(commands::upgrade::run(command, config)).await,
-        Command::Certificate(command) => commands::certificate::run(command)
+        Command::Upgrade(command) => {
+            Box::pin(commands::machine::upgrade::run(command, config)).await
+        }
+        Command::Certificate(command) => commands::access::certificate::run(command)
             .await
             .map(|()| ExitCode::SUCCESS),
-        Command::Ui(args) => Box::pin(commands::ui::run(args))
+        Command::Ui(args) => Box::pin(commands::inspect::ui::run(args))
             .await
             .map(|()| ExitCode::SUCCESS),
-        Command::Doctor(args) => Box::pin(commands::doctor::run(args)).await,
-        Command::ExplainPending(args) => Box::pin(commands::explain_pending::run(args)).await,
-        Command::Logs(args) => Box::pin(commands::logs::run(*args)).await,
+        Command::Doctor(args) => Box::pin(commands::inspect::doctor::run(args)).await,
+        Command::ExplainPending(args) => {
+            Box::pin(commands::inspect::explain_pending::run(args)).await
+        }
+        Command::Logs(args) => Box::pin(commands::inspect::logs::run(*args)).await,
         Command::Check(args) => {
             let text = caravel_yaml::read_file(config).unwrap_or_default();
-            let parse = |command| commands::install::settings::daemon(command, &text, config).ok();
+            let parse =
+                |command| commands::machine::install::settings::daemon(command, &text, config).ok();
             let daemon = parse("up").or_else(|| parse("node"));
             // The default file need not exist, as before an installation.
             let configuration = if config.exists() || config == Path::new(config_file::DEFAULT) {
-                commands::upgrade::configuration::mistakes(config)
+                commands::machine::upgrade::configuration::mistakes(config)
             } else {
                 Ok(())
             };
-            Box::pin(commands::check::run(
+            Box::pin(commands::machine::check::run(
                 &args,
-                commands::data_directory::configured(config),
+                commands::machine::data_directory::configured(config),
                 daemon,
                 configuration,
             ))
             .await
         }
-        Command::Install(args) => Box::pin(commands::install::run(&args)).await,
-        Command::Migrate(args) => Box::pin(commands::migrate::run(args, config)).await,
-        Command::Uninstall(args) => commands::uninstall::run(&args, config).await,
+        Command::Install(args) => Box::pin(commands::machine::install::run(&args)).await,
+        Command::Migrate(args) => Box::pin(commands::machine::migrate::run(args, config)).await,
+        Command::Uninstall(args) => commands::machine::uninstall::run(&args, config).await,
         Command::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut cli::Cli::command(), "caravel", &mut script);

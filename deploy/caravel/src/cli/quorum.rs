@@ -1,7 +1,7 @@
 //! The subcommands of `caravel token`, `caravel member` and `caravel snapshot`.
 
 use super::{AdminArgs, Output, ServerArgs};
-use crate::cli::snapshot_s3::Location;
+use crate::cli::daemon::snapshot_s3::Location;
 use clap::{Subcommand, ValueEnum};
 use std::path::PathBuf;
 

@@ -7,7 +7,7 @@ mod recover;
 mod table;
 
 use crate::cli::{ClaimArgs, VolumeCommand};
-use crate::commands::member;
+use crate::commands::quorum::member;
 use anyhow::{Result, bail, ensure};
 use caravel_backup::operation::Request;
 use caravel_client::Api;

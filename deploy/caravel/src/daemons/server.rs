@@ -89,7 +89,7 @@ pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
         authentication: args.sign_in.into_settings()?,
         acme: args.acme.into_config()?,
         snapshot_s3: args.s3.into_config()?,
-        ui: crate::commands::ui::embedded::config(),
+        ui: crate::commands::inspect::ui::embedded::config(),
         manifests_dir: args.manifests_dir,
         metrics: args.metrics.into_config(),
         datastore_quota: args.datastore_quota,

@@ -3,8 +3,8 @@
 //! an annotation of the PersistentVolume, where the servers pick it up and report its progress.
 
 use crate::cli::ClaimArgs;
-use crate::commands::member;
 use crate::commands::progress::Progress;
+use crate::commands::quorum::member;
 use anyhow::{Context as _, Result, bail, ensure};
 use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY, SELECTED_NODE, annotation, claims_of};
 use caravel_api::{ObjectMetaExt as _, ObjectName};

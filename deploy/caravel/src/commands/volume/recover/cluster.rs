@@ -8,7 +8,7 @@
 use super::choice::{self, FINISHED, RECOVERY, STARTED, State};
 use super::source::Source;
 use crate::cli::RecoverArgs;
-use crate::commands::member;
+use crate::commands::quorum::member;
 use crate::commands::volume::claim::{Claim, call, users};
 use anyhow::{Context as _, Result, bail, ensure};
 use caravel_api::storage::{

@@ -1,0 +1,169 @@
+//! `caravel certificate rotate-ca` and `caravel certificate ca`: the two steps of a CA rotation,
+//! and its progress. The first step adds a new CA, and `--finish` drops the old one. A [`CaHolder`]
+//! is the rotation state of one server or node.
+
+use crate::cli::{AdminArgs, Output};
+use crate::commands::quorum::member::{self, refused};
+use anyhow::bail;
+use caravel_client::describe;
+use caravel_diagnostics::plain::plain;
+use caravel_rpc::cluster::v1::ca_holder::State;
+use caravel_rpc::cluster::v1::{
+    CaHolder, CaStatusRequest, CaStatusResponse, FinishCaRotationRequest, RotateCaRequest,
+};
+use serde_json::json;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+const POLL: Duration = Duration::from_millis(500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The most servers and nodes that a progress line lists by name.
+const MAX_NAMES: usize = 5;
+
+pub async fn rotate(admin: &AdminArgs, finish: bool, force: bool, wait: u32) -> anyhow::Result<()> {
+    let (_, mut client) = member::connect(admin).await?;
+    let done = match finish {
+        true => (client
+            .finish_ca_rotation(FinishCaRotationRequest { force })
+            .await)
+            .map(drop),
+        false => client.rotate_ca(RotateCaRequest {}).await.map(drop),
+    };
+    done.map_err(|status| to_error(&status))?;
+    match finish {
+        true => println!(
+            "The old CA is dropped. Save a snapshot now: restoring an earlier one brings the old CA back."
+        ),
+        false => println!(
+            "The new CA signs, and the old one is still trusted. Replace every copy of /etc/caravel/kubeconfig.yaml and every user's \
+             certificate, then run `caravel certificate rotate-ca --finish`."
+        ),
+    }
+    if wait == 0 {
+        return Ok(());
+    }
+    let deadline = Instant::now() + Duration::from_secs(wait.into());
+    let mut last_printed = String::new();
+    loop {
+        let status = status(admin).await;
+        let now = match &status {
+            Ok(status) => pending(status, finish),
+            Err(error) => Some(describe(error)),
+        };
+        let Some(now) = now else {
+            let mut nodes = status.iter().flat_map(|status| &status.nodes);
+            if nodes.any(|node| node.state() == State::MustRejoin) {
+                eprintln!(
+                    "stock kubelets must join again (docs/operate/stock-kubelet.md); `caravel certificate ca` lists them"
+                );
+            }
+            eprintln!("no server or node is left to wait for");
+            return Ok(());
+        };
+        if Instant::now() > deadline {
+            bail!(
+                "still {now}. They follow when they can; `caravel certificate ca` shows the progress"
+            );
+        }
+        if now != last_printed {
+            eprintln!("{now}");
+            last_printed = now;
+        }
+        sleep(POLL).await;
+    }
+}
+
+pub async fn show(admin: &AdminArgs, output: Output) -> anyhow::Result<()> {
+    let status = status(admin).await?;
+    match output {
+        Output::Table => print!("{}", table(&status)),
+        Output::Json => println!("{:#}", document(&status)),
+    }
+    Ok(())
+}
+
+/// Fetches the rotation's status over a new connection, because a server may fail and the
+/// kubeconfig is rewritten during a rotation.
+async fn status(admin: &AdminArgs) -> anyhow::Result<CaStatusResponse> {
+    let (_, mut client) = member::connect(admin).await?;
+    let response = timeout(RESPONSE_TIMEOUT, client.ca_status(CaStatusRequest {})).await?;
+    Ok(response.map_err(|status| to_error(&status))?.into_inner())
+}
+
+fn to_error(status: &tonic::Status) -> anyhow::Error {
+    match status.code() {
+        tonic::Code::Unimplemented => {
+            anyhow::anyhow!(
+                "this server runs a release that cannot rotate the CA: upgrade every server first"
+            )
+        }
+        _ => refused(status),
+    }
+}
+
+fn servers_and_nodes(status: &CaStatusResponse) -> impl Iterator<Item = (&'static str, &CaHolder)> {
+    let servers = status.servers.iter().map(|machine| ("server", machine));
+    servers.chain(status.nodes.iter().map(|machine| ("node", machine)))
+}
+
+/// Describes the servers and nodes that the step still waits for, if any. After `--finish`, a node
+/// with old certificates is locked out and cannot catch up, so it is not waited for.
+fn pending(status: &CaStatusResponse, finished: bool) -> Option<String> {
+    let behind = servers_and_nodes(status).filter(|(_, machine)| match machine.state() {
+        State::Current | State::MustRejoin => false,
+        State::OldCertificates => !finished,
+        _ => true,
+    });
+    let names =
+        Vec::from_iter(behind.map(|(role, machine)| format!("{role} {}", plain(&machine.name))));
+    match names.len() {
+        0 => None,
+        1..=MAX_NAMES => Some(format!("waiting for {}", names.join(", "))),
+        all => Some(format!("waiting for {all} servers and nodes")),
+    }
+}
+
+fn state_name(state: State) -> &'static str {
+    match state {
+        State::Current => "Current",
+        State::OldCertificates => "OldCertificates",
+        State::TrustsOldCa => "TrustsOldCA",
+        State::Unreachable => "Unreachable",
+        State::OlderRelease => "OlderRelease",
+        State::MustRejoin => "MustRejoin",
+        State::Unspecified => "Unknown",
+    }
+}
+
+fn table(status: &CaStatusResponse) -> String {
+    let mut text = format!("CA:     {}\n", plain(&status.ca));
+    if !status.previous_ca.is_empty() {
+        let old = plain(&status.previous_ca);
+        text +=
+            &format!("Old CA: {old} (trusted until `caravel certificate rotate-ca --finish`)\n");
+    }
+    text += &format!("\n{:<7} {:<24} STATE\n", "ROLE", "NAME");
+    for (role, machine) in servers_and_nodes(status) {
+        text += &format!(
+            "{role:<7} {:<24} {}\n",
+            plain(&machine.name),
+            state_name(machine.state())
+        );
+    }
+    text
+}
+
+fn document(status: &CaStatusResponse) -> serde_json::Value {
+    let list = |all: &[CaHolder]| {
+        Vec::from_iter(
+            all.iter()
+                .map(|machine| json!({"name": machine.name, "state": state_name(machine.state())})),
+        )
+    };
+    json!({
+        "ca": status.ca,
+        "previousCA": Some(&status.previous_ca).filter(|ca| !ca.is_empty()),
+        "servers": list(&status.servers),
+        "nodes": list(&status.nodes),
+    })
+}

@@ -1,0 +1,149 @@
+//! `caravel logs --follow`: repeats the search over the time since the last one.
+//!
+//! Compared with one log stream for each container, repeated searches need no further permission,
+//! are filtered on the nodes, and also find short-lived pods.
+//!
+//! A *source* is a node or a namespace. Its lines are missing from a search during an *outage*, as
+//! when the node is unreachable. When the outage ends, an extra search of only that source fetches
+//! the missed lines.
+
+use std::collections::BTreeMap;
+use std::io::{ErrorKind, Write as _};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use caravel_client::{Kubeconfig, connect};
+use caravel_log_search::Limit;
+
+use super::positions::Positions;
+use super::search::{Entry, Matches, Search, SearchError, Source, Window};
+use super::{render, truncation, warn};
+use crate::commands::access::kubeconfig::load;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The command fails when no search has succeeded for this long.
+const RETRY_FOR: Duration = Duration::from_secs(120);
+
+/// Prints `matches`, whose search began at `started`, and then new lines until standard output is closed.
+pub async fn run(
+    mut search: Search<'_>,
+    kubeconfig: &Kubeconfig,
+    mut matches: Matches,
+    mut started: Instant,
+) -> Result<()> {
+    let args = search.args;
+    let mut kubeconfig = kubeconfig.clone();
+    let mut positions = Positions::default();
+    // Maps each node or namespace whose lines are missing to the time when its outage began.
+    let mut outages = BTreeMap::new();
+    let mut since = started;
+    // Lines up to this time were cut off by `--tail`, and must not be printed after an outage.
+    let before_tail = matches.truncated.map(|truncated| truncated.until);
+    let mut lines: Vec<Entry> = Vec::new();
+    if let Some(truncated) = matches.truncated
+        && truncated.limit != Limit::Lines
+    {
+        warn(&truncation(truncated));
+    }
+    loop {
+        for (source, warning) in matches.gaps() {
+            outages.entry(source).or_insert_with(|| {
+                warn(&warning);
+                since
+            });
+        }
+        lines.extend(positions.advance(matches, Instant::now()));
+        lines.sort_by_key(|entry| entry.line.time);
+        lines.retain(|entry| Some(entry.line.time) >= args.since);
+        match std::io::stdout().write_all(render(&lines, args)?.as_bytes()) {
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
+            written => written.context("write to standard output")?,
+        }
+        lines.clear();
+        tokio::time::sleep(INTERVAL).await;
+        since = std::mem::replace(&mut started, Instant::now());
+        matches = retry(&mut search, &mut kubeconfig, since).await?;
+        let gaps = matches.gaps();
+        let mut ended = outages.clone();
+        ended.retain(|source, _| !gaps.contains_key(source));
+        for (source, start) in ended {
+            search.only = Some(source.clone());
+            let missed = retry(&mut search, &mut kubeconfig, start).await?;
+            search.only = None;
+            if missed.gaps().contains_key(&source) {
+                // The extra search failed too, so hold back this source's newest lines. Printing
+                // them would advance the source's position, and the older, missed lines would never
+                // be printed.
+                matches.lines.retain(|entry| !source.has(entry));
+                continue;
+            }
+            outages.remove(&source);
+            if let Some(truncated) = missed.truncated {
+                let (Source::Namespace(name) | Source::Node(name)) = &source;
+                warn(&format!(
+                    "{name} has too many lines to catch up on; some up to {} were skipped",
+                    truncated.until
+                ));
+            }
+            lines.extend(positions.catch_up(missed.lines, before_tail, Instant::now()));
+        }
+        if let Some(truncated) = matches.truncated
+            && positions.has_gap(&matches)
+        {
+            warn(&format!(
+                "lines arrive too fast; some up to {} were skipped",
+                truncated.until
+            ));
+        }
+    }
+}
+
+/// Searches, and retries transient errors on a random server. Reloads the kubeconfig once if the
+/// credentials have expired.
+async fn retry(
+    search: &mut Search<'_>,
+    kubeconfig: &mut Kubeconfig,
+    since: Instant,
+) -> Result<Matches> {
+    let deadline = Instant::now() + RETRY_FOR;
+    let mut has_reloaded = false;
+    let mut has_warned = false;
+    loop {
+        match search.run(Window::Since(since)).await {
+            Ok(matches) => return Ok(matches),
+            Err(SearchError::Refused { code: 401, .. }) if !has_reloaded => {
+                *kubeconfig = load::again(&search.args.admin, kubeconfig)?;
+                has_reloaded = true;
+            }
+            Err(error) if is_transient(&error) && Instant::now() < deadline => {
+                if !std::mem::replace(&mut has_warned, true) {
+                    warn(&format!(
+                        "{}; retrying",
+                        anyhow::Error::from(error).root_cause()
+                    ));
+                }
+                tokio::time::sleep(INTERVAL).await;
+            }
+            Err(error) => return Err(error.into()),
+        }
+        let mut config = kubeconfig.config();
+        config
+            .servers
+            .sort_by_cached_key(|_| caravel_host::random::value::<u32>());
+        if let Ok(client) = connect(&config).await {
+            search.client = client;
+        }
+    }
+}
+
+fn is_transient(error: &SearchError) -> bool {
+    matches!(
+        error,
+        SearchError::Timeout
+            | SearchError::Transport(_)
+            | SearchError::Refused {
+                code: 429 | 500..,
+                ..
+            }
+    )
+}

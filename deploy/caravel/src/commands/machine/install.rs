@@ -1,0 +1,473 @@
+//! `caravel install`: sets this machine up as a server, a node or both, and prints the command that joins the next one.
+//!
+//! The steps are planned before the first one runs, and `--dry-run` prints them. The flags are
+//! appended to the configuration file. Existing settings are never replaced, except for the join
+//! settings of a daemon that has not joined yet. The command reports success only once the started
+//! daemon says that it is running. It is idempotent.
+//!
+//! A [`Part`] is the machine's role: `server`, `node`, or `up` for both.
+
+mod announce;
+mod existing;
+mod proxy;
+pub mod settings;
+mod verify;
+
+use crate::cli::{Command, InstallArgs, Part};
+use crate::{config_file, daemons::preflight};
+use anyhow::Context as _;
+use caravel_diagnostics::check;
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use verify::{Expected, Listener, StartError};
+
+pub const PROGRAM: &str = "/usr/local/bin/caravel";
+/// A marker file next to the configuration. It tells `uninstall` that `install`, not the user,
+/// copied the binary.
+pub const COPIED: &str = ".program-copied";
+pub const UNITS: &str = "/etc/systemd/system";
+/// The directories in which a distribution's package installs systemd units.
+const PACKAGED_UNITS: [&str; 2] = ["/lib/systemd/system", "/usr/lib/systemd/system"];
+/// The binary that the packaged units run.
+const PACKAGED_PROGRAM: &str = "/usr/bin/caravel";
+
+impl Part {
+    pub fn command(self) -> &'static str {
+        match self {
+            Part::Server => "server",
+            Part::Node => "node",
+            Part::Up => "up",
+        }
+    }
+
+    pub fn unit(self) -> &'static str {
+        match self {
+            Part::Server => "caravel-server.service",
+            Part::Node => "caravel-node.service",
+            Part::Up => "caravel.service",
+        }
+    }
+
+    fn unit_text(self) -> &'static str {
+        match self {
+            Part::Server => include_str!("../../../../systemd/caravel-server.service"),
+            Part::Node => include_str!("../../../../systemd/caravel-node.service"),
+            Part::Up => include_str!("../../../../systemd/caravel.service"),
+        }
+    }
+}
+
+/// The facts about this machine that [`plan`] depends on.
+struct Machine {
+    /// The path of the running binary.
+    program: PathBuf,
+    systemd: bool,
+    /// Whether a package has already installed the systemd unit.
+    packaged: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum InstallAction {
+    Copy {
+        from: PathBuf,
+        to: PathBuf,
+    },
+    Write {
+        path: PathBuf,
+        text: String,
+        mode: u32,
+    },
+    Run(Vec<String>),
+}
+
+impl std::fmt::Display for InstallAction {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            InstallAction::Copy { from, to } => {
+                write!(f, "copy {} to {}", from.display(), to.display())
+            }
+            InstallAction::Write { path, .. } => write!(f, "write {}", path.display()),
+            InstallAction::Run(words) => write!(f, "{}", words.join(" ")),
+        }
+    }
+}
+
+/// Returns the `--config` flag that the daemon needs, or an empty string for the default path. The
+/// quoting works for both systemd and a shell.
+fn config_flag(config: &Path) -> String {
+    if config == Path::new(config_file::DEFAULT) {
+        return String::new();
+    }
+    format!(" --config '{}'", config.display())
+}
+
+/// Lists the steps of the installation. `before` and `after` are the current and the desired text
+/// of the configuration file.
+fn plan(
+    part: Part,
+    machine: &Machine,
+    (config, before, after): (&Path, &str, &str),
+) -> Vec<InstallAction> {
+    let mut steps = Vec::new();
+    let in_path = ["/usr/bin", "/usr/local/bin", "/usr/sbin", "/usr/local/sbin"]
+        .iter()
+        .any(|dir| machine.program.parent() == Some(Path::new(dir)));
+    let program = if in_path {
+        machine.program.clone()
+    } else {
+        steps.push(InstallAction::Copy {
+            from: machine.program.clone(),
+            to: PROGRAM.into(),
+        });
+        steps.push(InstallAction::Write {
+            path: config.with_file_name(COPIED),
+            text: format!("{PROGRAM}\n"),
+            mode: 0o644,
+        });
+        PROGRAM.into()
+    };
+    if before != after {
+        steps.push(write_config(config, after));
+    }
+    if !machine.systemd {
+        return steps;
+    }
+    let flag = config_flag(config);
+    if !machine.packaged || !flag.is_empty() || program != Path::new(PACKAGED_PROGRAM) {
+        steps.push(InstallAction::Write {
+            path: Path::new(UNITS).join(part.unit()),
+            text: part.unit_text().replace(
+                &format!("{PROGRAM} {}", part.command()),
+                &format!("{} {}{flag}", program.display(), part.command()),
+            ),
+            mode: 0o644,
+        });
+    }
+    for words in [
+        vec!["daemon-reload"],
+        vec!["enable", part.unit()],
+        vec!["restart", part.unit()],
+    ] {
+        let words = std::iter::once("systemctl").chain(words);
+        steps.push(InstallAction::Run(words.map(str::to_owned).collect()));
+    }
+    steps
+}
+
+/// Returns the path of the configuration file, and the settings to save in it.
+fn requested(part: Part) -> anyhow::Result<(PathBuf, settings::Mapping)> {
+    // Without `install`, `--dry-run` and `--`, this is the daemon's own command line. Global flags
+    // may be in any position.
+    let mut words =
+        Vec::from_iter(std::env::args_os().filter(|word| word != "--dry-run" && word != "--"));
+    if let Some(position) = words.iter().position(|word| word == "install") {
+        words.remove(position);
+    }
+    let mut given = settings::of_flags(part.command(), &words)?;
+    let lookup = |name: &str| std::env::var(name).ok();
+    let config = given.get("config").and_then(|path| path.as_str());
+    let config = config
+        .map(str::to_owned)
+        .or_else(|| config_file::k3s_file(&lookup, &|_| None));
+    let config = PathBuf::from(config.as_deref().unwrap_or(config_file::DEFAULT));
+    given.retain(|key, _| key != "config");
+    if config_file::reads_k3s_variables(&config) {
+        let variables = config_file::k3s::variables(&lookup, &|key| given.contains_key(key));
+        given.extend(
+            variables
+                .into_iter()
+                .map(|setting| (setting.key, setting.value)),
+        );
+    }
+    anyhow::ensure!(
+        !config
+            .to_string_lossy()
+            .contains(['\'', '\\', '%', '$', '\n']),
+        "{} cannot be named in a unit: choose a path without ', \\, % and $",
+        config.display()
+    );
+    Ok((config, given))
+}
+
+pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
+    // After the first daemon flag, clap puts every argument into `flags`, even `--dry-run`.
+    let dry_run = args.dry_run || args.flags.iter().any(|flag| flag == "--dry-run");
+    let command = args.part.command();
+    let (config, given) = &requested(args.part)?;
+    let machine = detect_machine(args.part)?;
+    if machine.systemd {
+        // systemd starts the daemon in `/`, so the configuration's relative paths are checked from
+        // there.
+        std::env::set_current_dir("/")?;
+    }
+    let before = read_config(config)?;
+    let base = settings::without_earlier_join(&before, given);
+    let after = settings::added(&base, given, config)?;
+    let daemon = settings::starting(command, &after, config)?;
+    existing::check_cluster(&daemon, &settings::new_in(&before, given)).await?;
+    if machine.systemd {
+        existing::check_role(args.part)?;
+    }
+    let earlier = settings::daemon(command, &before, config)
+        .ok()
+        .filter(settings::has_joined);
+    let is_running = earlier.is_some() && machine.systemd && existing::is_installed(args.part);
+    let is_new_server =
+        matches!(&daemon, Command::Up(args) if !args.server.etc_dir.join("peer").exists());
+    // Once a daemon has joined, its join settings must not be replaced either. The exception is a
+    // node that becomes a server, because that needs a new token.
+    if settings::has_joined(&daemon) && !is_new_server {
+        // This call only checks. Unlike `base`, `before` still has the old join settings, so it
+        // fails if one of them differs.
+        settings::added(&before, given, config)?;
+    }
+    let server = Box::pin(preflight::check(&daemon)).await?;
+    check_requirements(&daemon, dry_run).await?;
+    let mut steps = plan(args.part, &machine, (config, &before, &after));
+    if machine.systemd {
+        steps.splice(..0, proxy_step()?);
+    }
+    if dry_run {
+        for step in &steps {
+            println!("{step}");
+        }
+        println!("(nothing was done)");
+        return Ok(ExitCode::SUCCESS);
+    }
+    let restart = steps.pop_if(|_| machine.systemd);
+    steps.iter().try_for_each(perform)?;
+    let Some(restart) = restart else {
+        if let Some(server) = &server {
+            announce::join_commands(server, None);
+        }
+        println!(
+            "\nThis machine has no systemd to start it. Run it yourself, as root:\n\n    caravel {command}{}",
+            config_flag(config)
+        );
+        return Ok(ExitCode::SUCCESS);
+    };
+    let timeout = verify::timeout(&daemon);
+    let listener = Listener::bind(args.part)?;
+    perform(&restart)?;
+    let expected = Expected {
+        part: args.part,
+        config,
+        given,
+        // Only newly configured taints are verified, because a controller may have removed a taint
+        // that the Node registered with earlier.
+        taints: match &earlier {
+            Some(earlier) if taints(earlier).is_empty() => taints(&daemon),
+            _ => &[],
+        },
+    };
+    match listener.wait(&expected, timeout).await {
+        Ok(status) => {
+            // Build the server's configuration again, because it may have inherited `api-address`
+            // from the cluster when it joined.
+            let server = Box::pin(preflight::check(&daemon)).await?;
+            announce::running(&daemon, server.as_ref(), &status);
+        }
+        Err(error @ StartError::Timeout(..)) => return Err(error.into()),
+        Err(error) if is_running && before != after => {
+            let restored = perform(&write_config(config, &before)).and_then(|()| perform(&restart));
+            restored.with_context(|| format!("{error}. Restoring the configuration failed too"))?;
+            anyhow::bail!("{error}. The previous configuration was restored");
+        }
+        Err(error) => {
+            let kept = settings::without_refused(given, &error.to_string());
+            let corrected = settings::added(&base, &kept, config)?;
+            anyhow::ensure!(
+                corrected != after,
+                "{error}. The unit stays enabled, and its settings are in {}",
+                config.display()
+            );
+            // Disable the unit first: without the refused setting, a restarted daemon would join on
+            // its own.
+            let disable = ["systemctl", "disable", "--now", args.part.unit()];
+            perform(&InstallAction::Run(disable.map(str::to_owned).into()))?;
+            perform(&write_config(config, &corrected))?;
+            anyhow::bail!("{error}. That setting was removed from the file: run `install` again");
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn detect_machine(part: Part) -> anyhow::Result<Machine> {
+    Ok(Machine {
+        program: std::env::current_exe().context("find this binary's path")?,
+        systemd: Path::new("/run/systemd/system").is_dir(),
+        packaged: PACKAGED_UNITS
+            .iter()
+            .any(|dir| Path::new(dir).join(part.unit()).exists()),
+    })
+}
+
+/// Reads the configuration file. A missing file counts as empty.
+fn read_config(config: &Path) -> anyhow::Result<String> {
+    match caravel_yaml::read_file(config) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
+        read => read.with_context(|| format!("read {}", config.display())),
+    }
+}
+
+/// Prints what this machine lacks to run the daemon, and fails. A dry run continues regardless.
+async fn check_requirements(daemon: &Command, dry_run: bool) -> anyhow::Result<()> {
+    let lacking = check::lacking_for(crate::commands::machine::data_directory::of(daemon)).await;
+    if !lacking.is_empty() && !dry_run {
+        for (name, remedy) in &lacking {
+            eprintln!("MISSING  {name}: {remedy}");
+        }
+        anyhow::bail!("this machine does not meet the requirements above; nothing was changed");
+    }
+    Ok(())
+}
+
+fn taints(daemon: &Command) -> &[k8s_openapi::api::core::v1::Taint] {
+    match daemon {
+        Command::Node(args) => &args.settings.node_taint,
+        Command::Up(args) => &args.node.node_taint,
+        _ => &[],
+    }
+}
+
+fn write_config(path: &Path, text: &str) -> InstallAction {
+    InstallAction::Write {
+        path: path.into(),
+        text: text.to_owned(),
+        // The file may hold a join token.
+        mode: 0o600,
+    }
+}
+
+/// Returns the step that saves this shell's HTTP proxy variables for the systemd unit, if one is
+/// needed.
+fn proxy_step() -> anyhow::Result<Option<InstallAction>> {
+    let variable = |name: &str| std::env::var(name).ok();
+    if proxy::added("", variable).is_none() {
+        return Ok(None);
+    }
+    let before = match fs::read_to_string(proxy::FILE) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
+        read => read.with_context(|| format!("read {}", proxy::FILE))?,
+    };
+    Ok(
+        proxy::added(&before, variable).map(|text| InstallAction::Write {
+            path: proxy::FILE.into(),
+            text,
+            // A proxy's URL may hold a password.
+            mode: 0o600,
+        }),
+    )
+}
+
+fn perform(step: &InstallAction) -> anyhow::Result<()> {
+    println!("{step}");
+    execute(step).with_context(|| step.to_string())
+}
+
+/// Replaces `to` atomically: after a power failure it is the old file or the complete new one.
+fn replace(to: &Path, mut content: impl std::io::Read, mode: u32) -> std::io::Result<()> {
+    let new = caravel_host::files::Replacement::new(to, 0o600)?;
+    std::io::copy(&mut content, &mut new.file())?;
+    new.file()
+        .set_permissions(fs::Permissions::from_mode(mode))?;
+    new.commit()
+}
+
+fn execute(step: &InstallAction) -> anyhow::Result<()> {
+    match step {
+        InstallAction::Copy { from, to } => replace(to, fs::File::open(from)?, 0o755)?,
+        InstallAction::Write { path, text, mode } => {
+            if let Some(dir) = path.parent() {
+                fs::create_dir_all(dir)?;
+            }
+            replace(path, text.as_bytes(), *mode)?;
+        }
+        InstallAction::Run(words) => {
+            let status = std::process::Command::new(&words[0])
+                .args(&words[1..])
+                .status()?;
+            anyhow::ensure!(status.success(), "it failed ({status})");
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_unit_passes_the_path_of_a_non_default_configuration_file() {
+        let machine = Machine {
+            program: "/usr/bin/caravel".into(),
+            systemd: true,
+            packaged: true,
+        };
+        let steps = plan(Part::Node, &machine, (Path::new("/srv/a b.yaml"), "", ""));
+        let InstallAction::Write { text, .. } = &steps[0] else {
+            panic!("no unit: {steps:?}");
+        };
+        assert!(text.contains("\nExecStart=/usr/bin/caravel node --config '/srv/a b.yaml'\n"));
+    }
+
+    #[test]
+    fn the_planned_steps_depend_on_the_machine() {
+        let machine = |program: &str, systemd, packaged| Machine {
+            program: program.into(),
+            systemd,
+            packaged,
+        };
+        let config = Path::new("/etc/caravel/config.yaml");
+        // `after` is the desired text of the configuration file.
+        for (case, machine, after, expected) in [
+            (
+                "a download, with systemd",
+                machine("/root/caravel", true, false),
+                "a: 1\n",
+                "copy /root/caravel to /usr/local/bin/caravel; write /etc/caravel/.program-copied; write /etc/caravel/config.yaml; write /etc/systemd/system/caravel-node.service; systemctl daemon-reload; systemctl enable caravel-node.service; systemctl restart caravel-node.service",
+            ),
+            (
+                "a package, nothing to set",
+                machine("/usr/bin/caravel", true, true),
+                "",
+                "systemctl daemon-reload; systemctl enable caravel-node.service; systemctl restart caravel-node.service",
+            ),
+            (
+                "no systemd",
+                machine("/usr/bin/caravel", false, false),
+                "a: 1\n",
+                "write /etc/caravel/config.yaml",
+            ),
+        ] {
+            let steps = plan(Part::Node, &machine, (config, "", after));
+            let lines: Vec<String> = steps.iter().map(ToString::to_string).collect();
+            assert_eq!(lines.join("; "), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_step_writes_only_its_own_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let [neighbour, to, path] = ["a.part", "a", "a.yaml"].map(|name| dir.path().join(name));
+        fs::write(&neighbour, "theirs").unwrap();
+        let from = path.clone();
+        execute(&InstallAction::Write {
+            path,
+            text: "ours".into(),
+            mode: 0o600,
+        })
+        .unwrap();
+        execute(&InstallAction::Copy {
+            from,
+            to: to.clone(),
+        })
+        .unwrap();
+        assert_eq!(
+            [neighbour, to].map(|file| fs::read_to_string(file).unwrap()),
+            ["theirs", "ours"]
+        );
+    }
+}

@@ -1,0 +1,303 @@
+//! The checks before `caravel migrate`. They read the old k3s or kubeadm installation and its
+//! cluster, and report what would block or change in a migration. Nothing is modified.
+
+use super::{config_text, print_lines, read_config};
+use crate::cli::{Cli, Command, MigrateArgs};
+use crate::commands::machine::data_directory;
+use crate::commands::machine::install::settings;
+use crate::config_file::{self, FileError};
+use crate::daemons::up;
+use anyhow::{Context as _, Result, ensure};
+use caravel_api::{Encoded, Key};
+use caravel_auth::Authority;
+use caravel_client::describe;
+use caravel_migration::cluster::api::Api;
+use caravel_migration::cluster::export::{Export, export};
+use caravel_migration::cluster::selection::{Selection, select};
+use caravel_migration::cluster::{changes, credentials, findings};
+use caravel_migration::installation::{
+    self, CARAVEL_STORAGE, Distribution, Installation, K3S_STORAGE,
+};
+use caravel_migration::journal::{Cluster, Direction, Journal};
+use caravel_migration::machine;
+use caravel_migration::report::{Report, Section};
+use caravel_migration::steps::Role;
+use caravel_server::ServerConfig;
+use clap::CommandFactory as _;
+use std::path::Path;
+
+pub struct Survey {
+    pub report: Report,
+    /// The initial state of this machine's migration. It has not been written to disk yet.
+    pub journal: Journal,
+    /// The number of Nodes in the old cluster. It is 0 unless this machine is a server.
+    pub nodes: usize,
+    /// The new cluster's CA, if this machine is a server.
+    pub authority: Option<Authority>,
+}
+
+/// The objects that were exported from the old cluster, converted to records for Caravel's
+/// datastore.
+pub struct Import {
+    pub cluster: Cluster,
+    pub selection: Selection,
+    pub records: Vec<(Key, Encoded)>,
+}
+
+impl Import {
+    pub fn of(export: Export, installation: &Installation, report: &mut Report) -> Self {
+        findings::of_machines(&export, report);
+        let (servers, api_urls, listeners) =
+            (export.servers(), export.api_urls(), export.listeners());
+        let selection = select(export.objects, installation);
+        let mut records = Vec::new();
+        for object in &selection.kept {
+            match caravel_server::import::records(object.plural(), &object.json) {
+                Ok(own) => records.extend(own),
+                Err(error) => {
+                    let subject = format!("{object}: {}", describe(&error));
+                    report.add(
+                        Section::Blocker,
+                        subject,
+                        "Caravel cannot store these objects. Correct or delete them.",
+                    );
+                }
+            }
+        }
+        let cluster = Cluster {
+            servers,
+            api_urls,
+            listeners,
+            inventory: changes::inventory(&selection.kept),
+        };
+        Self {
+            cluster,
+            selection,
+            records,
+        }
+    }
+}
+
+pub async fn run(args: &MigrateArgs, config: &Path) -> Result<Survey> {
+    let (mut installation, old) = installation::detect()?;
+    if args.server.is_some() && installation.storage.is_some() {
+        // k3s puts local volumes below the servers' `data-dir` on every node, so this machine's own
+        // setting does not count.
+        installation.storage = Some(
+            args.storage_dir
+                .clone()
+                .unwrap_or_else(|| K3S_STORAGE.into()),
+        );
+    }
+    let (node, old_ca) = installation
+        .identity()
+        .context("read the kubelet's credentials")?;
+    let mut report = Report::default();
+    machine::findings::check(&installation, &mut report).await?;
+    for (setting, remedy) in old.omitted {
+        report.add(Section::Warning, setting, remedy);
+    }
+    let mut keys = old.keys;
+    keys.insert("node-name".into(), node.as_str().into());
+    let (mut import, mut authority, mut nodes) = (None, None, 0);
+    if installation.is_server {
+        keys.insert("name".into(), node.as_str().into());
+        let api = Api::open(&installation.admin_kubeconfig)?;
+        let export = export(&api).await.context("read the old cluster")?;
+        nodes = export.nodes();
+        let found = import.insert(Import::of(export, &installation, &mut report));
+        found
+            .selection
+            .add_settings(installation.distribution, &mut keys);
+        match credentials::authority(&installation, &api, &mut report).await {
+            Ok(created) => authority = Some(created),
+            Err(error) => {
+                let message = "The old CA must sign the new one. Put its key on this server for the migration.";
+                report.add(Section::Blocker, describe(&error), message);
+            }
+        }
+    }
+    let config_before = read_config(config)?;
+    ensure!(
+        !config_before.contains(config_text::MARKER),
+        "{} has the settings of an earlier migration: remove them, with their comment",
+        config.display()
+    );
+    let mut journal = Journal {
+        role: match (installation.is_server, &args.server) {
+            (true, None) => Role::FirstServer,
+            (true, Some(_)) => Role::Server,
+            (false, _) => Role::Node,
+        },
+        installation,
+        node,
+        old_ca,
+        url: String::new(),
+        config_before,
+        settings: keys,
+        environment: old.environment,
+        cluster: Cluster::default(),
+        founding: None,
+        volumes: Vec::new(),
+        done: Vec::new(),
+        direction: Direction::Forward,
+    };
+    set_join(&mut journal, args);
+    let server = match check_settings(&journal, config, &mut report).await {
+        Ok(server) => server,
+        Err(error) => {
+            let message = format!(
+                "Caravel refuses these settings. Change them in the old installation, or override their keys in {}.",
+                config.display()
+            );
+            match error.downcast_ref::<FileError>() {
+                Some(FileError::Mistakes(mistakes)) => {
+                    for mistake in mistakes {
+                        report.add(Section::Blocker, without_place(mistake), &message);
+                    }
+                }
+                _ => report.add(Section::Blocker, describe(&error), &message),
+            }
+            None
+        }
+    };
+    if let Some(server) = server
+        .as_ref()
+        .filter(|_| journal.role == Role::FirstServer)
+    {
+        journal.url = server.node_url();
+    }
+    if let Some(import) = import {
+        let dns = server.as_ref().map(ServerConfig::dns_ip);
+        findings::of_objects(&import.selection, &journal.installation, dns, &mut report);
+        journal.cluster = import.cluster;
+    }
+    Ok(Survey {
+        report,
+        journal,
+        nodes,
+        authority,
+    })
+}
+
+/// Removes the leading `FILE:LINE: ` from a message about a setting. That line would mislead,
+/// because the settings have not been written to the file yet.
+fn without_place(message: &str) -> &str {
+    message
+        .split_once(": ")
+        .filter(|(place, _)| place.starts_with('/'))
+        .map_or(message, |(_, rest)| rest)
+}
+
+pub fn set_join(journal: &mut Journal, args: &MigrateArgs) {
+    if let (Some(url), Some(token)) = (&args.server, &args.token) {
+        let key = if journal.role == Role::Node {
+            "server"
+        } else {
+            "join"
+        };
+        journal.settings.insert(key.into(), url.as_str().into());
+        journal
+            .settings
+            .insert("token".into(), token.as_str().into());
+        journal.url.clone_from(url);
+    }
+}
+
+pub fn daemon_name(journal: &Journal) -> &'static str {
+    if journal.role == Role::Node {
+        "node"
+    } else {
+        "up"
+    }
+}
+
+/// Returns the parsed command that the daemon will run with, and its server's configuration if it
+/// has a server.
+pub async fn daemon(journal: &Journal, config: &Path) -> Result<(Command, Option<ServerConfig>)> {
+    let daemon = settings::starting(
+        daemon_name(journal),
+        &config_text::of(journal, config)?,
+        config,
+    )?;
+    let Command::Up(args) = &daemon else {
+        return Ok((daemon, None));
+    };
+    let server = Box::pin(up::server_config(args)).await?;
+    server.check()?;
+    Ok((daemon, Some(server)))
+}
+
+async fn check_settings(
+    journal: &Journal,
+    config: &Path,
+    report: &mut Report,
+) -> Result<Option<ServerConfig>> {
+    let text = config_text::of(journal, config)?;
+    let words = vec![
+        "caravel".into(),
+        format!("--config={}", config.display()).into(),
+        daemon_name(journal).into(),
+    ];
+    let file = config_file::merge(words, &Cli::command(), &|_| false, &|_| Ok(text.clone()))?;
+    for (message, _) in &file.notices {
+        report.add(
+            Section::Warning,
+            without_place(message),
+            "These settings have no effect on Caravel.",
+        );
+    }
+    let (daemon, server) = Box::pin(daemon(journal, config)).await?;
+    let data = data_directory::of(&daemon).context("the daemon runs no node")?;
+    let has_datastore = server
+        .as_ref()
+        .is_some_and(|server| caravel_server::preflight::has_datastore(&server.data_dir));
+    if has_datastore || caravel_bootstrap::joining::identity_file(&data).exists() {
+        let message = "Caravel already has a cluster here. Remove it with `caravel uninstall`, which deletes its data.";
+        report.add(Section::Blocker, "this machine", message);
+    }
+    if journal.installation.storage.is_some() && data.join("volumes") != Path::new(CARAVEL_STORAGE)
+    {
+        let message = "The volumes need one path on all machines. Remove this key, and make its default a symbolic link instead.";
+        report.add(Section::Blocker, "node-data-dir", message);
+    }
+    for (name, remedy) in caravel_diagnostics::check::lacking_for(Some(data)).await {
+        report.add(
+            Section::Blocker,
+            format!("{name}: {remedy}"),
+            "This machine lacks what Caravel needs.",
+        );
+    }
+    Ok(server)
+}
+
+impl Survey {
+    pub fn print(&self) {
+        let installation = &self.journal.installation;
+        let role = if installation.is_server {
+            "server"
+        } else {
+            "node"
+        };
+        print_lines([format!(
+            "{} is a {role} of a {} cluster.",
+            self.journal.node,
+            installation.name()
+        )]);
+        if installation.distribution == Distribution::K3s {
+            println!(
+                "This command was tested on Kubernetes in k3s's layout. k3s itself was never run."
+            );
+        }
+        if !installation.is_server {
+            println!(
+                "Only this machine is checked. Run `caravel migrate check` on a server for the cluster's objects."
+            );
+        }
+        print_lines(self.report.lines());
+        match self.report.subjects(Section::Blocker).count() {
+            0 => println!("\nNothing blocks the migration."),
+            count => println!("\nThe migration is blocked. Blockers: {count}."),
+        }
+    }
+}

@@ -1,0 +1,469 @@
+//! `caravel uninstall`: removes Caravel from this machine, but no file that Caravel did not create. Prompts before it deletes data.
+//!
+//! Processes that could restart others are stopped first. The command is idempotent, and resumes an
+//! interrupted run. The test clusters of `caravel lab` are not affected, because their processes
+//! run in other network namespaces.
+
+use crate::cli::{Cli, Command, Part, UninstallArgs};
+use crate::commands::machine::install::{COPIED, PROGRAM, UNITS};
+use anyhow::Context as _;
+use caravel_bootstrap::joining;
+use caravel_lab::{cgroups, mounts};
+use caravel_runtime::state::Process;
+use clap::{CommandFactory as _, Parser as _};
+use owned::Owned;
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{BufRead as _, IsTerminal as _, Write as _};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+mod owned;
+
+const DATA: &str = "/var/lib/caravel";
+const RUN: &str = "/run/caravel";
+const KUBELET: &str = "/var/lib/kubelet";
+const POD_LOGS: &str = "/var/log/pods";
+const DEFAULT_CGROUP: &str = "/caravel";
+const LOG_LINKS: &str = "/var/log/containers";
+/// How long a process gets to exit. A server first transfers its leadership.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a node gets to terminate its pods. It normally exits within its `shutdown-grace-period`.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The configuration keys that locate the installation. An error in any other key does not prevent
+/// its removal.
+const KEYS: [&str; 8] = [
+    "bridge",
+    "cgroup-parent",
+    "cni-bin-dir",
+    "cni-conf-dir",
+    "cni-timeout",
+    "etc-dir",
+    "node-data-dir",
+    "server-data-dir",
+];
+
+/// The installation's paths on this machine, from its configuration.
+struct InstallPaths {
+    /// The node's data directory.
+    node: PathBuf,
+    /// The cgroup of all pods.
+    pods: String,
+    /// The cgroup of the node's helper processes, such as the DNS server.
+    services: String,
+    /// The cgroup of the fencing enforcers: processes that stop pods when the node's Lease expires.
+    enforcers: String,
+    /// The cgroup of the processes that mount shared volumes.
+    clients: String,
+    bridge: String,
+    cni: caravel_cni::Settings,
+    /// The server's data directory.
+    server: PathBuf,
+    etc: PathBuf,
+}
+
+impl InstallPaths {
+    fn read(config: &Path) -> anyhow::Result<Self> {
+        let words = crate::config_file::up_with(&KEYS, config, &Cli::command())?;
+        let Command::Up(args) = Cli::try_parse_from(words)?.command else {
+            anyhow::bail!("cannot parse the settings of `caravel up`");
+        };
+        Ok(Self {
+            node: args.node.node_data_dir,
+            pods: format!("{}/kubepods", args.node.cgroup_parent.trim_end_matches('/')),
+            services: caravel_bootstrap::resident::confinement::cgroup(&args.node.cgroup_parent),
+            enforcers: caravel_fencing::enforcer::cgroup(&args.node.cgroup_parent),
+            clients: caravel_volumes::shared::cgroup(&args.node.cgroup_parent),
+            bridge: args.node.bridge,
+            cni: args.node.cni.plugins(),
+            server: args.server.server_data_dir,
+            etc: args.server.etc_dir,
+        })
+    }
+
+    /// The node's files, except the data of its volumes: images, containers, and pods' directories
+    /// and logs.
+    fn node_files(&self) -> Vec<Owned> {
+        let mut all = owned::below(KUBELET, owned::KUBELET);
+        all.extend(owned::below(POD_LOGS, owned::POD_LOGS));
+        // Another kubelet on this machine would name its pod directories the same way, so only the
+        // pods that Caravel recorded may match. `pods` lists all of them. The other two directories
+        // cover the pods of release 0.2.0.
+        for owned in &mut all {
+            owned.pod_records = vec![
+                self.node.join("pods"),
+                self.node.join("network"),
+                Path::new(RUN).join("sandboxes"),
+            ];
+        }
+        all.extend(owned::below("/run", &["caravel"]));
+        all.extend(owned::below(&self.node, owned::NODE));
+        all.extend(owned::below("/etc/caravel", owned::NODE_KEYS));
+        all
+    }
+
+    /// The data that is deleted unless `--keep-data` is set: volumes, the datastore, keys and the
+    /// configuration.
+    fn data(&self) -> Vec<Owned> {
+        let mut all = owned::below(&self.node, owned::VOLUMES);
+        all.extend(owned::below(&self.server, owned::SERVER));
+        all.extend(owned::below(&self.etc, owned::ETC));
+        all
+    }
+}
+
+pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode> {
+    Box::pin(uninstall(args, config, false)).await
+}
+
+/// Stops the pods gracefully, as a shutdown of the machine does, and then removes everything but
+/// the data and the program. `caravel migrate revert` uses this.
+pub async fn shut_down(config: &Path) -> anyhow::Result<()> {
+    let nodes = daemons(&["node", "up"]);
+    for node in &nodes {
+        node.signal(nix::libc::SIGPWR)?;
+    }
+    // Poll often, so that the unit is disabled before systemd restarts the daemon that has exited.
+    let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
+    while nodes.iter().any(Process::is_alive) && Instant::now() < deadline {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let args = UninstallArgs {
+        dry_run: false,
+        yes: true,
+        keep_data: true,
+    };
+    Box::pin(uninstall(&args, config, true)).await.map(drop)
+}
+
+pub fn server_directory(config: &Path) -> anyhow::Result<PathBuf> {
+    Ok(InstallPaths::read(config)?.server)
+}
+
+async fn uninstall(
+    args: &UninstallArgs,
+    config: &Path,
+    is_revert: bool,
+) -> anyhow::Result<ExitCode> {
+    anyhow::ensure!(
+        nix::unistd::geteuid().is_root(),
+        "uninstalling needs root privileges: run it as root"
+    );
+    let places = InstallPaths::read(config)?;
+    let (mut to_remove, data) = (places.node_files(), places.data());
+    let loses_data = !args.keep_data && data.iter().any(|owned| !owned.paths().is_empty());
+    if !args.keep_data {
+        to_remove.extend(data);
+    }
+    print_removals(&to_remove);
+    if args.dry_run {
+        println!("(nothing was done)");
+        return Ok(ExitCode::SUCCESS);
+    }
+    if !args.yes && !confirmed(loses_data)? {
+        println!("nothing was done");
+        return Ok(ExitCode::FAILURE);
+    }
+    let copied = config.with_file_name(COPIED).exists();
+    let installed = stop_units()?;
+    stop_processes(&places, is_revert)?;
+    remove_cni(&places).await;
+    // List the paths again: the daemon may have created more while the prompt was open.
+    let paths: Vec<PathBuf> = to_remove.iter().flat_map(Owned::paths).collect();
+    unmount_below(&paths)?;
+    remove_cgroups(&places)?;
+    caravel_network::leave(&places.bridge, dns_address(&places.node)).await?;
+    for path in &paths {
+        remove(path)?;
+    }
+    remove_dangling_log_links()?;
+    if !is_revert && (installed || copied) {
+        remove(Path::new(PROGRAM))?;
+        remove(&config.with_file_name(COPIED))?;
+    }
+    caravel_upgrade::installer::remove_uploads(Path::new(PROGRAM))?;
+    remove_leftovers(&places, &to_remove);
+    print_kept(&to_remove);
+    println!("Caravel was removed from this machine");
+    Ok(ExitCode::SUCCESS)
+}
+
+fn print_removals(to_remove: &[Owned]) {
+    println!("This stops Caravel and all its containers on this machine, and removes:");
+    for owned in to_remove {
+        match owned.paths().as_slice() {
+            [] => {}
+            [path] => println!("    {}", path.display()),
+            all => println!(
+                "    {} ({})",
+                owned.root.join(owned.pattern).display(),
+                all.len()
+            ),
+        }
+    }
+}
+
+/// Stops the daemons first, and then the containers and their shims.
+fn stop_processes(places: &InstallPaths, is_revert: bool) -> anyhow::Result<()> {
+    end(&daemons(&["server", "node", "up"]), STOP_TIMEOUT)?;
+    end(
+        &daemons(&["dns", "ingress", "balancer", "wireguard"]),
+        Duration::from_secs(2),
+    )?;
+    // A fencing enforcer gets time to exit cleanly. SIGKILL would leave its hardware watchdog
+    // armed, which would then reset the machine.
+    end(
+        &daemons(&[caravel_fencing::enforcer::COMMAND]),
+        STOP_TIMEOUT,
+    )?;
+    if is_revert {
+        // If the daemon had crashed, its containers are still running, so they get SIGTERM here.
+        // Any that remain are killed below.
+        let pids = cgroups::processes(&places.pods).into_iter();
+        let left = Vec::from_iter(pids.filter_map(Process::of));
+        _ = end(&left, STOP_TIMEOUT);
+    }
+    cgroups::kill_all(&places.pods, STOP_TIMEOUT)?;
+    end(&shims(), Duration::from_secs(2))
+}
+
+/// Detaches the pods from their CNI networks, and removes the built-in plugin.
+async fn remove_cni(places: &InstallPaths) {
+    let records = places.node.join(caravel_cni::DIRECTORY);
+    for error in caravel_cni::Attachments::open(places.cni.clone(), records)
+        .delete_all()
+        .await
+    {
+        println!("a CNI plugin may keep a pod's address: {error}");
+    }
+    caravel_cni::builtin::uninstall(&places.cni);
+}
+
+fn unmount_below(paths: &[PathBuf]) -> anyhow::Result<()> {
+    // Only mounts strictly below a removed path are detached. A user's disk that is mounted at that
+    // path, or next to it, stays mounted.
+    let inside = |point: &Path| {
+        paths
+            .iter()
+            .any(|path| point.starts_with(path) && point != path)
+    };
+    mounts::detach_below_but(Path::new("/"), |point| !inside(point))?;
+    Ok(())
+}
+
+fn remove_cgroups(places: &InstallPaths) -> anyhow::Result<()> {
+    cgroups::remove(&places.pods)?;
+    cgroups::remove(&places.services)?;
+    cgroups::remove(&places.enforcers)?;
+    // The client process of a shared volume may still be flushing its writes, so it is not killed.
+    if cgroups::remove(&places.clients).is_err() {
+        println!("a client of a shared volume still waits for its servers");
+    }
+    if places.pods.strip_suffix("/kubepods") == Some(DEFAULT_CGROUP) {
+        for directory in caravel_runtime::cgroup::Hierarchy::detect().directories(DEFAULT_CGROUP) {
+            let _ = fs::remove_dir(directory);
+        }
+    }
+    Ok(())
+}
+
+/// Removes the plugin sockets, and the directories that are now empty. Failures are ignored.
+fn remove_leftovers(places: &InstallPaths, to_remove: &[Owned]) {
+    let _ = fs::remove_dir(places.etc.join("static-pods"));
+    for name in caravel_agent::PLUGIN_SOCKETS {
+        let _ = fs::remove_file(Path::new(KUBELET).join(name));
+    }
+    for name in caravel_agent::PLUGIN_DIRECTORIES {
+        let _ = fs::remove_dir(Path::new(KUBELET).join(name));
+    }
+    for owned in to_remove {
+        owned.remove_empty_directories();
+    }
+    for if_empty in [DATA, LOG_LINKS] {
+        let _ = fs::remove_dir(if_empty);
+    }
+}
+
+/// Names the directories that still contain files which Caravel did not create.
+fn print_kept(to_remove: &[Owned]) {
+    let roots = to_remove.iter().map(|owned| owned.root.as_path());
+    let has_files = |root: &&Path| fs::read_dir(root).is_ok_and(|mut all| all.next().is_some());
+    let left = roots
+        .filter(|root| *root != Path::new("/run"))
+        .filter(has_files);
+    for root in left.collect::<BTreeSet<_>>() {
+        println!("kept the other files in {}", root.display());
+    }
+}
+
+/// Prompts the user, and returns whether they agreed. With `loses_data`, it first warns that data
+/// will be deleted.
+pub fn confirmed(loses_data: bool) -> anyhow::Result<bool> {
+    anyhow::ensure!(
+        std::io::stdin().is_terminal(),
+        "cannot ask for confirmation without a terminal: pass --yes"
+    );
+    if loses_data {
+        print!("The cluster's data on this machine will be deleted permanently. ");
+    }
+    print!("Continue? [y/N] ");
+    std::io::stdout().flush()?;
+    let mut answer = String::new();
+    std::io::stdin().lock().read_line(&mut answer)?;
+    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+}
+
+/// Disables the units, removes those that `caravel install` wrote, and returns whether there were
+/// any. Units from a package are left to the package manager.
+fn stop_units() -> anyhow::Result<bool> {
+    let mounts = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
+    // A simulated host of `caravel lab` has another mount namespace than PID 1. There, systemctl
+    // would act on the real machine.
+    if !Path::new("/run/systemd/system").is_dir() || mounts("1") != mounts("self") {
+        return Ok(false);
+    }
+    let mut installed = false;
+    let systemctl = |words: &[&str]| {
+        let output = std::process::Command::new("systemctl").args(words).output();
+        output.context("run systemctl")
+    };
+    for part in [Part::Server, Part::Node, Part::Up] {
+        // The exit status is ignored, because this fails for a unit that was never installed.
+        systemctl(&["disable", "--now", part.unit()])?;
+        match fs::remove_file(Path::new(UNITS).join(part.unit())) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(error).context("remove the unit");
+            }
+            removed => installed |= removed.is_ok(),
+        }
+    }
+    systemctl(&["daemon-reload"])?;
+    Ok(installed)
+}
+
+/// Returns the Caravel processes that run one of `commands` in this network namespace.
+fn daemons(commands: &[&str]) -> Vec<Process> {
+    let network = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/net")).ok();
+    let here = network("self");
+    let me = std::process::id().to_string();
+    let Ok(all) = fs::read_dir("/proc") else {
+        return Vec::new();
+    };
+    let pids = all
+        .flatten()
+        .filter_map(|entry| entry.file_name().into_string().ok());
+    pids.filter(|pid| *pid != me && pid.bytes().all(|byte| byte.is_ascii_digit()))
+        .filter(|pid| {
+            let program = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
+            // The link of a binary that was replaced reads "caravel (deleted)".
+            let ours = program
+                .file_name()
+                .is_some_and(|name| name.to_string_lossy().starts_with("caravel"));
+            let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            let command = line.split('\0').skip(1).find(|word| !word.starts_with('-'));
+            ours && command.is_some_and(|command| commands.contains(&command))
+                && network(pid) == here
+        })
+        .filter_map(|pid| Process::of(pid.parse().ok()?))
+        .collect()
+}
+
+/// Returns the running shims of containers and pod sandboxes, from the runtime's records.
+fn shims() -> Vec<Process> {
+    let dirs = ["containers", "sandboxes"].map(|kind| Path::new(RUN).join(kind));
+    let entries = dirs
+        .iter()
+        .filter_map(|dir| fs::read_dir(dir).ok())
+        .flatten();
+    entries
+        .flatten()
+        .filter_map(|entry| fs::read(entry.path().join("shim.json")).ok())
+        .filter_map(|bytes| serde_json::from_slice::<Process>(&bytes).ok())
+        .filter(Process::is_alive)
+        .collect()
+}
+
+/// Sends SIGTERM, and then SIGKILL to the processes that are still running after `timeout`.
+fn end(processes: &[Process], timeout: Duration) -> anyhow::Result<()> {
+    for process in processes {
+        process.signal(nix::libc::SIGTERM)?;
+    }
+    let end = Instant::now() + timeout;
+    while processes.iter().any(Process::is_alive) {
+        if Instant::now() >= end {
+            for process in processes {
+                process.signal(nix::libc::SIGKILL)?;
+            }
+            let gone = Instant::now() + Duration::from_secs(5);
+            while processes.iter().any(Process::is_alive) {
+                anyhow::ensure!(Instant::now() < gone, "a process did not exit");
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            return Ok(());
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    Ok(())
+}
+
+fn dns_address(node: &Path) -> Option<IpAddr> {
+    let identity = fs::read(joining::identity_file(node)).ok()?;
+    let identity: serde_json::Value = serde_json::from_slice(&identity).ok()?;
+    identity["dns_ip"].as_str()?.parse().ok()
+}
+
+/// Removes the links in `/var/log/containers` that point to deleted pod logs.
+fn remove_dangling_log_links() -> anyhow::Result<()> {
+    for entry in fs::read_dir(LOG_LINKS).into_iter().flatten().flatten() {
+        if fs::read_link(entry.path()).is_ok_and(|to| to.starts_with(POD_LOGS) && !to.exists()) {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+fn remove(path: &Path) -> anyhow::Result<()> {
+    let is_directory = fs::symlink_metadata(path).is_ok_and(|meta| meta.is_dir());
+    let removed = if is_directory {
+        let emptied = fs::File::open(path).and_then(caravel_tree::empty);
+        emptied.and_then(|()| fs::remove_dir(path))
+    } else {
+        fs::remove_file(path)
+    };
+    match removed {
+        // A mount point is emptied, but cannot be removed.
+        Err(error) if error.raw_os_error() == Some(nix::libc::EBUSY) => Ok(()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        removed => removed.with_context(|| format!("remove {}", path.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_mistake_in_a_path_prevents_the_removal() {
+        for (text, expected) in [
+            (
+                "max_pods: 1\r\nmtu: abc\r\nnode-data-dir: /srv/a b\r\n",
+                "/srv/a b",
+            ),
+            (
+                "junk: 1\n\nnode-data-dir: [/a, /b]",
+                ":3: node-data-dir must be a single value, not a list",
+            ),
+        ] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            fs::write(&file, text).unwrap();
+            let found = match InstallPaths::read(file.path()) {
+                Ok(paths) => paths.node.display().to_string(),
+                Err(error) => error.to_string(),
+            };
+            assert!(found.ends_with(expected), "{found}");
+        }
+    }
+}

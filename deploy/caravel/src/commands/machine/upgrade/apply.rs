@@ -1,0 +1,144 @@
+//! `caravel upgrade apply`: upgrades every machine through the API (ADR 57). [`run`] lists the steps.
+//!
+//! A machine first runs the new binary *on trial*, and rolls back unless this command confirms it
+//! in time. The command stores no state: each run queries the machines for the binary that they
+//! run, so running it again resumes.
+
+mod client;
+mod distribute;
+mod plan;
+mod programs;
+mod restart;
+mod survey;
+
+use crate::cli::ApplyArgs;
+use crate::commands::progress::Progress;
+use crate::commands::quorum::{member, snapshot};
+use anyhow::Context as _;
+use caravel_client::describe;
+use client::Client;
+use futures::StreamExt as _;
+use plan::{Machine, Plan};
+use programs::Programs;
+use std::cell::{Cell, RefCell};
+use std::io::IsTerminal as _;
+use std::process::ExitCode;
+use std::time::Instant;
+
+const RESUME: &str = "run the same command again to resume";
+const INTERRUPTED: &str = "interrupted. Run the same command again to resume, and keep this first snapshot. \
+    Otherwise a machine that is on trial rolls back to its old binary after --timeout";
+
+/// The state that the steps of an upgrade share.
+struct Upgrade {
+    args: ApplyArgs,
+    client: Client,
+    programs: Programs,
+    progress: RefCell<Progress>,
+}
+
+pub async fn run(args: ApplyArgs) -> anyhow::Result<ExitCode> {
+    let programs = Programs::open(&args.files, &args.sha256).await?;
+    let client = Client::connect(&member::kubeconfig(&args.admin)?).await?;
+    let machines = survey::machines(&client, &args.skip).await?;
+    programs.check(&args.admin).await?;
+    let plan = Plan::new(machines, &programs.target(), &args.skip);
+    println!("\n{}\n{}", programs.describe(), plan.table());
+    plan.refuse_if_blocked()?;
+    if args.dry_run {
+        println!("Nothing was changed.");
+        return Ok(ExitCode::SUCCESS);
+    }
+    let pending = plan.pending();
+    if !pending.is_empty() {
+        confirm(&args, pending.len())?;
+        // Never overwrite the snapshot of an interrupted run. It was taken before any machine was
+        // upgraded, so it is the only one that the old binary can certainly restore.
+        let mut file = args.snapshot.clone();
+        if let Some(earlier) = file.take_if(|file| file.exists()) {
+            println!("{} exists, and is kept", earlier.display());
+        }
+        let saved = snapshot::save_to(&args.admin, file).await;
+        let (_, path) = saved.context("nothing was changed, because the snapshot failed")?;
+        println!("Saved the snapshot {}", path.display());
+        let upgrade = Upgrade {
+            args,
+            client,
+            programs,
+            progress: RefCell::new(Progress::begin()),
+        };
+        let distributed = distribute::to_all(&upgrade, &pending).await;
+        distributed.context("no machine was restarted")?;
+        tokio::select! {
+            restarted = upgrade.restart_all(pending) => restarted?,
+            Ok(()) = tokio::signal::ctrl_c() => anyhow::bail!(INTERRUPTED),
+        }
+    }
+    println!("{}", plan.summary()?);
+    Ok(ExitCode::SUCCESS)
+}
+
+fn confirm(args: &ApplyArgs, machines: usize) -> anyhow::Result<()> {
+    if args.yes || !std::io::stdin().is_terminal() {
+        return Ok(());
+    }
+    eprint!("Save a snapshot, and upgrade {machines} machines? [y/N] ");
+    let mut reply = String::new();
+    std::io::stdin().read_line(&mut reply)?;
+    let is_yes = matches!(reply.trim().to_lowercase().as_str(), "y" | "yes");
+    anyhow::ensure!(is_yes, "cancelled; nothing was changed");
+    Ok(())
+}
+
+impl Upgrade {
+    /// Erases the progress line, and prints `line`.
+    fn report(&self, line: &str) {
+        self.progress.replace(Progress::begin());
+        println!("{line}");
+    }
+
+    /// Restarts the followers, then the leader, then the nodes. After a failure, only the restarts
+    /// in progress are completed.
+    async fn restart_all(&self, pending: Vec<&Machine>) -> anyhow::Result<()> {
+        let (total, done) = (pending.len(), Cell::new(0));
+        let restart = async |machine: &Machine| {
+            let began = Instant::now();
+            let position = format!("[{}/{total}]", done.get() + 1);
+            let restarted = restart::run(self, machine, &position).await;
+            restarted.with_context(|| machine.to_string())?;
+            done.set(done.get() + 1);
+            let (done, seconds) = (done.get(), began.elapsed().as_secs());
+            self.report(&format!(
+                "[{done}/{total}] {machine} is upgraded ({seconds} s)"
+            ));
+            anyhow::Ok(())
+        };
+        let stopped = |error: anyhow::Error| {
+            let done = done.get();
+            anyhow::anyhow!(
+                "{}. Stopped after {done} of {total} machines; {RESUME}",
+                describe(&error)
+            )
+        };
+        let (mut servers, nodes): (Vec<_>, Vec<_>) = pending
+            .into_iter()
+            .partition(|machine| machine.server.is_some());
+        while !servers.is_empty() {
+            let next = restart::next_server(self, &servers).await;
+            let next = servers.remove(next.map_err(stopped)?);
+            restart(next).await.map_err(stopped)?;
+        }
+        let failure = RefCell::new(None);
+        let parallel = usize::from(self.args.parallel);
+        let nodes = futures::stream::iter(nodes).for_each_concurrent(parallel, async |node| {
+            if failure.borrow().is_none()
+                && let Err(error) = restart(node).await
+                && let Some(earlier) = failure.replace(Some(error))
+            {
+                self.report(&describe(&earlier));
+            }
+        });
+        nodes.await;
+        failure.into_inner().map(stopped).map_or(Ok(()), Err)
+    }
+}

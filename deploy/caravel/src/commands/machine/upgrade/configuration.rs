@@ -1,0 +1,96 @@
+//! Checks that this program's daemons accept the machine's configuration file, and the files that it names.
+
+use crate::cli::{Cli, Command, NodeSettings, ServerArgs};
+use crate::config_file;
+use caravel_client::describe;
+use clap::{CommandFactory as _, Parser as _};
+use std::ffi::OsString;
+use std::path::Path;
+
+/// Checks the file for `up`, `node` and `server`, because the file does not say which daemon reads
+/// it. An invalid value is an error if any of the three rejects it. A missing key is an error only
+/// if all three need it.
+pub fn check(path: &Path) -> Result<(), String> {
+    mistakes(path).map_err(|lines| lines.replace('\n', "; "))
+}
+
+/// As [`check`], with one mistake on each line.
+pub fn mistakes(path: &Path) -> Result<(), String> {
+    let mut verdict = Err(String::new());
+    for daemon in ["up", "node", "server"] {
+        let args = ["caravel", daemon, "--config"]
+            .map(OsString::from)
+            .into_iter()
+            .chain([path.into()]);
+        let read = |name: &str| match caravel_yaml::read_file(name) {
+            // Without a configuration file the check continues, because a node still reads
+            // registries.yaml.
+            Err(error)
+                if name == config_file::DEFAULT && error.kind() == std::io::ErrorKind::NotFound =>
+            {
+                Ok(String::new())
+            }
+            read => read,
+        };
+        let merged = config_file::merge(args.collect(), &Cli::command(), &|_| false, &read);
+        let merged = merged.map_err(|error| match error {
+            config_file::FileError::Mistakes(mistakes) => mistakes.join("\n"),
+            other => describe(&anyhow::Error::from(other)),
+        })?;
+        match Cli::try_parse_from(&merged.args) {
+            Ok(cli) => {
+                load_files(cli.command).map_err(|error| merged.locate(&describe(&error)))?;
+                verdict = Ok(());
+            }
+            Err(error) => verdict = verdict.map_err(|_| merged.explain(&error)),
+        }
+    }
+    verdict
+}
+
+/// Checks a running daemon's arguments, with its environment and its configuration file.
+pub async fn of_daemon(arguments: Vec<OsString>) -> anyhow::Result<()> {
+    let arguments = std::iter::once("caravel".into()).chain(arguments);
+    let is_set = |name: &str| std::env::var_os(name).is_some();
+    let read = |name: &str| caravel_yaml::read_file(name);
+    let merged = match config_file::merge(arguments.collect(), &Cli::command(), &is_set, &read) {
+        Err(config_file::FileError::Mistakes(mistakes)) => anyhow::bail!(mistakes.join("; ")),
+        merged => merged?,
+    };
+    let cli = Cli::try_parse_from(&merged.args);
+    let mut cli = cli.map_err(|error| anyhow::anyhow!(merged.explain(&error)))?;
+    crate::cli::daemon::cluster_wide::add_keys(&mut cli.command, &merged.settings);
+    config_file::hazards::join_by_server_key(&mut cli.command, &merged);
+    config_file::hazards::refuse_second_cluster(&cli.command, &merged)?;
+    let loaded = crate::daemons::preflight::check(&cli.command)
+        .await
+        .map(drop);
+    loaded.map_err(|error| anyhow::anyhow!(merged.locate(&describe(&error))))
+}
+
+/// Loads the files that a daemon reads when it starts, to validate them.
+fn load_files(command: Command) -> anyhow::Result<()> {
+    match command {
+        Command::Server(args) => load_server_files(*args),
+        Command::Node(args) => load_node_files(&args.settings),
+        Command::Up(args) => {
+            load_server_files(args.server)?;
+            load_node_files(&args.node)
+        }
+        _ => Ok(()),
+    }
+}
+
+fn load_node_files(settings: &NodeSettings) -> anyhow::Result<()> {
+    settings.images.settings()?;
+    Ok(caravel_images::Registries::load(&settings.registries).map(drop)?)
+}
+
+fn load_server_files(args: ServerArgs) -> anyhow::Result<()> {
+    args.audit.into_log()?;
+    args.sign_in.into_settings()?;
+    args.s3.into_config()?;
+    args.metrics.into_config().check()?;
+    caravel_scheduler::Config::load(args.scheduler_config.as_deref())?;
+    Ok(())
+}
