@@ -5,35 +5,20 @@
 //! `--network` is given. The module `findings` evaluates the facts without I/O. No secret is
 //! requested, and text that looks like one is redacted from a bundle.
 
-mod add_ons;
-mod addresses;
-mod api_services;
 mod bundle;
-mod clocks;
-mod components;
-mod daemons;
 mod facts;
 mod findings;
-mod ingress_classes;
+pub mod machines;
 mod network;
-mod node_remedies;
-mod objects;
-mod orphaned_volumes;
-pub mod quorum;
 mod redact;
-mod site_certificates;
-mod stock_kubelets;
-mod tunnels;
-mod unsupported;
-mod warnings;
-mod webhooks;
+mod resources;
 pub mod what_if;
 
 use crate::plain::plain;
 use caravel_client::{Kubeconfig, describe};
 use caravel_health::failure;
-use components::Components;
 use findings::{Finding, Severity};
+use machines::components::Components;
 use serde_json::json;
 use std::path::Path;
 
@@ -71,7 +56,7 @@ impl Diagnosis {
         let mut checked = checked(&facts);
         let mut prediction = None;
         if facts.nodes.is_ok() {
-            checked.extend(Box::pin(objects::check(kubeconfig, &mut findings)).await);
+            checked.extend(Box::pin(resources::objects::check(kubeconfig, &mut findings)).await);
             let report = what_if::request(kubeconfig, None)
                 .await
                 .unwrap_or_else(|error| failure::Report {
@@ -145,23 +130,28 @@ pub async fn report(kubeconfig: &Kubeconfig) -> serde_json::Value {
 async fn examine(kubeconfig: &Kubeconfig, facts: &facts::Facts) -> (Vec<Finding>, Components) {
     let mut findings = findings::findings(facts);
     // Clock findings come first, since a wrong clock may cause the others.
-    let clocks = Box::pin(clocks::findings(kubeconfig, facts)).await;
+    let clocks = Box::pin(machines::clocks::findings(kubeconfig, facts)).await;
     findings.splice(..0, clocks);
     let mut components = Components::default();
     if facts.nodes.is_ok() {
         components = Box::pin(Components::gather(kubeconfig, facts)).await;
         findings.extend(components.findings(facts.replaceable_leader()));
-        findings.extend(unsupported::findings(kubeconfig).await);
-        findings.extend(add_ons::findings(kubeconfig).await);
-        findings.extend(webhooks::findings(kubeconfig, facts).await);
-        findings.extend(Box::pin(warnings::findings(kubeconfig, facts)).await);
-        findings.extend(Box::pin(tunnels::findings(kubeconfig, facts)).await);
-        findings.extend(Box::pin(stock_kubelets::findings(kubeconfig, facts)).await);
-        findings.extend(Box::pin(addresses::findings(kubeconfig, facts)).await);
-        findings.extend(Box::pin(orphaned_volumes::findings(kubeconfig, facts)).await);
-        findings.extend(Box::pin(site_certificates::findings(kubeconfig, facts.now)).await);
-        findings.extend(api_services::findings(kubeconfig).await);
-        findings.extend(ingress_classes::findings(kubeconfig).await);
+        findings.extend(resources::unsupported::findings(kubeconfig).await);
+        findings.extend(resources::add_ons::findings(kubeconfig).await);
+        findings.extend(resources::webhooks::findings(kubeconfig, facts).await);
+        findings.extend(Box::pin(machines::warnings::findings(kubeconfig, facts)).await);
+        findings.extend(Box::pin(machines::tunnels::findings(kubeconfig, facts)).await);
+        findings.extend(Box::pin(machines::stock_kubelets::findings(kubeconfig, facts)).await);
+        findings.extend(Box::pin(machines::addresses::findings(kubeconfig, facts)).await);
+        findings.extend(Box::pin(machines::orphaned_volumes::findings(kubeconfig, facts)).await);
+        findings.extend(
+            Box::pin(resources::site_certificates::findings(
+                kubeconfig, facts.now,
+            ))
+            .await,
+        );
+        findings.extend(resources::api_services::findings(kubeconfig).await);
+        findings.extend(resources::ingress_classes::findings(kubeconfig).await);
         findings.sort_by_key(|finding| finding.severity);
     }
     (findings, components)

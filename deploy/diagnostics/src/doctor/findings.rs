@@ -5,7 +5,7 @@
 //! that does not run Caravel.
 
 use super::facts::{Facts, NodeFacts, Server};
-use super::node_remedies;
+use super::machines::node_remedies;
 use crate::certificate::{Span, display_name};
 use caravel_rpc::cluster::v1::Alarm;
 use caravel_rpc::cluster::v1::alarm::Kind;

@@ -2,7 +2,7 @@
 //! `caravel doctor --what-if`. The web UI's node page shows the same prediction.
 
 use super::findings::{Finding, Severity};
-use super::objects::{self, qualified};
+use super::resources::objects::{self, qualified};
 use crate::plain::plain;
 use caravel_client::Kubeconfig;
 use caravel_health::failure::{Impact, MachineReport, Outcome, Report};

@@ -13,7 +13,7 @@ macro_rules! embed {
         UiFile {
             name: $name,
             content_type: $content_type,
-            gzip: include_bytes!(concat!("../../../../../ui/dist/", $name, ".gz")),
+            gzip: include_bytes!(concat!("../../../../../../ui/dist/", $name, ".gz")),
             plain: OnceLock::new(),
         }
     };
@@ -31,7 +31,7 @@ pub fn config() -> UiConfig {
     UiConfig {
         files: &FILES,
         servers: Some(|kubeconfig| {
-            async move { doctor::quorum::report(&read(&kubeconfig)?).await }.boxed()
+            async move { doctor::machines::quorum::report(&read(&kubeconfig)?).await }.boxed()
         }),
         doctor: Some(|kubeconfig| {
             async move { Ok(doctor::report(&read(&kubeconfig)?).await) }.boxed()

@@ -2,8 +2,8 @@
 //! daemon of an older release reports none.
 
 use super::daemons;
-use super::facts::Facts;
-use super::findings::{Finding, Severity};
+use crate::doctor::facts::Facts;
+use crate::doctor::findings::{Finding, Severity};
 use caravel_client::Kubeconfig;
 use caravel_exporter::warnings::{self, MAX_ENTRIES, PATH, Report};
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,7 +5,7 @@ use caravel_node_state::health::NO_POD_RANGE;
 use caravel_node_state::phrases;
 
 /// Returns the remedy for a Ready condition whose status is not True.
-pub(super) fn not_ready(status: &str, message: &str) -> &'static str {
+pub(crate) fn not_ready(status: &str, message: &str) -> &'static str {
     const BY_MESSAGE: &[(&str, &str)] = &[
         (
             phrases::SHUTTING_DOWN,
@@ -55,7 +55,7 @@ pub(super) fn not_ready(status: &str, message: &str) -> &'static str {
 }
 
 /// Like [`not_ready`], for a node that runs the upstream kubelet instead of Caravel.
-pub(super) fn stock_not_ready(status: &str, message: &str) -> &'static str {
+pub(crate) fn stock_not_ready(status: &str, message: &str) -> &'static str {
     if status == "Unknown" {
         "check that the machine is on and reaches the server in its /etc/kubernetes/kubelet.conf, then `systemctl status kubelet` there. If it is permanently lost: `kubectl delete node`"
     } else if lacks_network_plugin(message) {
@@ -70,7 +70,7 @@ fn lacks_network_plugin(message: &str) -> bool {
     message.contains("NetworkPluginNotReady")
 }
 
-pub(super) fn pressure(condition: &str, is_caravel: bool) -> &'static str {
+pub(crate) fn pressure(condition: &str, is_caravel: bool) -> &'static str {
     match condition {
         "PIDPressure" if !is_caravel => {
             "limit each pod with the kubelet's podPidsLimit, or raise the sysctl kernel.pid_max"

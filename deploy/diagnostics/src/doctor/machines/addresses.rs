@@ -1,8 +1,8 @@
 //! Reports running nodes that have the same InternalIP. That works only if pod traffic is encrypted
 //! with WireGuard.
 
-use super::facts::Facts;
-use super::findings::{Finding, Severity};
+use crate::doctor::facts::Facts;
+use crate::doctor::findings::{Finding, Severity};
 use caravel_client::{Api, Kubeconfig, connect};
 use caravel_net::node::POD_ENCRYPTION;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
@@ -30,7 +30,7 @@ pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
 }
 
 /// Whether pod traffic is encrypted. The setting is an annotation of the default ServiceCIDR.
-pub(super) async fn is_encrypted(kubeconfig: &Kubeconfig) -> anyhow::Result<bool> {
+pub(crate) async fn is_encrypted(kubeconfig: &Kubeconfig) -> anyhow::Result<bool> {
     let client = connect::connect(&kubeconfig.config()).await?;
     let range = Api::<ServiceCIDR>::all(client).get("kubernetes").await?;
     let annotations = range.metadata.annotations.unwrap_or_default();

@@ -1,6 +1,6 @@
 //! Requests a JSON report from each server and node. One that does not serve it, such as an older release, is left out.
 
-use super::facts::Facts;
+use crate::doctor::facts::Facts;
 use caravel_client::{Kubeconfig, connect};
 use futures::{StreamExt as _, stream};
 use http_body_util::{BodyExt as _, Limited};
@@ -17,7 +17,7 @@ const MAX_LISTED: usize = 5;
 
 /// Fetches the JSON at `path` from each daemon that responds in time. Each result is labelled
 /// `server NAME` or `node NAME`.
-pub(super) async fn from_all<T: DeserializeOwned>(
+pub(crate) async fn from_all<T: DeserializeOwned>(
     kubeconfig: &Kubeconfig,
     facts: &Facts,
     path: &str,
@@ -43,7 +43,7 @@ pub(super) async fn from_all<T: DeserializeOwned>(
 }
 
 /// Like [`from_all`], for the Caravel nodes only.
-pub(super) async fn from_nodes<T: DeserializeOwned>(
+pub(crate) async fn from_nodes<T: DeserializeOwned>(
     client: &kube::Client,
     facts: &Facts,
     path: &str,
@@ -90,7 +90,7 @@ async fn fetch<T: DeserializeOwned>(
 }
 
 /// Lists the daemons that share a finding, such as `node a, node b and 3 more`.
-pub(super) fn subject(daemons: &[String]) -> String {
+pub(crate) fn subject(daemons: &[String]) -> String {
     let mut subject = daemons[..daemons.len().min(MAX_LISTED)].join(", ");
     if daemons.len() > MAX_LISTED {
         subject += &format!(" and {} more", daemons.len() - MAX_LISTED);

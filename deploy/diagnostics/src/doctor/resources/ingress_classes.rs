@@ -1,7 +1,7 @@
 //! Finds Ingresses whose IngressClass does not exist. An Ingress is not reported if Caravel's
 //! built-in class is configured to serve that class name too.
 
-use super::findings::{Finding, Severity};
+use crate::doctor::findings::{Finding, Severity};
 use caravel_client::{Api, Kubeconfig, connect};
 use caravel_ingress_rules::{class_name, stands_in_for};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};

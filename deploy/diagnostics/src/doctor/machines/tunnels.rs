@@ -3,8 +3,8 @@
 //! node's kubelet port, as behind NAT. A *stock* (upstream) kubelet opens none.
 
 use super::addresses;
-use super::facts::Facts;
-use super::findings::{Finding, Severity};
+use crate::doctor::facts::Facts;
+use crate::doctor::findings::{Finding, Severity};
 use crate::node_route::{self, Route};
 use caravel_client::{Kubeconfig, connect};
 use futures::{StreamExt as _, stream};

@@ -2,8 +2,8 @@
 //! for example, after a restore of a datastore snapshot from before the volumes were created.
 
 use super::daemons::from_nodes;
-use super::facts::Facts;
-use super::findings::{Finding, Severity};
+use crate::doctor::facts::Facts;
+use crate::doctor::findings::{Finding, Severity};
 use caravel_api::storage::{LOCAL_PATH, local_path_parameters};
 use caravel_client::{Api, Kubeconfig, connect};
 use k8s_openapi::api::core::v1::PersistentVolume;

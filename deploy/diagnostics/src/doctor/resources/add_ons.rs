@@ -3,7 +3,7 @@
 //!
 //! Such an add-on installs without an error. It is recognized by the `hostPath` volumes or the command of its pods.
 
-use super::findings::{Finding, Severity};
+use crate::doctor::findings::{Finding, Severity};
 use caravel_client::{Api, Kubeconfig, connect};
 use caravel_net::node::POD_NETWORK;
 use caravel_pod::status::{is_terminal, phase};

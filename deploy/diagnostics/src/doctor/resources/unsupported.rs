@@ -1,6 +1,6 @@
 //! Lists the pods and workloads that use a field which Caravel does not honour yet.
 
-use super::findings::{Finding, Severity};
+use crate::doctor::findings::{Finding, Severity};
 use caravel_api::ResourceType;
 use caravel_api::kinds::KINDS;
 use caravel_client::{Kubeconfig, connect, describe};

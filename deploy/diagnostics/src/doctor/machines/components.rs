@@ -2,8 +2,8 @@
 //! a named loop of a daemon, such as the scheduler, which the daemon supervises and restarts.
 
 use super::daemons;
-use super::facts::Facts;
-use super::findings::{Finding, Severity};
+use crate::doctor::facts::Facts;
+use crate::doctor::findings::{Finding, Severity};
 use caravel_client::Kubeconfig;
 use caravel_supervisor::{PATH, State, Status};
 use serde::{Deserialize, Serialize};
@@ -13,7 +13,7 @@ const MAX_COMPONENTS: usize = 256;
 
 /// The components of each daemon, by `server NAME` or `node NAME`.
 #[derive(Default, Serialize)]
-pub(super) struct Components(BTreeMap<String, Report>);
+pub(crate) struct Components(BTreeMap<String, Report>);
 
 /// One daemon's components. The list is truncated as it is decoded, because a node is not trusted.
 #[derive(Serialize, Deserialize)]

@@ -1,7 +1,7 @@
 //! Reports the aggregated APIs that are unavailable. Any of them can break discovery, `kubectl top`
 //! or the deletion of namespaces.
 
-use super::findings::{Finding, Severity};
+use crate::doctor::findings::{Finding, Severity};
 use caravel_client::{Api, Kubeconfig, connect};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use std::time::Duration;

@@ -2,9 +2,9 @@
 //! cluster settings that break their pods' network, and their CertificateSigningRequests that await
 //! approval.
 
-use super::facts::Facts;
-use super::findings::{Finding, Severity};
 use super::{addresses, daemons};
+use crate::doctor::facts::Facts;
+use crate::doctor::findings::{Finding, Severity};
 use caravel_client::{Api, Kubeconfig, connect};
 use caravel_registry::certificates::signers::KUBELET_SERVING;
 use caravel_registry::certificates::x509::Request;

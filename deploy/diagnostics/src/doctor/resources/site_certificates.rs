@@ -1,7 +1,7 @@
 //! Reports the certificates of Ingresses and Gateways that are overdue for renewal, and the ACME
 //! orders that fail.
 
-use super::findings::{Finding, Severity};
+use crate::doctor::findings::{Finding, Severity};
 use caravel_client::{Kubeconfig, connect};
 use jiff::Timestamp;
 use serde::Deserialize;

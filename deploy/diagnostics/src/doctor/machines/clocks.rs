@@ -4,8 +4,8 @@
 //! The request carries no credential and verifies no certificate, since with a wrong clock either
 //! may seem expired. Only the `Date` header of the response is used.
 
-use super::facts::Facts;
-use super::findings::{Finding, SET_CLOCK, Severity, distance};
+use crate::doctor::facts::Facts;
+use crate::doctor::findings::{Finding, SET_CLOCK, Severity, distance};
 use caravel_client::Kubeconfig;
 use futures::{StreamExt as _, stream};
 use jiff::Timestamp;

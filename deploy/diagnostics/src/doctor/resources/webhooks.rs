@@ -1,7 +1,7 @@
 //! Reports the admission and conversion webhooks that a server cannot call.
 
-use super::facts::Facts;
-use super::findings::{Finding, Severity};
+use crate::doctor::facts::Facts;
+use crate::doctor::findings::{Finding, Severity};
 use caravel_client::{Kubeconfig, connect};
 use futures::future::join_all;
 use serde::Deserialize;

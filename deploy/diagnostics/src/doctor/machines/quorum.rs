@@ -1,7 +1,7 @@
 //! Builds the summary of the servers for the web UI's overview: the Raft quorum and leader,
 //! replication lag, disks, and the last backup.
 
-use super::facts::{self, Server};
+use crate::doctor::facts::{self, Server};
 use caravel_client::Kubeconfig;
 use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! Requests the API server's report on unhealthy objects, which the web UI's Overview also shows,
 //! and adds it to the findings of `caravel doctor` (ADR 88).
 
-use super::findings::{Finding, Severity};
+use crate::doctor::findings::{Finding, Severity};
 use anyhow::Context as _;
 use caravel_client::{Kubeconfig, connect, describe};
 use caravel_health::{Fix, Reference, Report};
@@ -30,7 +30,7 @@ pub async fn check(kubeconfig: &Kubeconfig, findings: &mut Vec<Finding>) -> Opti
     None
 }
 
-pub(super) async fn request<T: DeserializeOwned>(
+pub(crate) async fn request<T: DeserializeOwned>(
     kubeconfig: &Kubeconfig,
     path: &str,
 ) -> anyhow::Result<T> {
@@ -121,7 +121,7 @@ fn merge(report: Report, findings: &mut Vec<Finding>) -> String {
     checked
 }
 
-pub(super) fn qualified(
+pub(crate) fn qualified(
     Reference {
         namespace, name, ..
     }: &Reference,
