@@ -1,9 +1,10 @@
 //! Removes a lab (a test cluster on one machine) completely. It needs only the lab's directory,
 //! works in any state, and is idempotent.
 
+use crate::hosts::{cgroups, mounts};
 use crate::layout::Layout;
+use crate::network::links;
 use crate::record::Record;
-use crate::{cgroups, links, mounts};
 use anyhow::Context as _;
 use std::fs;
 use std::time::{Duration, Instant};

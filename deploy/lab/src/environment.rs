@@ -2,10 +2,10 @@
 //! on one machine. The `ACC_*` variables are for acceptance test suites that run commands on nodes
 //! or stop them.
 
-use crate::daemon;
+use crate::hosts::daemon;
 use crate::layout::Layout;
+use crate::network::resolver::ZONE;
 use crate::record::Record;
-use crate::resolver::ZONE;
 use anyhow::Context as _;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

@@ -9,38 +9,23 @@
 //! - A *pin* is a bind mount that keeps a host's namespace alive.
 //!
 //! The names of links, tables and cgroups are derived from the directory ([`layout`]), and
-//! processes are found by their cgroup ([`cgroups`]), so `down` also cleans up after a crash. A lab
+//! processes are found by their cgroup ([`hosts::cgroups`]), so `down` also cleans up after a crash. A lab
 //! must never touch what belongs to another lab or to the machine.
 
-pub mod balance;
-pub mod cgroups;
-pub mod cni;
-pub mod cut;
-pub mod daemon;
-pub mod delay;
-pub mod disk;
 pub mod down;
-pub mod enter;
 pub mod environment;
-pub mod features;
-pub mod host;
-pub mod images;
-pub mod isolation;
+mod faults;
+mod hosts;
 pub mod layout;
-pub mod links;
-pub mod memory;
-pub mod mounts;
-mod namespaces;
-pub mod nat;
-pub mod process;
-pub mod reboot;
+mod network;
 pub mod record;
-pub mod resolver;
 mod spawn;
 pub mod status;
-pub mod subnet;
 pub mod up;
 
+pub use faults::{cut, delay, disk, isolation, memory, reboot};
+pub use hosts::{cgroups, daemon, enter, features, host, images, mounts, process};
 pub use layout::Layout;
+pub use network::{balance, cni, links, nat, resolver, subnet};
 pub use record::{Host, Record, Role};
 pub use up::UpOptions;

@@ -1,12 +1,12 @@
 //! `lab status`: shows the state of the simulated hosts in a lab (a test cluster on one machine),
 //! and the network partitions (*cuts*) and delays between them.
 
-use crate::cut::{self, Cut};
-use crate::daemon;
-use crate::delay::{self, Delay};
-use crate::isolation;
+use crate::faults::cut::{self, Cut};
+use crate::faults::delay::{self, Delay};
+use crate::faults::isolation;
+use crate::hosts::daemon;
+use crate::hosts::process::Process;
 use crate::layout::Layout;
-use crate::process::Process;
 use crate::record::{Record, Role};
 use caravel_client::{Config, Kubeconfig, grpc};
 use caravel_rpc::cluster::v1::cluster_client::ClusterClient;

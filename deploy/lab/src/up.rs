@@ -5,11 +5,14 @@
 //! simulates a server, a node or a router. The namespaces are *pinned*, which means kept alive by
 //! bind mounts. The lab's *record* is its saved description, `lab.json`.
 
-use crate::cni::{self, Cni};
-use crate::features::{Families, Features};
+use crate::down;
+use crate::faults::disk;
+use crate::hosts::features::{Families, Features};
+use crate::hosts::{cgroups, daemon, host, images};
 use crate::layout::Layout;
+use crate::network::cni::{self, Cni};
+use crate::network::{links, nat, subnet};
 use crate::record::{self, Host, Record};
-use crate::{cgroups, daemon, disk, down, host, images, links, nat, subnet};
 use anyhow::Context as _;
 use caravel_auth::certificate;
 use caravel_auth::join::{self, SECRET_NAMESPACE, Scope};

@@ -9,10 +9,13 @@
 //! eth0 egress -> TAP device -> relay (waits, or drops) -> TAP device -> eth0
 //! ```
 
+use crate::faults::cut;
+use crate::hosts::process::Process;
+use crate::hosts::{daemon, enter};
 use crate::layout::Layout;
-use crate::process::Process;
+use crate::network::links;
 use crate::record::{Host, Record, Role, ipv6};
-use crate::{cut, daemon, enter, links, spawn};
+use crate::spawn;
 use anyhow::Context as _;
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};

@@ -6,7 +6,7 @@
 //! a host that is powered off are attached to the dead end too.
 
 use crate::layout::Layout;
-use crate::links;
+use crate::network::links;
 use crate::record::{Host, Record};
 use anyhow::Context as _;
 use std::process::Command;

@@ -5,7 +5,7 @@
 //! takes no space on the real disk. A host without its own disk cannot be filled.
 
 use crate::layout::Layout;
-use crate::links::run_with_input;
+use crate::network::links::run_with_input;
 use crate::record::{Host, Record};
 use anyhow::Context as _;
 use nix::errno::Errno;

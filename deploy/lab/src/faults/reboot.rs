@@ -4,9 +4,11 @@
 //!
 //! The machine's page cache is not dropped, so unsynced writes survive. `tests/chaos` covers those with a simulated disk.
 
+use crate::faults::isolation;
+use crate::hosts::{cgroups, daemon, enter, host};
 use crate::layout::Layout;
+use crate::network::links;
 use crate::record::{Host, Record};
-use crate::{cgroups, daemon, enter, host, isolation, links};
 use anyhow::Context as _;
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};

@@ -2,11 +2,11 @@
 //! ready servers ([`caravel_client::balance`]).
 //!
 //! This runs as a separate process, `caravel lab balance`, which is also the DNS server of the
-//! lab's simulated hosts ([`crate::resolver`]).
+//! lab's simulated hosts ([`crate::network::resolver`]).
 
 use crate::layout::Layout;
+use crate::network::resolver;
 use crate::record::Record;
-use crate::resolver;
 use anyhow::Context as _;
 use caravel_client::{Kubeconfig, balance};
 use std::net::Ipv4Addr;

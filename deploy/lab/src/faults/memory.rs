@@ -5,9 +5,9 @@
 //! that host only. A node reads `/proc/meminfo`, which ignores cgroups, so the host gets its own
 //! copy, whose free memory is what remains below the cap.
 
-use crate::cgroups;
+use crate::hosts::cgroups;
 use crate::layout::Layout;
-use crate::links::run_with_input;
+use crate::network::links::run_with_input;
 use crate::record::Host;
 use anyhow::Context as _;
 use std::fs;

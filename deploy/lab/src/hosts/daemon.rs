@@ -1,10 +1,11 @@
 //! Configures, starts and stops the daemon of a simulated host in a lab, which is a test cluster on
 //! one machine. None of this affects the host's containers.
 
+use crate::faults::isolation;
+use crate::hosts::enter;
+use crate::hosts::process::Process;
 use crate::layout::Layout;
-use crate::process::Process;
 use crate::record::{Host, Record, Role};
-use crate::{enter, isolation};
 use anyhow::Context as _;
 use nix::sys::signal::Signal;
 use std::fs;
@@ -35,7 +36,7 @@ pub fn configure(
     layout: &Layout,
     record: &Record,
     host: &Host,
-    features: crate::features::Features,
+    features: crate::hosts::features::Features,
     extra: &[String],
 ) -> anyhow::Result<()> {
     let mut lines = match host.role {

@@ -6,11 +6,12 @@
 //! private directories are stored in the lab's directory, and are bind-mounted only inside the
 //! host's mount namespace.
 
-use crate::cgroups;
-use crate::enter::NAMESPACES;
+use crate::hosts::cgroups;
+use crate::hosts::enter::NAMESPACES;
+use crate::hosts::namespaces;
 use crate::layout::{Layout, OWN};
+use crate::network::links;
 use crate::record::{Host, Record};
-use crate::{links, namespaces};
 use anyhow::Context as _;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use std::fs;
@@ -68,7 +69,7 @@ pub fn create(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<(
     let pin = |namespace: &str| layout.pin(&host.name, namespace);
     namespaces::create(&|| prepare(layout, host, &resolver), &pin)?;
     links::connect(layout, record, host)?;
-    crate::cni::restore(layout, host)
+    crate::network::cni::restore(layout, host)
 }
 
 /// Runs in the new namespaces, and puts the host's own files in place.

@@ -1,7 +1,7 @@
 //! Creates the namespaces of a simulated host in a lab (a test cluster on one machine). Each is
 //! *pinned* with a bind mount, so that it exists without a process.
 
-use crate::enter::NAMESPACES;
+use crate::hosts::enter::NAMESPACES;
 use crate::spawn;
 use anyhow::Context as _;
 use nix::errno::Errno;

@@ -6,7 +6,7 @@
 //! lab runs and their errors are readable.
 
 use crate::layout::Layout;
-use crate::nat;
+use crate::network::nat;
 use crate::record::{Host, Record, Role, ipv6, nth};
 use anyhow::Context as _;
 use serde_json::Value;

@@ -4,7 +4,7 @@
 //! cluster.
 
 use crate::layout::Layout;
-use crate::links::run_with_input;
+use crate::network::links::run_with_input;
 use crate::record::{Host, Record, ipv6};
 use anyhow::Context as _;
 use caravel_net::node::pod_ranges;

@@ -3,7 +3,7 @@
 //! alive.
 #![allow(unsafe_code)]
 
-use crate::cgroups;
+use crate::hosts::cgroups;
 use crate::layout::Layout;
 use crate::spawn;
 use anyhow::Context as _;

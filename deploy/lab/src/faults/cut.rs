@@ -12,7 +12,7 @@
 //! ```
 
 use crate::layout::Layout;
-use crate::links::mac_address;
+use crate::network::links::mac_address;
 use crate::record::{Host, Record, ipv6};
 use anyhow::Context as _;
 use serde::Serialize;
