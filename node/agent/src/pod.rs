@@ -7,20 +7,13 @@
 //! unfinished.
 
 pub(crate) mod actor;
-pub(crate) mod backoff;
 mod checkpoint;
-mod conditions;
-mod kill;
 pub(crate) mod marker;
 pub(crate) mod observed;
-pub(crate) mod order;
-mod patch;
 pub(crate) mod paths;
-pub(crate) mod phase;
 pub(crate) mod plan;
 mod recovery;
 pub(crate) mod resize;
-mod restart_all;
 pub(crate) mod status;
 pub(crate) mod steps;
 pub(crate) mod termination;

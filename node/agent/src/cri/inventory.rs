@@ -16,7 +16,7 @@ use tonic::Status;
 
 use crate::container::label;
 use crate::container::qos;
-use crate::pod::order;
+use crate::pod::plan::order;
 
 const ID_DIGITS: usize = 64;
 

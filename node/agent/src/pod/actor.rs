@@ -28,6 +28,7 @@ use tokio::time::Instant;
 use super::observed::{ImageState, Observed, ProbeType};
 use super::paths::PodPaths;
 use super::plan::{self, Step, plan};
+use super::plan::{backoff, order};
 use super::resize::{Change, ResizeError};
 use super::status::{SHOW_PULL_ERROR, status};
 use super::steps::container_spec::Start;
@@ -41,7 +42,7 @@ use super::steps::status_writer::StatusWriter;
 use super::steps::storage::{LostMount, StorageMonitor};
 use super::steps::volumes::{Volumes, VolumesError};
 use super::unwind::{self, StepError};
-use super::{backoff, checkpoint, marker, order, recovery};
+use super::{checkpoint, marker, recovery};
 use crate::admission::{Pending, Refusal};
 use crate::container::label;
 use crate::pod::termination::Demand;
@@ -315,7 +316,7 @@ impl Actor {
             let is_standalone = connectivity.is_standalone();
             self.inspect().await;
             let now = caravel_api::time::now_micro();
-            super::restart_all::observe(&self.pod, &mut self.seen, now);
+            super::plan::restart_all::observe(&self.pod, &mut self.seen, now);
             self.seen.holds_claims = self.executors.sandboxes.holds_claims(&uid);
             let demand = demands.borrow_and_update().get(&uid).cloned();
             if let Some(demand) = demand {

@@ -15,19 +15,22 @@
 //! the pod is being deleted               Stop, then CleanUp, then DeleteObject
 //! ```
 
+pub mod backoff;
+pub mod kill;
+pub mod order;
+pub mod restart_all;
+
 use caravel_fencing::Permit;
 use caravel_runtime::ContainerState;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 
-use super::backoff;
-use super::kill;
 use super::observed::{ImageState, Observed, Stage};
-use super::order::{self, Role, image};
-use super::phase::{self, restarts};
 use super::resize;
+use super::status::phase::{self, restarts};
 use crate::container::label::pod_format;
 use crate::pod::termination::Cause;
+use order::{Role, image};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {

@@ -6,6 +6,9 @@
 //! Phases, reasons and messages follow pkg/kubelet (getPhase, convertToAPIContainerStatuses) and
 //! pkg/kubelet/status/generate.go. Conditions that others own (readiness gates) are never touched.
 
+pub mod conditions;
+pub mod patch;
+pub mod phase;
 mod waiting;
 
 use std::net::IpAddr;
@@ -20,13 +23,13 @@ use k8s_openapi::api::core::v1::{
     ContainerStatus, HostIP, Pod, PodIP, PodSpec, PodStatus, VolumeMount, VolumeMountStatus,
 };
 
-use super::backoff;
 use super::observed::{Attempt, ImageState, Observed};
-use super::order::{self, Role, image};
-use super::phase::{self, Phase};
+use super::plan::backoff;
+use super::plan::order::{self, Role, image};
 use super::resize;
 use super::termination::FENCED;
-use crate::pod::conditions::{self, Facts};
+use conditions::Facts;
+use phase::Phase;
 use waiting::waiting;
 
 /// How long a failed pull shows as ErrImagePull before it shows as ImagePullBackOff.

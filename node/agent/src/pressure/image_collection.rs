@@ -23,8 +23,8 @@ use tokio::time::Instant;
 use super::image_policy::{Records, plan};
 use crate::config::ImageThresholds;
 use crate::container::label;
-use crate::pod::order;
 use crate::pod::paths::PodPaths;
+use crate::pod::plan::order;
 
 const PERIOD: Duration = Duration::from_secs(300);
 /// The delay between attempts to free layers while the store is busy.

@@ -14,8 +14,9 @@ use tokio::time::Instant;
 
 use super::Actor;
 use crate::pod::observed::{Attempt, Stage};
+use crate::pod::status::phase;
 use crate::pod::termination::{Cause, Demand};
-use crate::pod::{marker, phase, plan};
+use crate::pod::{marker, plan};
 
 impl Actor {
     /// Applies the node's demand to terminate or suspend the pod. This is idempotent. A pod whose

@@ -23,6 +23,8 @@ use crate::container::label::pod_format;
 use crate::container::spec::SpecError;
 use crate::pod::checkpoint::{Checkpoint, Stopping};
 use crate::pod::observed::{Attempt, ImageState, ProbeType, Probes, Stage, StartFailure};
+use crate::pod::plan;
+use crate::pod::plan::{backoff, kill, order};
 use crate::pod::steps::container_spec::{Start, TargetNotRunning};
 use crate::pod::steps::image::NoImage;
 use crate::pod::steps::sandbox::{CreatedSandbox, SandboxError};
@@ -31,7 +33,6 @@ use crate::pod::steps::stop::{self, signal_number};
 use crate::pod::steps::storage::LostMount;
 use crate::pod::termination::{Cause, Demand, IMMEDIATE, Termination};
 use crate::pod::unwind::{self, StepError};
-use crate::pod::{backoff, kill, order, plan};
 
 /// The back-off after a failure to set up the sandbox or the volumes.
 const SETUP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(16));

@@ -13,9 +13,9 @@ use tokio::sync::watch;
 
 use super::{Actor, StepResult};
 use crate::pod::observed::ProbeType;
+use crate::pod::plan::{kill, order};
 use crate::pod::steps::probe::{self, Verdict, Watched};
 use crate::pod::unwind::{self, StepError};
-use crate::pod::{kill, order};
 use crate::probes::handler::{self, ActionError};
 
 impl Actor {

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio::time::Instant;
 
 use crate::objects::watch_manager::number;
-use crate::pod::conditions::{OWN, RESIZE};
+use crate::pod::status::conditions::{OWN, RESIZE};
 
 /// A copy that is older than the last write usually means that the watch lags. If no newer one arrives within this time, the datastore was
 /// restored.

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{
 use super::SHOW_PULL_ERROR;
 use crate::container::label::pod_format;
 use crate::pod::observed::{Attempt, ImageState, Observed, Stage};
-use crate::pod::{backoff, restart_all};
+use crate::pod::plan::{backoff, restart_all};
 
 pub(super) fn waiting(
     pod: &Pod,

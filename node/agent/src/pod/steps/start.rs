@@ -92,7 +92,7 @@ impl Containers {
             .clone()
             .map(|log| (self.container_log_link(request), log));
         // Record on disk that the postStart hook is pending, so that a restarted daemon runs it.
-        let checkpoint = crate::pod::order::post_start(&request.container)
+        let checkpoint = crate::pod::plan::order::post_start(&request.container)
             .map(|_| Checkpoint::new(&self.paths.directory(&request.pod), name, &request.id));
         if let Some(checkpoint) = &checkpoint {
             caravel_host::blocking(|| checkpoint.begin_hook());

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::api::{DeleteParams, Preconditions};
 
 use crate::objects::watch_manager::number;
-use crate::pod::patch::patch;
+use crate::pod::status::patch::patch;
 
 /// The annotation of a mirror pod that holds the UID of its static pod.
 pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";

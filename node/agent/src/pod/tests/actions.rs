@@ -25,8 +25,8 @@
 //! is the pod's cleanup.
 
 use super::*;
-use crate::pod::kill;
 use crate::pod::observed::ProbeType;
+use crate::pod::plan::kill;
 
 /// Puts the container `name` into `state`, in the pod's observed state `seen`.
 fn observe(pod: &Pod, seen: &mut Observed, name: &str, state: &str) {
@@ -150,7 +150,7 @@ fn situation(policy: &str, containers: &str) -> (Pod, Observed) {
         "suspended" => seen.suspended = Some(30),
         _ => {}
     }
-    crate::pod::restart_all::observe(&pod, &mut seen, at(2));
+    crate::pod::plan::restart_all::observe(&pod, &mut seen, at(2));
     (pod, seen)
 }
 

@@ -118,7 +118,7 @@ fn restarting_all_containers_kills_the_others_and_initializes_again() {
         for name in ["init", "main", "side"] {
             seen.images.insert(name.into(), ImageState::Present);
         }
-        crate::pod::restart_all::observe(&pod, &mut seen, at(14));
+        crate::pod::plan::restart_all::observe(&pod, &mut seen, at(14));
         let steps = plan(&pod, &seen, at(14))
             .into_iter()
             .filter_map(|step| match step {
@@ -159,7 +159,7 @@ fn an_exit_restarts_all_containers_once_and_not_after_the_pod_has_finished() {
         ),
     ] {
         let mut seen = with(with(ready(), "side", side), "main", vec![main]);
-        crate::pod::restart_all::observe(&pod, &mut seen, at(12));
+        crate::pod::plan::restart_all::observe(&pod, &mut seen, at(12));
         assert!(!seen.restarting);
         assert_eq!(status(&pod, &seen, None, at(12)).phase.unwrap(), phase);
     }

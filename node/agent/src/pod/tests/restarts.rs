@@ -9,8 +9,8 @@
 use std::path::Path;
 
 use super::*;
-use crate::pod::backoff::forget_repaired;
 use crate::pod::checkpoint::{Checkpoint, Stopping, restore};
+use crate::pod::plan::backoff::forget_repaired;
 
 /// Returns the steps that a restarted daemon plans, given the checkpoints in `directory` and the
 /// container's `last` run.

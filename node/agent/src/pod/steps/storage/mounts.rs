@@ -10,7 +10,7 @@ use caravel_runtime::{ContainerState, Runtime};
 use caravel_volumes::health::{ContainerMount, MountState};
 
 use crate::container::spec::absolute;
-use crate::pod::order;
+use crate::pod::plan::order;
 
 /// Identifies a container that mounts the volume.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -9,7 +9,7 @@
 pub(crate) use caravel_pod::spec::is_sidecar;
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod, PodSpec};
 
-use super::observed::{Attempt, Observed};
+use crate::pod::observed::{Attempt, Observed};
 
 /// A container's role in its pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

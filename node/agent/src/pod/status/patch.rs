@@ -6,7 +6,7 @@ use caravel_pod::resize::may_be_resized;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use serde_json::{Value, json};
 
-use crate::pod::conditions::RESIZE;
+use crate::pod::status::conditions::RESIZE;
 
 /// The fields that are sent as null when they are empty.
 const CLEARED: [&str; 5] = [

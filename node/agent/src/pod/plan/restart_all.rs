@@ -10,8 +10,9 @@ use caravel_runtime::ContainerState;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 
-use super::observed::{Attempt, Observed};
-use super::{order, phase};
+use super::order;
+use crate::pod::observed::{Attempt, Observed};
+use crate::pod::status::phase;
 
 /// The waiting reason of a container during such a restart.
 pub(crate) const REASON: &str = "RestartingAllContainers";

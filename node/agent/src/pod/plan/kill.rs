@@ -9,13 +9,13 @@
 
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 
-use super::observed::{Attempt, KillRequest, Observed, ProbeType};
 use super::order::{Role, containers, image};
-use super::resize;
+use crate::pod::observed::{Attempt, KillRequest, Observed, ProbeType};
+use crate::pod::resize;
 
 /// Returns why the running attempt must be killed, or `None` if it may continue. A new image, or a resize that needs a restart, restarts it
 /// under every restart policy.
-pub(super) fn request(
+pub(crate) fn request(
     spec: &PodSpec,
     container: &Container,
     role: Role,
@@ -39,7 +39,7 @@ pub(super) fn request(
 }
 
 /// The kill for a failed startup or liveness probe. Restart rules do not apply yet, because there is no exit code.
-pub(super) fn for_probe(spec: &PodSpec, container: &Container, which: ProbeType) -> KillRequest {
+pub(crate) fn for_probe(spec: &PodSpec, container: &Container, which: ProbeType) -> KillRequest {
     let restarts = policy(spec, container) != Some("Never");
     let name = &container.name;
     let kind = which.title().to_lowercase();
@@ -65,7 +65,7 @@ pub(super) fn for_probe(spec: &PodSpec, container: &Container, which: ProbeType)
 
 /// The kill for a container that has a stale mount of a network volume. A container that would not
 /// restart is left running.
-pub(super) fn for_volume(
+pub(crate) fn for_volume(
     spec: &PodSpec,
     container: &Container,
     volume: &str,
@@ -80,7 +80,7 @@ pub(super) fn for_volume(
 
 /// The kill for a failed postStart hook. As upstream, the exit code and the restart policy decide
 /// whether it restarts, because a hook also fails if its container has simply finished.
-pub(super) fn for_hook() -> KillRequest {
+pub(crate) fn for_hook() -> KillRequest {
     KillRequest {
         message: "FailedPostStartHook".into(),
         grace: None,
@@ -90,7 +90,7 @@ pub(super) fn for_hook() -> KillRequest {
 
 /// Whether a container that is stopped for a reboot or a new sandbox must run again even if it exits with 0. Otherwise its interrupted work
 /// would count as finished.
-pub(super) fn interrupts_work(spec: &PodSpec, name: &str) -> bool {
+pub(crate) fn interrupts_work(spec: &PodSpec, name: &str) -> bool {
     let found = containers(spec).find(|(container, _)| container.name == name);
     found.is_some_and(|(container, role)| match role {
         Role::Main => policy(spec, container) == Some("OnFailure"),

@@ -15,8 +15,8 @@ use caravel_host::Backoff;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 
-use super::observed::{Attempt, ImageState, Observed};
 use super::order::image;
+use crate::pod::observed::{Attempt, ImageState, Observed};
 
 /// The first delay, in seconds.
 pub(crate) const FIRST: i64 = 10;

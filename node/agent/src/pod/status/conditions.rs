@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 
 use crate::admission::Pending;
-use crate::pod::phase::Phase;
+use crate::pod::status::phase::Phase;
 use crate::pod::termination::DISRUPTION_REASON;
 
 /// The inputs from which the conditions are computed.

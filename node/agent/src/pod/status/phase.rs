@@ -9,8 +9,8 @@
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 
-use super::observed::{Attempt, Observed};
-use super::order::{self, Role};
+use crate::pod::observed::{Attempt, Observed};
+use crate::pod::plan::order::{self, Role};
 use crate::pod::termination::Cause;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
