@@ -12,13 +12,13 @@ use std::time::Duration;
 use caravel_backup::Retention;
 use caravel_backup::job::{Backup, Outcome, Subset};
 
-use crate::capture::{self, Survey};
 use crate::context::Context;
 use crate::error::JobError;
-use crate::repair::{Health, check_and_repair};
 use crate::restic::Restic;
-use crate::snapshot::{self, Snapshot};
+use crate::restic::repair::{Health, check_and_repair};
+use crate::restic::snapshot::{self, Snapshot};
 use crate::spawn::in_parallel;
+use crate::volume::capture::{self, Survey};
 
 /// The number of obsolete drafts that may stay in the repository until a backup has to be removed
 /// anyway. Removing snapshots takes about as long as a small backup, so it is done in batches.

@@ -18,13 +18,13 @@ use caravel_host::files;
 use caravel_volumes::local_path::{self, DIRECTORY};
 use caravel_volumes::{KernelMounter, QUOTA_ATTRIBUTE};
 
-use crate::checksum::checksum;
 use crate::context::{Context, POLL};
 use crate::error::{JobError, io};
 use crate::program::{self, DATA, Event, Mount, VOLUME_STALL_TIMEOUT};
+use crate::restic::snapshot::{self, Snapshot};
 use crate::restic::{Cache, Restic};
-use crate::scan::scan;
-use crate::snapshot::{self, Snapshot};
+use crate::volume::checksum::checksum;
+use crate::volume::scan::scan;
 
 /// How long the containers of a force-deleted pod may take to stop.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(120);

@@ -12,9 +12,11 @@ use parking_lot::Mutex;
 
 use crate::context::{Context, Control, Node, POLL};
 use crate::error::JobError;
+use crate::program::process;
 use crate::restic::Restic;
-use crate::snapshot::Snapshot;
-use crate::{backup, copy, pause, process, restic, verify};
+use crate::restic::snapshot::Snapshot;
+use crate::volume::pause;
+use crate::{backup, copy, restic, verify};
 
 /// The limit on concurrent jobs. Further jobs wait.
 const MAX_JOBS: usize = 4;

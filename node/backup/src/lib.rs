@@ -5,30 +5,19 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod backup;
-mod capture;
-mod checksum;
-mod complaint;
 mod context;
 mod copy;
-mod damage;
-mod directory;
 mod error;
-pub mod init;
 mod jobs;
-mod listing;
-mod losses;
-pub mod pause;
-mod process;
 mod program;
-mod repair;
-mod repository;
 mod restic;
-mod scan;
-pub mod snapshot;
 mod spawn;
 mod verify;
-mod view;
+mod volume;
 
 pub use context::{Control, Node};
 pub use error::JobError;
 pub use jobs::Jobs;
+pub use program::init;
+pub use restic::snapshot;
+pub use volume::pause;

@@ -4,7 +4,11 @@
 //! It sees the volume as `./data` in its own mount namespace, mounted with `nosymfollow` and
 //! `nodev`. It also has its own host name. restic decides whether a lock with its own host name is
 //! stale by signalling the PID in the lock, which would give the wrong result for the lock of a
-//! restic in another PID namespace ([`crate::init`]).
+//! restic in another PID namespace ([`crate::program::init`]).
+
+pub mod complaint;
+pub mod init;
+pub mod process;
 
 use std::fs::{DirBuilder, File};
 use std::io::Read as _;
@@ -23,10 +27,10 @@ use rustix::fs::{CWD, Mode, OFlags, open};
 use rustix::mount::{MoveMountFlags, move_mount};
 use sha2::{Digest as _, Sha256};
 
-use crate::complaint::StderrSummary;
 use crate::context::{Context, Node, POLL};
 use crate::error::{JobError, io};
-use crate::process::{self, Process};
+use complaint::StderrSummary;
+use process::Process;
 
 /// The volume's directory in the program's working directory, and so in a snapshot.
 pub(crate) const DATA: &str = "data";

@@ -4,6 +4,13 @@
 //! *index* says which pack has which blob. A command is killed if it reads almost nothing for its
 //! *stall timeout*.
 
+pub mod damage;
+pub mod directory;
+pub mod listing;
+pub mod repair;
+pub mod repository;
+pub mod snapshot;
+
 use std::fs::DirBuilder;
 use std::io::Write as _;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -18,12 +25,12 @@ use serde::Deserialize;
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::context::{Context, Node};
-use crate::damage::{self, Damage};
-use crate::directory::{self, Reserve};
 use crate::error::{JobError, io};
+use crate::program::process;
 use crate::program::{self, DATA, Event, Mount, VOLUME_STALL_TIMEOUT};
-use crate::snapshot::Snapshot;
-use crate::{listing, process, repository};
+use damage::Damage;
+use directory::Reserve;
+use snapshot::Snapshot;
 
 /// restic's exit code for a snapshot that lacks some files.
 const INCOMPLETE: i32 = 3;

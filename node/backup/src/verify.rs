@@ -3,12 +3,13 @@
 
 use caravel_backup::job::Outcome;
 
-use crate::checksum::checksum;
 use crate::context::Context;
 use crate::copy::Partial;
 use crate::error::JobError;
 use crate::restic::{Cache, Restic};
-use crate::{capture, damage, snapshot};
+use crate::restic::{damage, snapshot};
+use crate::volume::capture;
+use crate::volume::checksum::checksum;
 
 pub(crate) fn run(
     context: &Context<'_>,

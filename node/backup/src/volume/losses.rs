@@ -77,7 +77,7 @@ mod tests {
             let file = std::fs::File::create(top.path().join("file")).unwrap();
             file.set_modified(modified).unwrap();
             let mut losses = Losses::default();
-            crate::scan::walk(top.path(), &crate::Control::default(), |entry| {
+            crate::volume::scan::walk(top.path(), &crate::Control::default(), |entry| {
                 losses.add(entry);
                 Ok(())
             })

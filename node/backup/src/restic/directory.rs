@@ -15,10 +15,10 @@ use caravel_backup::job::Repository;
 
 use crate::context::Context;
 use crate::error::JobError;
-use crate::listing::{self, Listing};
 use crate::program::{self, Event, Mount};
+use crate::restic::listing::{self, Listing};
 
-/// The name under which [`crate::init`] runs [`main`].
+/// The name under which [`crate::program::init`] runs [`main`].
 pub(crate) const PROGRAM: &str = "directory";
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const RESERVE: &str = "reserve";

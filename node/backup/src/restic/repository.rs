@@ -6,8 +6,8 @@
 //! repository. A failed request is no such confirmation.
 
 use crate::error::JobError;
-use crate::listing::Listing;
-use crate::snapshot::Snapshot;
+use crate::restic::listing::Listing;
+use crate::restic::snapshot::Snapshot;
 
 /// The exit code for a missing config, since restic 0.17.
 const NO_REPOSITORY: i32 = 10;

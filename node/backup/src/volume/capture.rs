@@ -20,13 +20,13 @@ use rustix::fd::AsFd as _;
 
 use crate::context::Context;
 use crate::error::JobError;
-use crate::losses::Losses;
-use crate::pause::Pause;
 use crate::program::Mount;
+use crate::restic::snapshot::{self, DRAFT, Snapshot};
 use crate::restic::{Draft, Restic};
-use crate::scan::{Scan, mapped_inodes, scan, touch};
-use crate::snapshot::{self, DRAFT, Snapshot};
-use crate::view::{self, Connection, Index, Obstacle, Selection, Spool, State, View};
+use crate::volume::losses::Losses;
+use crate::volume::pause::Pause;
+use crate::volume::scan::{Scan, mapped_inodes, scan, touch};
+use crate::volume::view::{self, Connection, Index, Obstacle, Selection, Spool, State, View};
 
 /// A write that began this many seconds before a pass is assumed to be complete.
 const WRITE_SECONDS: i64 = 10;

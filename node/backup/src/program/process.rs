@@ -13,7 +13,7 @@ use crate::context::{Context, Node};
 use crate::error::{JobError, io};
 use crate::spawn;
 
-/// The hidden subcommand that runs [`crate::init::main`], the init process of the PID namespace.
+/// The hidden subcommand that runs [`crate::program::init::main`], the init process of the PID namespace.
 pub const COMMAND: &str = "backup-init";
 /// The environment variable that names the cgroup to join.
 pub(crate) const CGROUP: &str = "CARAVEL_CGROUP";

@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn only_the_volumes_old_backups_and_drafts_expire() {
-        let stored = include_str!("../../../tests/upgrade/volume-backups/snapshots.json");
+        let stored = include_str!("../../../../tests/upgrade/volume-backups/snapshots.json");
         let snapshots: Vec<Snapshot> = serde_json::from_str(stored).unwrap();
         let retention = Retention { last: 1, daily: 0 };
         let expired = expired(&snapshots, "pvc-1", retention);
@@ -141,7 +141,7 @@ mod tests {
     #[test]
     fn a_backup_records_its_claim_and_is_found_by_either_id() {
         let stored =
-            include_str!("../../../tests/upgrade/volume-backups/snapshots-with-claim.json");
+            include_str!("../../../../tests/upgrade/volume-backups/snapshots-with-claim.json");
         let snapshots: Vec<Snapshot> = serde_json::from_str(stored).unwrap();
         let backup = snapshots[0].backup().unwrap();
         let volume = Volume {

@@ -13,7 +13,7 @@ use super::index::time;
 use super::{Index, Obstacle, Spool, check_unchanged, open_unchanged, read};
 use crate::context::Control;
 use crate::error::{JobError, io};
-use crate::scan::{Scan, touch_entry};
+use crate::volume::scan::{Scan, touch_entry};
 
 /// The copy rate is extrapolated only after at least this much copying.
 const SAMPLE: Duration = Duration::from_secs(1);

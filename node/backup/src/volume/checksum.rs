@@ -22,7 +22,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::context::Control;
 use crate::error::JobError;
-use crate::scan::walk;
+use crate::volume::scan::walk;
 
 const BLOCK: u64 = 1 << 16;
 static ZEROS: [u8; BLOCK as usize] = [0; _];

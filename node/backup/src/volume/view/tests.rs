@@ -132,7 +132,7 @@ fn after_any_changes_a_view_shows_the_original_files_or_is_stale() {
         let since = if copies_all { 0 } else { i64::MAX };
         let (scan, view) = take_view(&top, since, 0, BUDGET).unwrap();
         let mut expected = describe(&top);
-        prop_assert_eq!(scan.fingerprint, crate::scan::scan(&top, &Control::default()).unwrap().fingerprint);
+        prop_assert_eq!(scan.fingerprint, crate::volume::scan::scan(&top, &Control::default()).unwrap().fingerprint);
 
         let is_idle = after.is_empty();
         after.into_iter().for_each(|action| change(&top, action));

@@ -31,7 +31,7 @@ use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, Statx, StatxFlags, openat2
 use crate::context::Control;
 pub(crate) use crate::error::Obstacle;
 use crate::error::{JobError, io};
-use crate::scan::{Scan, Scanner, walk};
+use crate::volume::scan::{Scan, Scanner, walk};
 
 pub(crate) use fuse::Connection;
 pub(crate) use index::{Index, MAX_BYTES};

@@ -4,9 +4,9 @@
 
 use caravel_backup::job::Subset;
 
-use crate::damage::Repair;
 use crate::error::JobError;
 use crate::restic::Restic;
+use crate::restic::damage::Repair;
 
 /// A repository can have four kinds of damage at once, which are repaired in this order: a corrupt
 /// index, truncated packs, lost packs and corrupt packs.

@@ -14,9 +14,10 @@ use std::process::{Command, ExitCode};
 
 use caravel_runtime::cgroup::Hierarchy;
 
-pub use crate::process::COMMAND;
-use crate::process::{CGROUP, LOW_PID, NOT_FOUND, SIGNALLED};
-use crate::{directory, spawn};
+pub use crate::program::process::COMMAND;
+use crate::program::process::{CGROUP, LOW_PID, NOT_FOUND, SIGNALLED};
+use crate::restic::directory;
+use crate::spawn;
 
 /// The lowest PID of any command except `restic unlock`. The thread IDs of `restic unlock` stay
 /// below it.
