@@ -17,13 +17,13 @@ use std::path::{Path, PathBuf};
 use caravel_host::spawn_blocking;
 use futures::{StreamExt, TryStreamExt};
 
-use crate::blobs::Blobs;
-use crate::compression::{BUFFER, Window, decompressed};
+use crate::formats::compression::{BUFFER, Window, decompressed};
+use crate::formats::tarball::{Kind, Reader};
 use crate::image::Image;
-use crate::lease::Lease;
-use crate::rooted::clean;
+use crate::store::blobs::Blobs;
+use crate::store::lease::Lease;
 use crate::store::{ImageStore, StoreError};
-use crate::tarball::{Kind, Reader};
+use crate::unpack::rooted::clean;
 use crate::unpack::{Names, PARALLEL_LAYERS};
 use layout::LayoutError;
 

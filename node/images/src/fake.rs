@@ -10,16 +10,16 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::blobs::digest_of;
-use crate::credentials::Credential;
-use crate::flights::{PullError, Pulled, Reason};
+use crate::formats::reference::{Reference, is_digest};
 use crate::image::{Image, ImageConfig};
 use crate::images::Images;
 use crate::mutex::lock;
 use crate::pull::PeerUse;
-use crate::reference::{Reference, is_digest};
-use crate::settings::Settings;
+use crate::pull::credentials::Credential;
+use crate::pull::flights::{PullError, Pulled, Reason};
 use crate::store::StoreError;
+use crate::store::blobs::digest_of;
+use crate::store::settings::Settings;
 
 /// The fake of [`crate::ImageStore`].
 pub struct FakeImages {

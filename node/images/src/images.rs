@@ -5,11 +5,11 @@ use std::path::PathBuf;
 
 use async_trait::async_trait;
 
-use crate::credentials::Credential;
-use crate::flights::{PullError, Pulled};
 use crate::image::Image;
 use crate::pull::PeerUse;
-use crate::settings::Settings;
+use crate::pull::credentials::Credential;
+use crate::pull::flights::{PullError, Pulled};
+use crate::store::settings::Settings;
 use crate::store::{ImageStore, StoreError};
 
 /// An [`ImageStore`] or its fake. The synchronous methods block on the disk.

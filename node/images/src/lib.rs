@@ -12,57 +12,37 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod archive;
-mod blobs;
-mod collection;
-mod compression;
-mod config_file;
-mod credentials;
 #[cfg(any(test, feature = "test-hooks"))]
 mod fake;
-mod flights;
+mod formats;
 mod image;
 mod images;
-mod implied;
-mod index;
-mod ingest;
-mod json;
-mod layer;
-mod lease;
-mod manifest;
 mod mutex;
-mod platform;
 mod pull;
-mod reference;
-mod registries;
-mod repository;
-mod rooted;
-mod scratch;
-mod settings;
 mod sharing;
-mod space;
 mod store;
-mod tar_split;
-mod tarball;
 mod unpack;
 
 pub use archive::ImportError;
-pub use blobs::BlobError;
-pub use config_file::ConfigError;
-pub use credentials::keyring::{Credential, Keyring, KeyringError, Owner};
-pub use credentials::provider::{Account, Provider, ProviderError, Providers, TokenAttributes};
 #[cfg(any(test, feature = "test-hooks"))]
 pub use fake::FakeImages;
-pub use flights::{PullError, Pulled, Reason};
+pub use formats::reference::{InvalidReference, Reference};
+pub use formats::tarball::count_entries;
 pub use image::{Image, ImageConfig};
 pub use images::Images;
-pub use layer::{LayerError, Limits};
 pub use pull::PeerUse;
-pub use reference::{InvalidReference, Reference};
-pub use registries::Registries;
-pub use settings::Settings;
+pub use pull::config_file::ConfigError;
+pub use pull::credentials::keyring::{Credential, Keyring, KeyringError, Owner};
+pub use pull::credentials::provider::{
+    Account, Provider, ProviderError, Providers, TokenAttributes,
+};
+pub use pull::flights::{PullError, Pulled, Reason};
+pub use pull::registries::Registries;
 pub use sharing::{Origin, Peer, PeerBody, PeerError, PeerRequest, Peers};
+pub use store::blobs::BlobError;
+pub use store::settings::Settings;
 pub use store::{ImageStore, StoreError};
-pub use tarball::count_entries;
+pub use unpack::layer::{LayerError, Limits};
 
 #[cfg(test)]
 mod tests;

@@ -9,9 +9,14 @@
 //! a node may send it to its peers. A *document* is an index, a manifest or a configuration. A
 //! *lease* protects the pull's files from garbage collection.
 
+pub mod config_file;
+pub mod credentials;
 mod download;
 mod failure;
+pub mod flights;
 mod peers;
+pub mod registries;
+pub mod repository;
 mod shared;
 #[cfg(test)]
 mod suite_tests;
@@ -20,23 +25,23 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use crate::blobs::digest_of;
-use crate::credentials::{Credential, Login};
-use crate::flights::{PullError, Pulled, Reason};
+use crate::formats::manifest::Descriptor;
+use crate::formats::platform::{self, Documents};
+use crate::formats::reference::{Reference, is_digest};
 use crate::image::Image;
-use crate::ingest;
-use crate::lease::Lease;
-use crate::manifest::Descriptor;
 use crate::mutex::lock;
-use crate::platform::{self, Documents};
-use crate::reference::{Reference, is_digest};
-use crate::repository::Repository;
 use crate::sharing::Peers;
 use crate::store::ImageStore;
+use crate::store::blobs::digest_of;
+use crate::store::ingest;
+use crate::store::lease::Lease;
 use crate::unpack::Names;
 use caravel_host::spawn_blocking;
+use credentials::{Credential, Login};
 use failure::Failure;
+use flights::{PullError, Pulled, Reason};
 use peers::{Patience, Swarm};
+use repository::Repository;
 
 /// What a pull may get from other nodes.
 #[derive(Clone)]
@@ -382,7 +387,7 @@ impl Pull<'_> {
             download::verify(&expected, digest_of(&bytes))?;
             let write = || {
                 let mut file = std::fs::File::create(&path)?;
-                crate::space::check(&file)?;
+                crate::store::space::check(&file)?;
                 std::io::Write::write_all(&mut file, &bytes)
             };
             write().map_err(|source| Failure::Disk { path, source })?;

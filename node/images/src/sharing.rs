@@ -20,9 +20,9 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 
-use crate::blobs::digest_of;
-use crate::manifest::Platform;
-use crate::reference::Reference;
+use crate::formats::manifest::Platform;
+use crate::formats::reference::Reference;
+use crate::store::blobs::digest_of;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -18,6 +18,15 @@
 //! *peer* is another node, and *sharing* is the setting that prepares new images for being sent to
 //! peers.
 
+pub mod blobs;
+pub mod collection;
+pub mod index;
+pub mod ingest;
+pub mod lease;
+pub mod scratch;
+pub mod settings;
+pub mod space;
+
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
@@ -28,18 +37,18 @@ use std::time::SystemTime;
 use caravel_host::fair::FairSemaphore;
 use rustix::fs::FlockOperation;
 
-use crate::blobs::{BlobError, Blobs};
-use crate::credentials::Credential;
-use crate::flights::Flights;
+use crate::formats::json;
+use crate::formats::manifest::{Config, Document, MAX_DOCUMENT};
+use crate::formats::reference::{InvalidReference, Reference, is_digest};
 use crate::image::{Image, ImageConfig};
-use crate::index::Index;
-use crate::json;
-use crate::layer::LayerError;
-use crate::manifest::{Config, Document, MAX_DOCUMENT};
 use crate::mutex::lock;
-use crate::reference::{InvalidReference, Reference, is_digest};
-use crate::registries::Registries;
-use crate::settings::Settings;
+use crate::pull::credentials::Credential;
+use crate::pull::flights::Flights;
+use crate::pull::registries::Registries;
+use crate::unpack::layer::LayerError;
+use blobs::{BlobError, Blobs};
+use index::Index;
+use settings::Settings;
 
 /// The most layers that one process unpacks at a time.
 const MAX_UNPACKS: usize = 4;
@@ -434,7 +443,7 @@ impl Inner {
         }
         let (document, config) = self.documents(digest)?;
         // An image may have an extra top layer that restores the attributes of directories (see
-        // `crate::implied`). It is named after the manifest's digest.
+        // `crate::unpack::implied`). It is named after the manifest's digest.
         let mut layers = Vec::from_iter(Some(self.layer(digest)?).filter(|top| top.exists()));
         for diff in config.rootfs.diff_ids.iter().rev() {
             let path = self.layer(diff)?;

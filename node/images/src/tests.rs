@@ -64,7 +64,7 @@ impl Fixture {
 }
 
 fn config(diff: &str) -> Vec<u8> {
-    format!(r#"{{"architecture":"{}","os":"linux","config":{{"Env":["A=1"],"Cmd":["sh"],"Entrypoint":null,"WorkingDir":"/w","StopSignal":"SIGQUIT"}},"rootfs":{{"type":"layers","diff_ids":["sha256:{diff}"]}}}}"#, crate::platform::architecture()).into_bytes()
+    format!(r#"{{"architecture":"{}","os":"linux","config":{{"Env":["A=1"],"Cmd":["sh"],"Entrypoint":null,"WorkingDir":"/w","StopSignal":"SIGQUIT"}},"rootfs":{{"type":"layers","diff_ids":["sha256:{diff}"]}}}}"#, crate::formats::platform::architecture()).into_bytes()
 }
 
 fn docker_archive(layer: &[u8], diff: &str) -> Vec<u8> {

@@ -14,6 +14,11 @@
 //! A *lease* protects files from garbage collection. If the node shares images with *peers* (other
 //! nodes), unpacking also writes a tar-split *record*, from which the layer's tar can be rebuilt.
 
+pub mod implied;
+pub mod layer;
+pub mod rooted;
+pub mod tar_split;
+
 use std::cell::RefCell;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
@@ -22,16 +27,16 @@ use std::sync::{Arc, LazyLock, Mutex, Weak};
 
 use caravel_host::spawn_blocking;
 
-use crate::blobs::Hashing;
-use crate::compression::{BUFFER, Window, decompressed, needs_larger_window};
+use crate::formats::compression::{BUFFER, Window, decompressed, needs_larger_window};
+use crate::formats::manifest::Descriptor;
 use crate::image::Image;
-use crate::layer::{self, LayerError};
-use crate::lease::Lease;
-use crate::manifest::Descriptor;
 use crate::mutex::lock;
-use crate::scratch::Scratch;
+use crate::store::blobs::Hashing;
+use crate::store::lease::Lease;
+use crate::store::scratch::Scratch;
 use crate::store::{ImageStore, Inner, StoreError};
-use crate::tar_split::{Splitter, Tee};
+use layer::LayerError;
+use tar_split::{Splitter, Tee};
 
 /// The number of an image's layers that are downloaded or unpacked at a time.
 pub(crate) const PARALLEL_LAYERS: usize = 4;
@@ -228,7 +233,9 @@ impl Inner {
                 rename(&staged(layer), layer)?;
             }
             let (_work, root) = self.scratch(manifest)?;
-            if !top.exists() && crate::implied::restore(&layers, &root, || check_caller(caller))? {
+            if !top.exists()
+                && crate::unpack::implied::restore(&layers, &root, || check_caller(caller))?
+            {
                 sync()?;
                 rename(&root, &top)?;
             }
@@ -378,7 +385,7 @@ impl<R: Read> Read for Guarded<'_, R> {
         check_caller(self.caller)?;
         if self.unchecked >= CHECK_SPACE {
             self.unchecked = 0;
-            crate::space::check(File::open(self.root)?)?;
+            crate::store::space::check(File::open(self.root)?)?;
         }
         let read = self.content.read(buffer)?;
         self.unchecked += read;

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
 
-use crate::blobs::{BlobError, Blobs};
-use crate::json;
-use crate::manifest::{Descriptor, DockerImage, Document, MAX_DOCUMENT};
-use crate::platform::{self, Documents, SelectError};
-use crate::reference::{InvalidReference, Reference};
-use crate::rooted::clean;
+use crate::formats::json;
+use crate::formats::manifest::{Descriptor, DockerImage, Document, MAX_DOCUMENT};
+use crate::formats::platform::{self, Documents, SelectError};
+use crate::formats::reference::{InvalidReference, Reference};
+use crate::store::blobs::{BlobError, Blobs};
+use crate::unpack::rooted::clean;
 
 #[derive(Debug, thiserror::Error)]
 pub enum LayoutError {

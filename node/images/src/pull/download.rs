@@ -16,15 +16,15 @@ use futures::{StreamExt, TryStreamExt};
 
 use super::failure::Failure;
 use super::peers::{Inventories, Swarm};
-use crate::blobs::BlobError;
-use crate::ingest::{self, Ingest};
-use crate::layer::LayerError;
-use crate::lease::Lease;
-use crate::manifest::Descriptor;
-use crate::repository::{RegistryError, Repository};
+use crate::formats::manifest::Descriptor;
+use crate::pull::repository::{RegistryError, Repository};
 use crate::sharing::{Origin, Peers};
+use crate::store::blobs::BlobError;
+use crate::store::ingest::{self, Ingest};
+use crate::store::lease::Lease;
 use crate::store::{ImageStore, StoreError};
 use crate::unpack::PARALLEL_LAYERS;
+use crate::unpack::layer::LayerError;
 
 /// How many bytes are buffered for one write.
 const BATCH: usize = 512 << 10;

@@ -3,10 +3,10 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::blobs::BlobError;
-use crate::platform::SelectError;
-use crate::repository::RegistryError;
+use crate::formats::platform::SelectError;
+use crate::pull::repository::RegistryError;
 use crate::store::StoreError;
+use crate::store::blobs::BlobError;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {

@@ -22,12 +22,12 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use super::failure::Failure;
-use crate::lease::Lease;
-use crate::manifest::Descriptor;
+use crate::formats::manifest::Descriptor;
+use crate::formats::reference::Reference;
 use crate::mutex::lock;
-use crate::reference::Reference;
 use crate::sharing::{Peer, PeerError, PeerRequest, Peers, ticket};
 use crate::store::ImageStore;
+use crate::store::lease::Lease;
 
 /// The timeout for a whole response, other than a layer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);

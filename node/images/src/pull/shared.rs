@@ -17,14 +17,14 @@ use futures::stream::FuturesUnordered;
 use super::download::Source;
 use super::failure::Failure;
 use super::peers::{Patience, Swarm};
-use crate::blobs::digest_of;
-use crate::flights::Pulled;
-use crate::lease::Lease;
-use crate::manifest::{Descriptor, MAX_DOCUMENT, Platform};
-use crate::platform::{self, Documents};
-use crate::reference::{Reference, is_digest};
+use crate::formats::manifest::{Descriptor, MAX_DOCUMENT, Platform};
+use crate::formats::platform::{self, Documents};
+use crate::formats::reference::{Reference, is_digest};
+use crate::pull::flights::Pulled;
 use crate::sharing::{Offer, PeerError, PeerRequest, Peers};
 use crate::store::ImageStore;
+use crate::store::blobs::digest_of;
+use crate::store::lease::Lease;
 use crate::unpack::Names;
 
 /// The error if no peer has the image. It follows the prefix `peers: `.
@@ -56,7 +56,7 @@ pub(super) async fn pull(
     };
     let (digest, document) = platform::select(&swarm, &top_digest).await?;
     let config = swarm.config(&document.config.unwrap_or_default()).await?;
-    let built_for: Platform = crate::json::from_slice(&config).unwrap_or_default();
+    let built_for: Platform = crate::formats::json::from_slice(&config).unwrap_or_default();
     if !platform::runs_here(&built_for) {
         return Err(Failure::Peers(wrong_platform_message(
             "the image is",

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::testing::{Content, Registry};
-use crate::platform::architecture;
+use crate::formats::platform::architecture;
 use crate::{FakeImages, Images, PeerUse, Reason};
 
 const APP: &str = "a.test/team/app:1";

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::blobs::digest_of;
+use crate::store::blobs::digest_of;
 use crate::{ImageStore, Registries, Settings};
 
 /// A request in lower case: its line, headers and body.

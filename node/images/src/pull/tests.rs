@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::testing::{Content, Registry, Reply, Request, open};
 use super::*;
-use crate::platform::architecture;
+use crate::formats::platform::architecture;
 use crate::{Keyring, Owner};
 
 const APP: &str = "a.test/team/app:1";

@@ -17,11 +17,11 @@ use serde::Serialize;
 use sha2::{Digest, Sha256};
 
 use super::{Offer, PeerRequest, ticket};
-use crate::index;
-use crate::lease::Lease;
-use crate::manifest::MAX_DOCUMENT;
+use crate::formats::manifest::MAX_DOCUMENT;
+use crate::store::index;
+use crate::store::lease::Lease;
 use crate::store::{ImageStore, Inner, StoreError};
-use crate::tar_split::Assembler;
+use crate::unpack::tar_split::Assembler;
 
 /// The zstd level. It is fast enough for a small CPU, and about as compact as gzip.
 const COMPRESSION_LEVEL: i32 = 1;
@@ -74,7 +74,7 @@ impl Inner {
         let config = self.blobs.read(&id, MAX_DOCUMENT)?;
         Ok(Some(Offer {
             id,
-            platform: crate::json::from_slice(&config).unwrap_or_default(),
+            platform: crate::formats::json::from_slice(&config).unwrap_or_default(),
             manifest: index.is_shared(tag, manifest).then(|| manifest.clone()),
         }))
     }
@@ -95,7 +95,7 @@ impl Inner {
         }
         match self.blobs.read(digest, MAX_DOCUMENT) {
             Ok(bytes) => Ok(Some(Box::new(io::Cursor::new(bytes)))),
-            Err(crate::blobs::BlobError::Missing(_)) => Ok(None),
+            Err(crate::store::blobs::BlobError::Missing(_)) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }

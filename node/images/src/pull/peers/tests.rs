@@ -13,10 +13,10 @@ use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use super::*;
-use crate::blobs::digest_of;
-use crate::platform::architecture;
+use crate::formats::platform::architecture;
 use crate::pull::testing::{Content, Registry, Reply, open};
 use crate::sharing::{Origin, PeerBody};
+use crate::store::blobs::digest_of;
 use crate::tests::tar_of;
 use crate::{Credential, Keyring, Owner, PeerUse, PullError, Pulled};
 
@@ -547,13 +547,13 @@ fn the_sharing_files_of_an_earlier_release_are_read() {
     let root = tempfile::tempdir().unwrap();
     std::fs::write(root.path().join("file"), "hello").unwrap();
     let mut tar = Vec::new();
-    crate::tar_split::Assembler::open(&fixture.join("tar-split"), root.path())
+    crate::unpack::tar_split::Assembler::open(&fixture.join("tar-split"), root.path())
         .and_then(|mut assembler| assembler.read_to_end(&mut tar))
         .unwrap();
     let diff = std::fs::read_to_string(fixture.join("diff-id")).unwrap();
     assert_eq!(digest_of(&tar), diff.trim());
     let index = std::fs::read(fixture.join("index.json")).unwrap();
-    let index: crate::index::Index = serde_json::from_slice(&index).unwrap();
+    let index: crate::store::index::Index = serde_json::from_slice(&index).unwrap();
     let tag = "registry.invalid/fixture:1";
     assert!(index.is_shared(tag, &index.references[tag]));
     assert!(index.peer_tags.contains(tag));

@@ -13,12 +13,12 @@ use tempfile::NamedTempFile;
 use tokio::time::{Instant, timeout_at};
 
 use super::Swarm;
-use crate::blobs::Hashing;
-use crate::compression::{Window, decompressed};
-use crate::lease::Lease;
-use crate::manifest::Descriptor;
+use crate::formats::compression::{Window, decompressed};
+use crate::formats::manifest::Descriptor;
 use crate::pull::failure::Failure;
 use crate::sharing::{PeerError, PeerRequest};
+use crate::store::blobs::Hashing;
+use crate::store::lease::Lease;
 
 /// How many bytes are buffered for one write.
 const BATCH: usize = 512 << 10;
@@ -124,7 +124,8 @@ async fn receive(
 
 async fn append(file: &File, bytes: Vec<u8>) -> io::Result<()> {
     let mut file = file.try_clone()?;
-    spawn_blocking(move || crate::space::check(&file).and_then(|()| file.write_all(&bytes))).await
+    spawn_blocking(move || crate::store::space::check(&file).and_then(|()| file.write_all(&bytes)))
+        .await
 }
 
 /// Checks the download against its diff ID. It decompresses as unpacking will, so a later failure

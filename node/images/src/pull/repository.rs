@@ -15,11 +15,11 @@ use caravel_host::spawn_blocking;
 use reqwest::header::{ACCEPT, RANGE};
 use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, Url};
 
-use crate::credentials::Login;
-use crate::manifest::Descriptor;
+use crate::formats::manifest::Descriptor;
+use crate::formats::reference::{Reference, is_digest};
 use crate::mutex::lock;
-use crate::reference::{Reference, is_digest};
-use crate::registries::Endpoint;
+use crate::pull::credentials::Login;
+use crate::pull::registries::Endpoint;
 pub(crate) use response::{Body, RegistryError};
 use response::{document, successful};
 use token::Challenge;

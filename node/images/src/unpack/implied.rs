@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use rustix::io::Errno;
 
-use crate::rooted;
+use crate::unpack::rooted;
 
 /// The extended attribute that marks an implied directory during unpacking.
 pub(crate) const IMPLIED: &str = "trusted.caravel.implied";
@@ -127,7 +127,7 @@ pub(crate) fn restore(
             if (shows_whiteout || has_wrong_attributes)
                 && !upper.iter().any(|layer| covers(layer, &path))
             {
-                crate::space::check(fs::File::open(top)?)?;
+                crate::store::space::check(fs::File::open(top)?)?;
                 create(layers, &path, top)?;
                 is_needed = true;
             }

@@ -14,8 +14,8 @@ use std::time::Duration;
 use caravel_host::clock;
 use rustix::fs::FlockOperation;
 
-use crate::lease::USERS;
 use crate::mutex::lock;
+use crate::store::lease::USERS;
 use crate::store::{ImageStore, StoreError};
 use crate::unpack::STAGED;
 

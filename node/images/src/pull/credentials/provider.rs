@@ -16,10 +16,10 @@ use tokio::time::Instant;
 use super::keyring::{self, Credential, Entry, Keyring, Owner};
 pub use super::provider_config::TokenAttributes;
 use super::provider_config::{self, ProviderConfig};
-use crate::config_file::ConfigError;
-use crate::json;
+use crate::formats::json;
+use crate::formats::reference::Reference;
 use crate::mutex::lock;
-use crate::reference::Reference;
+use crate::pull::config_file::ConfigError;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_OUTPUT: u64 = 1 << 20;

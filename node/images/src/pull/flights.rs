@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex, Weak};
 
 use tokio::sync::OnceCell;
 
-use crate::credentials::Credential;
 use crate::image::Image;
 use crate::mutex::lock;
+use crate::pull::credentials::Credential;
 use crate::sharing::Origin;
 
 /// The kubelet's `reason` for a container that is waiting for its image.

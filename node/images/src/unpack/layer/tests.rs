@@ -386,7 +386,7 @@ fn implied_directories_take_the_mode_of_the_lower_layers() {
         std::fs::set_permissions(layers[0].join("a"), PermissionsExt::from_mode(0o700)).unwrap();
         let top = tempfile::tempdir().unwrap();
         assert_eq!(
-            crate::implied::restore(&layers, top.path(), || Ok(())).unwrap(),
+            crate::unpack::implied::restore(&layers, top.path(), || Ok(())).unwrap(),
             !expected.is_empty(),
             "{upper:?}"
         );
@@ -490,9 +490,9 @@ fn restoring_directories_is_bounded_and_can_be_cancelled() {
         visited.set(visited.get() + 1);
         Ok(())
     };
-    crate::implied::restore(&layers, top.path(), count).unwrap();
+    crate::unpack::implied::restore(&layers, top.path(), count).unwrap();
     // The roots of both layers, and 128 directories, which is the depth limit.
     assert_eq!(visited.get(), 130);
-    crate::implied::restore(&layers, top.path(), || Err(io::Error::other("cancelled")))
+    crate::unpack::implied::restore(&layers, top.path(), || Err(io::Error::other("cancelled")))
         .unwrap_err();
 }

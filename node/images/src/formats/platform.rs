@@ -5,8 +5,8 @@
 //! The platform is checked only for the entries of an index. A lone manifest is used whatever its
 //! configuration says, since it may be mislabelled, hold only data, or run under binfmt_misc.
 
-use crate::json;
-use crate::manifest::{Descriptor, Document, Platform};
+use crate::formats::json;
+use crate::formats::manifest::{Descriptor, Document, Platform};
 
 /// The most documents that are read for one image. Indexes may nest.
 const MAX_DOCUMENTS: usize = 32;

@@ -9,8 +9,8 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
-use crate::json;
-use crate::reference::Reference;
+use crate::formats::json;
+use crate::formats::reference::Reference;
 
 /// The most logins that are tried for one image.
 const MAX_LOGINS: usize = 32;

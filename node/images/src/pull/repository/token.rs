@@ -8,8 +8,8 @@ use reqwest::{Client, Response};
 use serde::Deserialize;
 
 use super::response::{RegistryError, document, successful};
-use crate::credentials::Login;
-use crate::json;
+use crate::formats::json;
+use crate::pull::credentials::Login;
 
 pub(super) struct Challenge {
     realm: String,

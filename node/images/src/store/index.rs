@@ -135,8 +135,8 @@ fn key(reference: &str, manifest: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::credentials::keyring::{Keyring, Owner};
-    use crate::reference::Reference;
+    use crate::formats::reference::Reference;
+    use crate::pull::credentials::keyring::{Keyring, Owner};
 
     fn strings(text: &str) -> Vec<String> {
         text.split_whitespace().map(String::from).collect()
@@ -171,7 +171,8 @@ mod tests {
     #[test]
     fn an_index_of_an_earlier_release_is_read() {
         let index: Index =
-            serde_json::from_str(include_str!("../../../tests/upgrade/images/index.json")).unwrap();
+            serde_json::from_str(include_str!("../../../../tests/upgrade/images/index.json"))
+                .unwrap();
         let allows = |reference: &str, proofs: &[String]| {
             index.allows(reference, &index.references[reference], proofs)
         };

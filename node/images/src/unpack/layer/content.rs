@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, BufRead};
 use std::os::unix::fs::FileExt;
 
-use crate::tarball::{Extent, Header};
+use crate::formats::tarball::{Extent, Header};
 
 /// A block of zeros to compare with. Its length is the shortest run of zeros that becomes a hole.
 static ZEROS: [u8; 32 << 10] = [0; 32 << 10];

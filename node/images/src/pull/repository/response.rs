@@ -10,9 +10,9 @@ use reqwest::header::CONTENT_RANGE;
 use reqwest::{Client, Response, StatusCode};
 use serde::Deserialize;
 
-use crate::json;
-use crate::manifest::MAX_DOCUMENT;
-use crate::registries::TlsFiles;
+use crate::formats::json;
+use crate::formats::manifest::MAX_DOCUMENT;
+use crate::pull::registries::TlsFiles;
 
 /// The longest time that received bytes are buffered, so that a slow transfer loses little if the
 /// process is killed.

@@ -5,8 +5,8 @@ use std::fmt;
 
 use serde::Deserialize;
 
-use crate::config_file::{ANY, Schema, Shape, TEXT};
-use crate::credentials::Login;
+use crate::pull::config_file::{ANY, Schema, Shape, TEXT};
+use crate::pull::credentials::Login;
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]

@@ -17,9 +17,9 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
 
-use crate::implied::{IMPLIED, LISTED_LATE, OPAQUE};
-use crate::rooted::clean;
-use crate::tarball::{Header, Kind, Reader};
+use crate::formats::tarball::{Header, Kind, Reader};
+use crate::unpack::implied::{IMPLIED, LISTED_LATE, OPAQUE};
+use crate::unpack::rooted::clean;
 use root::{Root, file_type, mark, set_mtime};
 
 /// Limits on the size of one layer.
@@ -122,7 +122,7 @@ fn unpack_entries(
         }
         if count - count_at_last_check >= CHECK_SPACE {
             count_at_last_check = count;
-            crate::space::check(unpacker.root.fd()).map_err(failed)?;
+            crate::store::space::check(unpacker.root.fd()).map_err(failed)?;
         }
     }
     unpacker.root.leave().map_err(failed)

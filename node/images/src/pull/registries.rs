@@ -7,8 +7,8 @@ mod file;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::config_file::{self, ConfigError};
-use crate::credentials::Login;
+use crate::pull::config_file::{self, ConfigError};
+use crate::pull::credentials::Login;
 use file::{Address, File, RegistryConfig};
 
 const HUB: &str = "registry-1.docker.io";

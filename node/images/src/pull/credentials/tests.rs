@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::keyring::{Credential, Keyring, Owner, matches};
 use super::provider::{Account, Providers};
-use crate::reference::Reference;
+use crate::formats::reference::Reference;
 
 fn logins(credentials: &[Credential]) -> String {
     let each = credentials.iter().map(|credential| {

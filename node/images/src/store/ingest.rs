@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
 
-use crate::compression::BUFFER;
-use crate::manifest::Descriptor;
+use crate::formats::compression::BUFFER;
+use crate::formats::manifest::Descriptor;
 
 pub(crate) struct Ingest {
     path: PathBuf,
@@ -75,7 +75,7 @@ impl Ingest {
     }
 
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        crate::space::check(&self.file)?;
+        crate::store::space::check(&self.file)?;
         self.file.write_all(bytes)?;
         self.hash.update(bytes);
         self.length += bytes.len() as u64;

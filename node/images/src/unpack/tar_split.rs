@@ -19,7 +19,7 @@ use std::path::Path;
 
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 
-use crate::layer::Event;
+use crate::unpack::layer::Event;
 
 const MAGIC: &[u8; 20] = b"caravel tar-split 1\n";
 const LITERAL: u8 = b'L';

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use crate::credentials::provider::Providers;
-use crate::layer::Limits;
+use crate::pull::credentials::provider::Providers;
+use crate::unpack::layer::Limits;
 
 #[derive(Clone, Debug, Default)]
 pub struct Settings {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::config_file::{self, ConfigError, Schema, Shape, TEXT};
+use crate::pull::config_file::{self, ConfigError, Schema, Shape, TEXT};
 
 const GROUP: &str = "credentialprovider.kubelet.k8s.io";
 

@@ -16,8 +16,8 @@ use std::rc::Rc;
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, ResolveFlags, Timespec, Timestamps};
 use rustix::io::Errno;
 
-use crate::implied::{IMPLIED, OPAQUE};
-use crate::rooted;
+use crate::unpack::implied::{IMPLIED, OPAQUE};
+use crate::unpack::rooted;
 
 const DIRECTORY: OFlags = OFlags::DIRECTORY
     .union(OFlags::NOFOLLOW)

@@ -2,7 +2,7 @@
 //! fields that containers need.
 //!
 //! Formats: OCI image-spec (image-index.md, manifest.md, config.md), and Docker image manifest v2
-//! schema 2. Parse them with `crate::json`, which is as lenient as Go.
+//! schema 2. Parse them with `crate::formats::json`, which is as lenient as Go.
 
 use serde::{Deserialize, Serialize};
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use sha2::{Digest, Sha256};
 use tempfile::NamedTempFile;
 
-use crate::reference::is_digest;
+use crate::formats::reference::is_digest;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BlobError {
@@ -184,7 +184,7 @@ impl Write for BlobWriter {
         if buffer.len() as u64 > self.remaining {
             return Err(io::Error::other(BlobError::TooLong(self.max_bytes)));
         }
-        crate::space::check(self.file.as_file())?;
+        crate::store::space::check(self.file.as_file())?;
         let written = self.file.write(buffer)?;
         self.hash.update(&buffer[..written]);
         self.remaining -= written as u64;
