@@ -37,7 +37,7 @@ struct Observed {
 
 /// Yields the demand after each change.
 pub fn demand(client: &kube::Client, node: &str) -> impl Stream<Item = Demand> + use<> {
-    let paged = watcher::Config::default().page_size(crate::changes::PAGE_SIZE);
+    let paged = watcher::Config::default().page_size(crate::source::changes::PAGE_SIZE);
     let own = watcher::Config::default().fields(&format!("metadata.name={node}"));
     let classes = events(Api::all(client.clone()).watcher(watcher::Config::default()));
     let ingresses = events(Api::all(client.clone()).watcher(paged));

@@ -8,55 +8,23 @@
 //! Without an API server, the proxy keeps serving its last state. No text from an Ingress is ever
 //! written to a file.
 
-mod access_log;
 #[cfg(test)]
 mod allocations;
-mod backend_tls;
-mod backlog;
-mod balancer;
-mod body;
-mod buffering;
-mod busy;
-mod certificates;
-mod changes;
-mod connection;
-mod daemon_files;
 mod demand;
-mod destination;
-mod external_name;
-mod failure_log;
-mod forwarded;
-mod gateway;
 mod guards;
-mod headers;
-mod hold;
-mod http01;
-mod informational;
-mod load;
-mod page;
+mod limits;
 mod pool;
 mod proxy;
-mod rate_limit;
-mod reporter;
-mod route;
-mod routes;
+mod routing;
 mod server;
-mod shared_ports;
-mod shares;
-mod socket;
 mod source;
 mod spawn;
-mod state;
-mod timeouts;
-mod traffic;
-mod upstreams;
-mod wakes;
-mod worker;
+mod telemetry;
 
-pub use daemon_files::BRIDGE_ADDRESSES;
 pub use demand::{Demand, demand};
 pub use guards::egress::Network;
 pub use server::{Config, LONGEST_EXIT};
+pub use source::daemon_files::BRIDGE_ADDRESSES;
 
 use caravel_host::DedicatedThread;
 use caravel_ingress_rules::traffic::{LISTENERS, LOAD_SOCKET, SOCKET};
@@ -79,8 +47,8 @@ pub const SHARED_FILES: &[&str] = &[
 /// # Errors
 /// When a worker thread or the fallback certificate cannot be created.
 pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow::Result<()> {
-    let current = state::Current::default();
-    let certificates = certificates::LoadedCertificates::default();
+    let current = source::state::Current::default();
+    let certificates = source::certificates::LoadedCertificates::default();
     let threads = (0..config.workers).map(|_| DedicatedThread::start("proxy"));
     let threads = threads.collect::<Result<Vec<_>, _>>()?;
     let runtimes = Vec::from_iter(threads.iter().map(|thread| thread.handle().clone()));
@@ -88,7 +56,7 @@ pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow
         current.clone(),
         certificates.clone(),
         runtimes,
-        &shares::Backends::default(),
+        &limits::shares::Backends::default(),
     );
     let server = Arc::new(server?);
     let states = current.subscribe();
@@ -98,7 +66,7 @@ pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow
             state.map(|state| [state.routes.traffic(), state.gateways.traffic()].concat());
         traffic.unwrap_or_default()
     };
-    let feed = certificates::follow(
+    let feed = source::certificates::follow(
         config.client.clone(),
         certificates.clone(),
         server.shared.passwords.clone(),
@@ -108,7 +76,7 @@ pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow
         client: config.client.clone(),
     };
     let egress = (server.shared.egress.clone()).follow(services.clone(), config.network.clone());
-    let changes = Arc::<changes::Changes>::default();
+    let changes = Arc::<source::changes::Changes>::default();
     let ingresses = changes.clone().follow(config.client.clone());
     let source = source::follow(
         services,
@@ -118,8 +86,8 @@ pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow
         config.run_dir.clone(),
     );
     tokio::select! {
-        () = traffic::serve(&config.run_dir, read) => {}
-        () = spawn::source(reporter::serve(config.run_dir.clone(), server.loads(), server.open_requests.clone())) => {}
+        () = telemetry::traffic::serve(&config.run_dir, read) => {}
+        () = spawn::source(telemetry::reporter::serve(config.run_dir.clone(), server.loads(), server.open_requests.clone())) => {}
         () = spawn::source(Box::pin(feed)) => {}
         () = spawn::source(Box::pin(egress)) => {}
         () = spawn::source(Box::pin(ingresses)) => {}

@@ -4,6 +4,8 @@
 //! The memory of each connection is charged to the route's namespace, in an [`Account`]. So a
 //! backend that hangs cannot use up the connections of other namespaces.
 
+pub mod backend_tls;
+pub mod balancer;
 mod dial;
 mod failure;
 mod http1;
@@ -20,12 +22,12 @@ use std::time::Duration;
 use http::{Request, Response};
 use http_body::Body as _;
 
-use crate::backend_tls::BackendTls;
-use crate::balancer::Pods;
-use crate::body::{self, Body};
-use crate::busy::{OpenRequest, OpenRequests};
-use crate::shares::{Account, Backends};
-use crate::socket::Io;
+use crate::limits::shares::{Account, Backends};
+use crate::proxy::body::{self, Body};
+use crate::server::socket::Io;
+use crate::telemetry::busy::{OpenRequest, OpenRequests};
+use backend_tls::BackendTls;
+use balancer::Pods;
 use dial::Peer;
 use response::{Link, PodBody};
 

@@ -5,9 +5,16 @@
 mod access;
 mod affinity;
 mod backend;
+pub mod body;
+pub mod buffering;
 mod exchange;
+pub mod forwarded;
 mod guards;
+pub mod headers;
+pub mod hold;
+pub mod http01;
 mod matching;
+pub mod page;
 mod upgrade;
 
 use std::sync::Arc;
@@ -17,15 +24,14 @@ use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use tokio::time::{Instant, timeout_at};
 
-use crate::access_log::Line;
-use crate::body::{self, Body};
-use crate::connection::Connection;
-use crate::destination::Destination;
-use crate::informational::Informational;
-use crate::page::{LocalResponse, Page, TIMED_OUT};
-use crate::state::State;
-use crate::{forwarded, headers};
+use crate::routing::destination::Destination;
+use crate::server::connection::Connection;
+use crate::server::informational::Informational;
+use crate::source::state::State;
+use crate::telemetry::access_log::Line;
+use body::Body;
 use exchange::Exchange;
+use page::{LocalResponse, Page, TIMED_OUT};
 
 pub(crate) use backend::Timeout;
 

@@ -2,16 +2,22 @@
 //! numerous clients.
 
 mod certificate;
+pub mod connection;
 mod http1;
 mod http2;
 mod http2_upload;
+pub mod informational;
 mod linger;
 mod phase;
 mod ports;
 mod proxy_protocol;
 mod requests;
+pub mod socket;
 mod stream;
+pub mod timeouts;
 mod tls;
+pub mod wakes;
+pub mod worker;
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -27,15 +33,15 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::busy::OpenRequests;
-use crate::certificates::LoadedCertificates;
-use crate::connection::{Connection, Shared};
-use crate::headers::Client;
-use crate::shares::{Backends, Clients};
-use crate::socket::Socket;
+use crate::limits::shares::{Backends, Clients};
+use crate::proxy::headers::Client;
+use crate::source::certificates::LoadedCertificates;
+use crate::source::state::{Current, State};
 use crate::spawn;
-use crate::state::{Current, State};
-use crate::worker::Worker;
+use crate::telemetry::busy::OpenRequests;
+use connection::{Connection, Shared};
+use socket::Socket;
+use worker::Worker;
 
 const HTTP: u16 = 80;
 const HTTPS: u16 = 443;
@@ -86,7 +92,7 @@ struct Stop {
 }
 
 impl Server {
-    pub fn loads(&self) -> Arc<crate::load::Loads> {
+    pub fn loads(&self) -> Arc<crate::telemetry::load::Loads> {
         self.shared.held.loads.clone()
     }
 

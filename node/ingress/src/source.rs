@@ -1,6 +1,11 @@
 //! Watches Ingresses, their class, Gateways, Services and EndpointSlices, and publishes the
 //! resulting `State`.
 
+pub mod certificates;
+pub mod changes;
+pub mod daemon_files;
+pub mod state;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,13 +20,13 @@ use k8s_openapi::api::networking::v1::IngressClass;
 use kube::runtime::watcher::Config;
 use tokio::time::{Instant, sleep_until};
 
-use crate::certificates::LoadedCertificates;
-use crate::changes::Changes;
-use crate::daemon_files::DaemonFile;
-use crate::gateway::{self, Configs};
-use crate::routes::Routes;
-use crate::state::{Current, State};
-use crate::upstreams::Upstreams;
+use crate::routing::gateway::{self, Configs};
+use crate::routing::routes::Routes;
+use crate::routing::upstreams::Upstreams;
+use certificates::LoadedCertificates;
+use changes::Changes;
+use daemon_files::DaemonFile;
+use state::{Current, State};
 
 /// The minimum time between two published states. The first change after a pause is applied at
 /// once.
@@ -133,7 +138,7 @@ mod tests {
         changes.add(Event::Apply(ingress("deleted", "b")));
         ingresses.apply(&changes, &services);
         let (_, target) = ingresses.routes.route("a", "/").unwrap();
-        crate::traffic::Tallies::default()
+        crate::telemetry::traffic::Tallies::default()
             .of(&target.counter)
             .arrival(tokio::time::Instant::now())
             .answered(http::StatusCode::OK);

@@ -4,8 +4,8 @@
 use std::pin::pin;
 use std::sync::Arc;
 
-use crate::shares::Account;
-use crate::wakes::poll_when_woken;
+use crate::limits::shares::Account;
+use crate::server::wakes::poll_when_woken;
 
 /// Spawns a detached task that belongs to a connection.
 pub(crate) fn connection(work: impl Future<Output = ()> + Send + 'static) {

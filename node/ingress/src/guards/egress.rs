@@ -26,7 +26,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::exposed::Exposed;
-use crate::changes::PAGE_SIZE;
+use crate::source::changes::PAGE_SIZE;
 
 /// The NetworkPolicy annotation that lists, separated by commas, the `auth-url` hosts that may pass
 /// its namespace's policies.

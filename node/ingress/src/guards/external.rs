@@ -17,15 +17,15 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Limited};
 use tokio::time::timeout;
 
-use crate::backend_tls::BackendTls;
-use crate::balancer::Pods;
-use crate::body::{self, Cut};
-use crate::connection::Connection;
-use crate::page::Page;
+use crate::limits::shares::{Account, MAX_BUFFER, size_of_headers, size_of_target};
 use crate::pool::Target;
-use crate::routes::Routes;
-use crate::shares::{Account, MAX_BUFFER, size_of_headers, size_of_target};
-use crate::upstreams::Upstream;
+use crate::pool::backend_tls::BackendTls;
+use crate::pool::balancer::Pods;
+use crate::proxy::body::{self, Cut};
+use crate::proxy::page::Page;
+use crate::routing::routes::Routes;
+use crate::routing::upstreams::Upstream;
+use crate::server::connection::Connection;
 
 const DEADLINE: Duration = Duration::from_secs(10);
 /// The time limit for reading the response's body, which is read only to reuse the connection.

@@ -10,9 +10,9 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
 use super::failure::Failure;
-use crate::backend_tls::BackendTls;
-use crate::shares::Account;
-use crate::socket::{Io, Socket};
+use crate::limits::shares::Account;
+use crate::pool::backend_tls::BackendTls;
+use crate::server::socket::{Io, Socket};
 
 pub(super) const HTTP1: &[u8] = b"http/1.1";
 /// The connect timeout is short, because a pod that was just deleted does not refuse connections
@@ -90,7 +90,7 @@ impl Peer<'_> {
         )
         .await??;
         stream.set_nodelay(true)?;
-        crate::timeouts::detect_dead_peer(&SockRef::from(&stream))?;
+        crate::server::timeouts::detect_dead_peer(&SockRef::from(&stream))?;
         SockRef::from(&stream).set_recv_buffer_size(RECEIVE_BUFFER)?;
         Ok(stream)
     }

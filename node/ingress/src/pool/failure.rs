@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::body::BoxError;
-use crate::shares::Full;
+use crate::limits::shares::Full;
+use crate::proxy::body::BoxError;
 
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum Failure {

@@ -24,10 +24,10 @@ use tokio_util::sync::DropGuard;
 use super::dial::{HTTP1, Key, Peer};
 use super::failure::Failure;
 use super::{is_repeatable, take_request};
-use crate::body::{self, Body};
-use crate::shares::{Account, Full, MAX_BUFFER, size_of_headers, size_of_target};
+use crate::limits::shares::{Account, Full, MAX_BUFFER, size_of_headers, size_of_target};
+use crate::proxy::body::{self, Body};
+use crate::server::wakes::{Relay, poll_when_woken};
 use crate::spawn;
-use crate::wakes::{Relay, poll_when_woken};
 
 const MAX_IDLE_PER_POD: usize = 256;
 const MAX_IDLE_TIME: Duration = Duration::from_secs(30);

@@ -24,9 +24,9 @@ use tokio::time::Instant;
 use super::dial::{Key, Peer};
 use super::failure::Failure;
 use super::take_request;
-use crate::backend_tls::BackendTls;
-use crate::body::{self, Body};
-use crate::shares::{Account, BACKEND_COST, Charge, Full, MAX_BUFFER, STREAM_WINDOW};
+use crate::limits::shares::{Account, BACKEND_COST, Charge, Full, MAX_BUFFER, STREAM_WINDOW};
+use crate::pool::backend_tls::BackendTls;
+use crate::proxy::body::{self, Body};
 use crate::spawn;
 
 /// The most connections to one pod. At the usual limit of 100 streams each, they carry more
@@ -304,7 +304,7 @@ mod tests {
             is_anonymous: false,
             timeout: Duration::ZERO,
         };
-        let backends = crate::shares::Backends::default();
+        let backends = crate::limits::shares::Backends::default();
         let admit = || backends.admit("a");
         let burst = (0..5).map(|_| connections.stream(pod, admit));
         let mut streams = futures::future::try_join_all(burst).await.unwrap();

@@ -10,8 +10,8 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 
 use super::{http1, http2};
-use crate::busy::OpenRequest;
-use crate::shares::Account;
+use crate::limits::shares::Account;
+use crate::telemetry::busy::OpenRequest;
 
 pub(crate) struct PodBody {
     /// Declared first so that it is dropped before `link`, which then checks whether its connection

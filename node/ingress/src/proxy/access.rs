@@ -8,11 +8,11 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderName, StatusCode, header};
 
 use super::exchange::{Exchange, MALFORMED};
-use crate::body::Cut;
 use crate::guards::basic::Denial;
 use crate::guards::external::Call;
-use crate::page::{self, LocalResponse, Page};
-use crate::shares::{Account, Charge, size_of_headers};
+use crate::limits::shares::{Account, Charge, size_of_headers};
+use crate::proxy::body::Cut;
+use crate::proxy::page::{self, LocalResponse, Page};
 
 const UNAUTHORIZED: Page = Page::new(StatusCode::UNAUTHORIZED, "401 unauthorized\n");
 

@@ -8,7 +8,7 @@ use http::HeaderValue;
 use http::request::Parts;
 
 use super::exchange::Exchange;
-use crate::balancer::{Pods, Preference};
+use crate::pool::balancer::{Pods, Preference};
 
 pub(super) fn preference(
     exchange: &Exchange<'_>,

@@ -16,16 +16,16 @@ use super::affinity;
 use super::exchange::Exchange;
 use super::guards::Admission;
 use super::upgrade::Upgrade;
-use crate::backlog::Backlog;
-use crate::balancer::Pods;
-use crate::body::{self, Body, Cut, Limits, Progress};
-use crate::destination::Destination;
-use crate::page::{NAMESPACE_IS_FULL, Page, TIMED_OUT};
+use crate::limits::backlog::Backlog;
+use crate::pool::balancer::Pods;
 use crate::pool::{Failure, Target};
-use crate::route::Change;
-use crate::traffic::Tally;
-use crate::upstreams::Upstream;
-use crate::{buffering, headers};
+use crate::proxy::body::{self, Body, Cut, Limits, Progress};
+use crate::proxy::page::{NAMESPACE_IS_FULL, Page, TIMED_OUT};
+use crate::proxy::{buffering, headers};
+use crate::routing::destination::Destination;
+use crate::routing::route::Change;
+use crate::routing::upstreams::Upstream;
+use crate::telemetry::traffic::Tally;
 
 /// The route's timeout, attached to a response's extensions for the HTTP/2 server.
 #[derive(Clone, Copy)]

@@ -7,12 +7,12 @@ use http::request::Parts;
 use http::uri::Authority;
 use tokio::time::Instant;
 
-use crate::connection::Connection;
-use crate::headers::{self, Client};
-use crate::informational::Informational;
-use crate::page::Page;
-use crate::route::Route;
-use crate::state::State;
+use crate::proxy::headers::{self, Client};
+use crate::proxy::page::Page;
+use crate::routing::route::Route;
+use crate::server::connection::Connection;
+use crate::server::informational::Informational;
+use crate::source::state::State;
 
 pub(super) const MALFORMED: Page = Page::bad_request("the request cannot be forwarded\n");
 

@@ -9,11 +9,11 @@ use http::request::Parts;
 use http_body::Body as _;
 
 use super::exchange::Exchange;
-use crate::backlog::Backlog;
-use crate::body::{Body, Cut};
-use crate::page::{self, FORBIDDEN, LocalResponse, NAMESPACE_IS_FULL, Page};
-use crate::rate_limit::Open;
-use crate::shares::{Account, BACKEND_COST, Charge, size_of_headers, size_of_target};
+use crate::limits::backlog::Backlog;
+use crate::limits::rate_limit::Open;
+use crate::limits::shares::{Account, BACKEND_COST, Charge, size_of_headers, size_of_target};
+use crate::proxy::body::{Body, Cut};
+use crate::proxy::page::{self, FORBIDDEN, LocalResponse, NAMESPACE_IS_FULL, Page};
 
 /// The memory charged for a request, in addition to its head. It includes a connection to a pod, so
 /// that one client reaches its own limit before it exhausts a namespace's.

@@ -7,13 +7,13 @@ use caravel_ingress_rules::{Variables, acme};
 use http::Response;
 use http::request::Parts;
 
-use crate::body::Body;
-use crate::connection::{Connection, Handshake};
-use crate::headers::Client;
-use crate::page::{MISDIRECTED, NOT_FOUND, Page};
-use crate::route::{Matched, gateway, ingress};
-use crate::shared_ports;
-use crate::state::State;
+use crate::proxy::body::Body;
+use crate::proxy::headers::Client;
+use crate::proxy::page::{MISDIRECTED, NOT_FOUND, Page};
+use crate::routing::route::{Matched, gateway, ingress};
+use crate::routing::shared_ports;
+use crate::server::connection::{Connection, Handshake};
+use crate::source::state::State;
 
 /// Returns the connection's direct peer. The proxy serves a Gateway on a node port, so that port is
 /// replaced by the listener's port, which is the one that the peer connected to.

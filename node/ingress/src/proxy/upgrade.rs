@@ -9,8 +9,8 @@ use http::{HeaderMap, HeaderValue, header};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 
-use crate::connection::Connection;
-use crate::shares::Account;
+use crate::limits::shares::Account;
+use crate::server::connection::Connection;
 use crate::spawn;
 
 /// Upgrades to these protocols are refused, because they carry further requests that would bypass

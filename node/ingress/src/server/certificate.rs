@@ -6,8 +6,8 @@ use rustls::ServerConfig;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
-use crate::certificates::LoadedCertificates;
-use crate::state::Current;
+use crate::source::certificates::LoadedCertificates;
+use crate::source::state::Current;
 
 /// Common name of the self-signed certificate for hosts without a Secret.
 const DEFAULT_SUBJECT: &str = "Caravel Ingress default certificate";

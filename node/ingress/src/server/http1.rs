@@ -21,11 +21,12 @@ use tokio::io::AsyncWriteExt as _;
 use super::linger::Unread;
 use super::phase::{Phase, Reported, Stage};
 use super::stream::ClientStream;
-use crate::body;
-use crate::connection::Connection;
-use crate::informational::Informational;
-use crate::shares::{MAX_BUFFER, size_of_headers};
-use crate::{headers, proxy};
+use crate::limits::shares::{MAX_BUFFER, size_of_headers};
+use crate::proxy;
+use crate::proxy::body;
+use crate::proxy::headers;
+use crate::server::connection::Connection;
+use crate::server::informational::Informational;
 
 /// Why hyper has returned the stream.
 enum Ending {

@@ -20,11 +20,11 @@ use tokio::time::{sleep, timeout};
 use super::http2_upload::Upload;
 use super::linger::Unread;
 use super::stream::ClientStream;
-use crate::body::{self, Body};
-use crate::connection::Connection;
-use crate::informational::Informational;
-use crate::shares::{MAX_BUFFER, MAX_STREAMS, STREAM_WINDOW, size_of_headers};
-use crate::timeouts::{STALL, StallLimit};
+use crate::limits::shares::{MAX_BUFFER, MAX_STREAMS, STREAM_WINDOW, size_of_headers};
+use crate::proxy::body::{self, Body};
+use crate::server::connection::Connection;
+use crate::server::informational::Informational;
+use crate::server::timeouts::{STALL, StallLimit};
 use crate::{proxy, spawn};
 
 const PING_PERIOD: Duration = Duration::from_secs(75);
@@ -155,7 +155,7 @@ async fn respond(
             .get()
             .map_or(Duration::ZERO, |proxy::Timeout(time)| *time);
     let headers = &mut head.headers;
-    crate::headers::remove_hop_by_hop(headers);
+    crate::proxy::headers::remove_hop_by_hop(headers);
     if !headers.contains_key(header::DATE) {
         headers.insert(
             header::DATE,

@@ -11,7 +11,7 @@ use h2::RecvStream;
 use http::{HeaderMap, header};
 use http_body::{Body, Frame, SizeHint};
 
-use crate::body::BoxError;
+use crate::proxy::body::BoxError;
 
 pub(super) struct Upload {
     stream: RecvStream,

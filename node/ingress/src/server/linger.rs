@@ -14,8 +14,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::body::{Body, BoxError};
-use crate::shares::Account;
+use crate::limits::shares::Account;
+use crate::proxy::body::{Body, BoxError};
 use crate::spawn;
 
 /// The time limit for draining.

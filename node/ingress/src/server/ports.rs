@@ -114,7 +114,7 @@ fn bound(address: SocketAddr) -> io::Result<Socket> {
         socket.set_reuse_port(true)?;
         socket.set_nonblocking(true)?;
         socket.set_tcp_nodelay(true)?;
-        crate::timeouts::detect_dead_peer(socket)
+        crate::server::timeouts::detect_dead_peer(socket)
     };
     if matches!(address.port(), super::HTTP | super::HTTPS) {
         return caravel_privileges::sockets::bind(address, Type::STREAM, configure);

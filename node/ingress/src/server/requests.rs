@@ -11,9 +11,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::stream::ClientStream;
 use super::{http1, http2, linger};
-use crate::connection::{Activity, Connection};
-use crate::socket::Io;
-use crate::wakes::poll_when_woken;
+use crate::server::connection::{Activity, Connection};
+use crate::server::socket::Io;
+use crate::server::wakes::poll_when_woken;
 
 /// The idle timeout between requests. It exceeds the 60 s of common load balancers, so that they
 /// close first.

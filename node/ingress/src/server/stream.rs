@@ -10,8 +10,8 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::phase::Phase;
-use crate::informational::Informational;
-use crate::socket::Io;
+use crate::server::informational::Informational;
+use crate::server::socket::Io;
 
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2";
 const UNPARSABLE: &str =

@@ -27,11 +27,11 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpSocket;
 
 use super::*;
-use crate::body::{self, Body, BoxError};
-use crate::busy::busy_pods;
-use crate::routes::Routes;
-use crate::shares::{BACKEND_COST, Backends};
-use crate::upstreams::{Upstream, Upstreams};
+use crate::limits::shares::{BACKEND_COST, Backends};
+use crate::proxy::body::{self, Body, BoxError};
+use crate::routing::routes::Routes;
+use crate::routing::upstreams::{Upstream, Upstreams};
+use crate::telemetry::busy::busy_pods;
 
 const PLENTY: usize = 1 << 30;
 /// The client that is a trusted proxy.
@@ -101,7 +101,7 @@ async fn start(
     let class = json!({"metadata": {"name": "caravel", "annotations": annotations}, "spec": {"controller": "caravel.io/ingress"}});
     let state = Arc::new(State {
         routes,
-        gateways: crate::gateway::Gateways::default(),
+        gateways: crate::routing::gateway::Gateways::default(),
         shared_ports: Default::default(),
         has_ingresses: true,
         settings: Settings::of(&from_value(class).unwrap()).0,

@@ -15,13 +15,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::server::StartHandshake;
 
-use crate::backend_tls::BackendTls;
-use crate::connection::{Connection, Handshake};
 use crate::pool::Target;
-use crate::route::gateway::Listener;
-use crate::shared_ports;
-use crate::socket::{Io, Socket};
-use crate::upstreams::Upstream;
+use crate::pool::backend_tls::BackendTls;
+use crate::routing::route::gateway::Listener;
+use crate::routing::shared_ports;
+use crate::routing::upstreams::Upstream;
+use crate::server::connection::{Connection, Handshake};
+use crate::server::socket::{Io, Socket};
 
 pub(super) const HANDSHAKE: Duration = Duration::from_secs(10);
 /// The size limit of a ClientHello. With post-quantum key shares, one has about 2 KiB.

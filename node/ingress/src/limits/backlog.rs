@@ -1,0 +1,88 @@
+//! Accounts for a body's *backlog*: its data that is buffered in the proxy.
+//!
+//! The proxy's memory is divided among its clients. An [`Account`] tracks how much one connection
+//! uses, and a [`Charge`] is an amount in that account, which is released when it is dropped.
+//!
+//! The libraries do not tell how much they buffer, so the most that they could buffer is charged.
+//! Data piles up only while an earlier frame has not been written. So the unwritten frames own the
+//! charge together, it is released with the last of them, and an idle stream costs nothing.
+
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use http::Version;
+
+use crate::limits::shares::{Account, Charge, FREE_BUFFER, Full, MAX_BUFFER, STREAM_WINDOW};
+
+pub(crate) struct Backlog {
+    /// The account that is charged.
+    client: Arc<Account>,
+    /// The account of the connection on which the body arrives.
+    source: Arc<Account>,
+    /// The most bytes that can be buffered for one body.
+    capacity: usize,
+    /// The charge that the unwritten frames own, if there are any.
+    charge: Weak<Charge>,
+    /// A charge that is held until the body is first read.
+    unread: Option<Arc<Charge>>,
+}
+
+/// Bytes that own a charge, which is released when they have been written and dropped.
+pub(crate) struct Charged<T>(pub Bytes, pub T);
+
+impl<T> AsRef<[u8]> for Charged<T> {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Backlog {
+    /// `version` is the HTTP version of the `source` connection.
+    pub fn new(client: &Arc<Account>, source: &Arc<Account>, version: Version) -> Self {
+        let capacity = if version == Version::HTTP_2 {
+            STREAM_WINDOW + MAX_BUFFER
+        } else {
+            3 * MAX_BUFFER
+        };
+        Self {
+            client: client.clone(),
+            source: source.clone(),
+            capacity,
+            charge: Weak::new(),
+            unread: None,
+        }
+    }
+
+    /// Charges for a body that may arrive before anything reads it.
+    pub fn hold(&mut self, length: Option<u64>) -> Result<(), Full> {
+        if length != Some(0) {
+            self.unread = Some(self.charge(length)?);
+        }
+        Ok(())
+    }
+
+    pub fn release(&mut self) {
+        self.unread = None;
+    }
+
+    /// Returns `data` with the charge attached. `rest` is the remaining length of the body, if
+    /// known.
+    pub fn attach(&mut self, data: Bytes, rest: Option<u64>) -> Result<Bytes, Full> {
+        self.source.note_parsed();
+        let charge = self.charge(rest.map(|rest| rest.saturating_add(data.len() as u64)))?;
+        Ok(Bytes::from_owner(Charged(data, charge)))
+    }
+
+    fn charge(&mut self, length: Option<u64>) -> Result<Arc<Charge>, Full> {
+        if let Some(charge) = self.charge.upgrade() {
+            return Ok(charge);
+        }
+        // Even a short frame keeps its whole read buffer alive.
+        let bytes = length
+            .unwrap_or(u64::MAX)
+            .clamp(FREE_BUFFER as u64, self.capacity as u64);
+        let charge = Arc::new(self.client.charge(bytes as usize)?);
+        self.charge = Arc::downgrade(&charge);
+        Ok(charge)
+    }
+}

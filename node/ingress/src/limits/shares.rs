@@ -1,0 +1,408 @@
+//! Fair sharing of the proxy's connections and memory (`docs/project/pools.md`).
+//!
+//! - A *pool* is a fixed amount: of client connections, of client memory, or of backend memory.
+//! - A *holder* is a client address or a namespace. When a pool is full, its largest holder is
+//!   refused or disconnected.
+//! - An *account* is one connection's part of the pools.
+//! - A *charge* is a number of bytes in an account, which are returned when it is dropped.
+//!
+//! ```text
+//! 192.0.2.1 leaves responses unread, and fills the pool of client memory.
+//! 192.0.2.1 sends another request:  it gets a 429.
+//! 192.0.2.2 sends a request:        a connection of 192.0.2.1 is closed to make room.
+//! ```
+//!
+//! The pools are separate, so that idle connections cannot take the memory that their own requests need.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use caravel_host::shares::{OverShare, Permit, Pool};
+use http::{HeaderMap, Uri};
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use crate::server::timeouts::StallLimit;
+
+/// The most client connections. A TLS connection that has not released its buffers takes about 36
+/// KiB.
+const CONNECTIONS: usize = 10_240;
+/// The memory for requests, and for the data that their clients or backends have not read yet.
+const CLIENT_BYTES: usize = 160 << 20;
+const BACKEND_BYTES: usize = 128 << 20;
+/// The memory charged for a connection to a pod with its initial buffers, or for a stream on one.
+pub(crate) const BACKEND_COST: usize = 20 << 10;
+/// The size limit of a connection's read buffer, and so of a message's head.
+pub(crate) const MAX_BUFFER: usize = 64 << 10;
+/// The initial size of each of a connection's buffers, which is not charged.
+pub(crate) const FREE_BUFFER: usize = 8 << 10;
+/// The most concurrent streams on a client's HTTP/2 connection.
+pub(crate) const MAX_STREAMS: usize = 128;
+/// The flow control window of an HTTP/2 stream, from a client or a pod.
+pub(crate) const STREAM_WINDOW: usize = 256 << 10;
+/// A connection keeps up to this much of its released charges, so that its next requests need not
+/// lock the pool.
+const RESERVE: usize = 64 << 10;
+/// The overhead of one header in a map, and in the copy that is kept for a retry.
+const HEADER_COST: usize = 192;
+
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("the proxy is full, and this client or namespace holds the most")]
+pub(crate) struct Full;
+
+impl From<OverShare> for Full {
+    fn from(_: OverShare) -> Self {
+        Self
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Holder {
+    Address(IpAddr),
+    Namespace(Arc<str>),
+}
+
+pub(crate) struct Clients {
+    connections: Pool<Holder>,
+    bytes: Arc<Memory>,
+}
+
+/// A pool of bytes. Optimizations that cost memory, such as idle connections and wide HTTP/2
+/// windows, are allowed only while at most half of it is used.
+struct Memory {
+    pool: Pool<Holder>,
+    /// Half of the pool's size, in bytes.
+    half: usize,
+    /// Whether at most half was used after the last change. It can be read without a lock.
+    has_spare: AtomicBool,
+}
+
+#[derive(Clone)]
+pub(crate) struct Backends(Arc<Memory>);
+
+/// One connection's part of the pools.
+pub(crate) struct Account {
+    /// Cancelled when the connection must close, which stops every task that serves it.
+    pub close_token: CancellationToken,
+    /// How long the peer may stop reading before the connection is closed.
+    pub stall_limit: StallLimit,
+    memory: Arc<Memory>,
+    holder: Holder,
+    bytes: Permit<Holder>,
+    /// The permit from the pool of client connections. Only a client's connection has one, and only
+    /// such a connection keeps a [`RESERVE`].
+    slot: Option<Permit<Holder>>,
+    buffers: Mutex<Buffers>,
+}
+
+/// Estimates the buffers of hyper and rustls from above, since they do not expose their sizes.
+#[derive(Default)]
+struct Buffers {
+    /// The bytes read since the last head or frame was parsed. `most_unparsed` is its maximum,
+    /// because a read buffer never shrinks.
+    unparsed: usize,
+    most_unparsed: usize,
+    is_upgraded: bool,
+    /// Whether writes are blocked because the peer does not read.
+    is_blocked: bool,
+    /// The total size of the heads sent over HTTP/2, which flow control does not limit.
+    all_heads: usize,
+    /// The largest head sent. The buffer in which heads are encoded never shrinks either.
+    largest_head: usize,
+    /// The bytes that are currently charged for these buffers.
+    charged: usize,
+    /// Bytes that are taken from the pool, but not in use.
+    reserve: usize,
+}
+
+/// Bytes of an account, returned on drop.
+pub(crate) struct Charge(Arc<Account>, usize);
+
+impl Default for Clients {
+    fn default() -> Self {
+        Self::new(CONNECTIONS, CLIENT_BYTES)
+    }
+}
+
+impl Clients {
+    pub fn new(connections: usize, bytes: usize) -> Self {
+        Self {
+            connections: Pool::new(connections),
+            bytes: Memory::new(bytes),
+        }
+    }
+
+    pub fn admit(&self, address: IpAddr) -> Result<Arc<Account>, Full> {
+        // One IPv6 host may use a whole /64.
+        let holder = Holder::Address(match address {
+            IpAddr::V6(address) => IpAddr::V6((address.to_bits() >> 64 << 64).into()),
+            IpAddr::V4(_) => address,
+        });
+        let close_token = CancellationToken::new();
+        let slot = self
+            .connections
+            .take_cancelling(holder.clone(), 1, close_token.clone())?;
+        self.bytes.account(holder, 0, close_token, Some(slot))
+    }
+}
+
+impl Default for Backends {
+    fn default() -> Self {
+        Self::new(BACKEND_BYTES)
+    }
+}
+
+impl Backends {
+    pub fn new(bytes: usize) -> Self {
+        Self(Memory::new(bytes))
+    }
+
+    pub fn admit(&self, namespace: &str) -> Result<Arc<Account>, Full> {
+        self.0.account(
+            Holder::Namespace(namespace.into()),
+            BACKEND_COST,
+            CancellationToken::new(),
+            None,
+        )
+    }
+}
+
+impl Memory {
+    fn new(bytes: usize) -> Arc<Self> {
+        Arc::new(Self {
+            pool: Pool::new(bytes),
+            half: bytes / 2,
+            has_spare: true.into(),
+        })
+    }
+
+    fn account(
+        self: &Arc<Self>,
+        holder: Holder,
+        bytes: usize,
+        close_token: CancellationToken,
+        slot: Option<Permit<Holder>>,
+    ) -> Result<Arc<Account>, Full> {
+        let bytes = self
+            .pool
+            .take_cancelling(holder.clone(), bytes, close_token.clone())?;
+        self.changed();
+        Ok(Arc::new(Account {
+            close_token,
+            stall_limit: StallLimit::default(),
+            memory: self.clone(),
+            holder,
+            bytes,
+            slot,
+            buffers: Mutex::default(),
+        }))
+    }
+
+    fn changed(&self) {
+        self.has_spare.store(self.pool.used() <= self.half, Relaxed);
+    }
+}
+
+impl Account {
+    /// Opens an account of `namespace` for one request from a trusted proxy, whose address
+    /// represents the clients of all tenants. If the account is revoked, the connection closes.
+    pub fn for_namespace(&self, namespace: &str) -> Result<Arc<Self>, Full> {
+        self.memory.account(
+            Holder::Namespace(namespace.into()),
+            0,
+            self.close_token.clone(),
+            None,
+        )
+    }
+
+    pub fn charge(self: &Arc<Self>, bytes: usize) -> Result<Charge, Full> {
+        let mut buffers = self.buffers.lock();
+        if bytes > buffers.reserve {
+            self.grow(bytes - buffers.reserve)?;
+        }
+        buffers.reserve = buffers.reserve.saturating_sub(bytes);
+        Ok(Charge(self.clone(), bytes))
+    }
+
+    /// Like [`Account::charge`], but only if half of the pool stays free, and the holder ends up
+    /// with at most an eighth.
+    pub fn charge_spare(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
+        let Memory { pool, half, .. } = &*self.memory;
+        let fits = pool.used() + bytes <= *half && pool.held_by(&self.holder) + bytes <= half / 4;
+        fits.then(|| self.charge(bytes).ok())?
+    }
+
+    /// Whether half of the pool is free.
+    pub fn has_spare(&self) -> bool {
+        self.memory.has_spare.load(Relaxed)
+    }
+
+    pub fn release_reserve(&self) {
+        self.shrink(std::mem::take(&mut self.buffers.lock().reserve));
+    }
+
+    fn grow(&self, bytes: usize) -> Result<(), Full> {
+        self.bytes.grow(bytes)?;
+        self.memory.changed();
+        Ok(())
+    }
+
+    fn shrink(&self, bytes: usize) {
+        if bytes > 0 {
+            self.bytes.shrink(bytes);
+            self.memory.changed();
+        }
+    }
+
+    pub fn note_received(&self, bytes: usize) {
+        self.update(|buffers| {
+            if !buffers.is_upgraded {
+                buffers.unparsed = buffers.unparsed.saturating_add(bytes);
+                buffers.most_unparsed = buffers.most_unparsed.max(buffers.unparsed);
+            }
+        });
+    }
+
+    /// Records that a head or frame was parsed, which has emptied the read buffer.
+    pub fn note_parsed(&self) {
+        self.buffers.lock().unparsed = 0;
+    }
+
+    /// Stops counting received bytes, because a tunnel's buffers have a fixed size.
+    pub fn note_upgraded(&self) {
+        self.buffers.lock().is_upgraded = true;
+    }
+
+    pub fn is_upgraded(&self) -> bool {
+        self.buffers.lock().is_upgraded
+    }
+
+    pub fn set_blocked(&self, is_blocked: bool) {
+        self.update(|buffers| buffers.is_blocked = is_blocked);
+    }
+
+    pub fn note_sent_head(&self, bytes: usize, is_http2: bool) {
+        self.update(|buffers| {
+            if is_http2 {
+                buffers.all_heads = buffers.all_heads.saturating_add(bytes);
+            }
+            buffers.largest_head = buffers.largest_head.max(bytes);
+        });
+    }
+
+    /// Updates the buffers' charge. The memory is already in use, so if the pool refuses it, the
+    /// connection is closed.
+    fn update(&self, change: impl FnOnce(&mut Buffers)) {
+        let mut buffers = self.buffers.lock();
+        change(&mut buffers);
+        let size = buffers.size();
+        let before = std::mem::replace(&mut buffers.charged, size);
+        if size < before {
+            self.shrink(before - size);
+        } else if size > before && self.grow(size - before).is_err() {
+            self.close_token.cancel();
+        }
+    }
+}
+
+impl Buffers {
+    fn size(&self) -> usize {
+        // hyper doubles a read buffer when it is full.
+        let read = (2 * self.most_unparsed.min(MAX_BUFFER / 2)).saturating_sub(FREE_BUFFER);
+        let kept = read + self.largest_head.saturating_sub(FREE_BUFFER);
+        if self.is_blocked {
+            kept + MAX_BUFFER + self.all_heads.min(MAX_STREAMS * self.largest_head)
+        } else {
+            kept
+        }
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        let account = &self.0;
+        let mut buffers = account.buffers.lock();
+        let free = buffers.reserve + self.1;
+        buffers.reserve = if account.has_spare() && account.slot.is_some() {
+            free.min(RESERVE)
+        } else {
+            0
+        };
+        account.shrink(free - buffers.reserve);
+    }
+}
+
+impl Drop for Account {
+    fn drop(&mut self) {
+        self.shrink(usize::MAX);
+    }
+}
+
+pub(crate) fn size_of_target(uri: &Uri) -> usize {
+    uri.path_and_query()
+        .map_or(0, |target| target.as_str().len())
+}
+
+pub(crate) fn size_of_headers(headers: &HeaderMap) -> usize {
+    let sizes = headers
+        .iter()
+        .map(|(name, value)| name.as_str().len() + value.len());
+    sizes.sum::<usize>() + headers.len() * HEADER_COST
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reserves_and_wide_windows_take_only_half_of_the_pool() {
+        let clients = Clients::new(100, 10 * RESERVE);
+        let accounts =
+            Vec::from_iter((0..50).map(|host| clients.admit([192, 0, 2, host].into()).unwrap()));
+        for account in &accounts {
+            drop(account.charge(RESERVE).unwrap());
+        }
+        assert_eq!(clients.bytes.pool.used(), 5 * RESERVE);
+        assert!(accounts[49].charge_spare(1).is_none());
+        for account in &accounts {
+            account.release_reserve();
+        }
+        assert_eq!(clients.bytes.pool.used(), 0);
+        let charges = [0, 0, 1].map(|client| accounts[client].charge_spare(RESERVE));
+        assert_eq!(charges.map(|charge| charge.is_some()), [true, false, true]);
+    }
+
+    #[test]
+    fn large_heads_and_blocked_writes_close_only_connections_of_the_largest_holder() {
+        let floods: [fn(&Account); 3] = [
+            |account| account.note_sent_head(MAX_BUFFER, false),
+            |account| account.note_received(MAX_BUFFER),
+            |account| {
+                account.set_blocked(true);
+                account.note_sent_head(1000, true);
+            },
+        ];
+        for flood in floods {
+            let clients = Clients::new(100, 10 * MAX_BUFFER);
+            let connect = |address: String| {
+                let account = clients.admit(address.parse().unwrap()).unwrap();
+                flood(&account);
+                account
+            };
+            let greedy = Vec::from_iter((0..50).map(|host| connect(format!("fd00::{host}"))));
+            let other = connect("fd01::1".into());
+            assert!(!other.close_token.is_cancelled());
+            let open = greedy
+                .iter()
+                .filter(|account| !account.close_token.is_cancelled())
+                .count();
+            assert!((8..=11).contains(&open), "{open}");
+            drop((greedy, other));
+            assert_eq!(
+                (clients.bytes.pool.used(), clients.connections.used()),
+                (0, 0)
+            );
+        }
+    }
+}

@@ -1,0 +1,254 @@
+//! Wrappers for streamed HTTP bodies, which enforce a size limit and an idle timeout. A body counts
+//! as idle only if neither the request's nor the response's body has made progress.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::Request;
+use http_body::{Frame, SizeHint};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt as _, Full};
+use parking_lot::Mutex;
+use tokio::time::{Instant, Sleep, sleep_until};
+
+use crate::limits::backlog::Backlog;
+use crate::server::timeouts::STALL;
+
+pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type Body = UnsyncBoxBody<Bytes, BoxError>;
+
+/// Why a body was aborted.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub(crate) enum Cut {
+    #[error("the body is too large")]
+    TooLarge,
+    #[error("the body stalled")]
+    Stalled,
+    #[error("the client is over its share of the buffers")]
+    OverShare,
+    #[error("the body is malformed or incomplete")]
+    Broken,
+}
+
+/// The progress of a request's body and of its response's, used for timeouts.
+#[derive(Clone, Copy)]
+pub(crate) struct Progress {
+    /// When a head or a frame last passed, in either direction.
+    pub last_frame: Instant,
+    pub has_response: bool,
+    /// Whether the proxy is waiting for the body's sender, rather than for its receiver.
+    pub awaits_sender: bool,
+    /// Why a body was aborted, if one was.
+    pub cut: Option<Cut>,
+}
+
+impl Progress {
+    pub fn note_response(&mut self) {
+        self.last_frame = Instant::now();
+        self.has_response = true;
+    }
+}
+
+pub(crate) struct Limits {
+    /// How many more bytes the body may have.
+    pub bytes: u64,
+    pub timeout: Duration,
+    pub progress: Arc<Mutex<Progress>>,
+    /// Charges the body's buffered data to the client's memory limit.
+    pub backlog: Backlog,
+    /// Whether this is a request's body, whose trailers are dropped. Some backends merge trailers
+    /// into the headers, which would bypass the proxy's checks and edits of those headers.
+    pub is_request: bool,
+}
+
+struct Limited<B, T> {
+    inner: B,
+    limits: Limits,
+    /// Since when the next frame is awaited.
+    waiting_since: Option<Instant>,
+    /// The idle timer. It is moved only when it fires, so that frames need not touch it.
+    timer: Option<Pin<Box<Sleep>>>,
+    /// An error to return from the next poll.
+    error: Option<BoxError>,
+    /// Guards that must live as long as the body.
+    _held: T,
+}
+
+/// Returns an empty body, without allocating.
+pub(crate) fn empty() -> Body {
+    Body::default()
+}
+
+pub(crate) fn full(data: impl Into<Bytes>) -> Body {
+    Full::new(data.into())
+        .map_err(|never| match never {})
+        .boxed_unsync()
+}
+
+/// Copies the request without its body.
+pub(crate) fn head_of(request: &Request<Body>) -> Request<Body> {
+    let mut copy = Request::new(empty());
+    *copy.method_mut() = request.method().clone();
+    *copy.uri_mut() = request.uri().clone();
+    *copy.version_mut() = request.version();
+    *copy.headers_mut() = request.headers().clone();
+    *copy.extensions_mut() = request.extensions().clone();
+    copy
+}
+
+/// Keeps `held` until the body is dropped.
+pub(crate) fn holding(body: Body, held: impl Send + 'static) -> Body {
+    let body = body.map_err(move |error| {
+        let _held = &held;
+        error
+    });
+    body.boxed_unsync()
+}
+
+/// Wraps a body so that it fails if it is still being read at `deadline`.
+pub(crate) fn until(inner: Body, deadline: Instant) -> Body {
+    Until(inner, Box::pin(sleep_until(deadline))).boxed_unsync()
+}
+
+struct Until(Body, Pin<Box<Sleep>>);
+
+impl http_body::Body for Until {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        if self.1.as_mut().poll(context).is_ready() {
+            return Poll::Ready(Some(Err(Cut::Stalled.into())));
+        }
+        Pin::new(&mut self.0).poll_frame(context)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.0.size_hint()
+    }
+}
+
+/// Wraps a body so that it enforces `limits`, and keeps `held` until it is dropped.
+pub(crate) fn limited(
+    inner: impl http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin + Send + 'static,
+    limits: Limits,
+    held: impl Unpin + Send + 'static,
+) -> Body {
+    Limited {
+        inner,
+        limits,
+        waiting_since: None,
+        timer: None,
+        error: None,
+        _held: held,
+    }
+    .boxed_unsync()
+}
+
+impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin, T> Limited<B, T> {
+    /// Completes once neither direction has moved for the timeout.
+    fn poll_idle(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let limits = &self.limits;
+        let since = *self.waiting_since.get_or_insert_with(|| {
+            limits.progress.lock().awaits_sender = true;
+            Instant::now()
+        });
+        let timer =
+            (self.timer).get_or_insert_with(|| Box::pin(sleep_until(since + limits.timeout)));
+        loop {
+            ready!(timer.as_mut().poll(context));
+            let progress = *limits.progress.lock();
+            let mut deadline = since.max(progress.last_frame) + limits.timeout;
+            // Once the response has begun, the upload gets extra time. If the backend is silent,
+            // the timer of the response's body should fire first. If the client has stopped
+            // reading, it is allowed `STALL` beyond the timeout.
+            if limits.is_request && progress.has_response {
+                deadline += STALL;
+            }
+            if deadline <= timer.deadline() {
+                return Poll::Ready(());
+            }
+            timer.as_mut().reset(deadline);
+        }
+    }
+
+    fn poll_next(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<Option<Frame<Bytes>>, BoxError>> {
+        self.limits.backlog.release();
+        let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(context) else {
+            return self.poll_idle(context).map(|()| Err(Cut::Stalled.into()));
+        };
+        self.waiting_since = None;
+        let limits = &mut self.limits;
+        let mut frame = frame.transpose().map_err(Into::<BoxError>::into)?;
+        frame = frame.filter(|frame| frame.is_data() || !limits.is_request);
+        if let Some(data) = frame.as_mut().and_then(Frame::data_mut) {
+            limits.bytes = limits
+                .bytes
+                .checked_sub(data.len() as u64)
+                .ok_or(Cut::TooLarge)?;
+            let charged = limits
+                .backlog
+                .attach(std::mem::take(data), self.inner.size_hint().upper());
+            *data = charged.map_err(|_| Cut::OverShare)?;
+        }
+        Poll::Ready(Ok(frame))
+    }
+}
+
+impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin, T: Unpin> http_body::Body
+    for Limited<B, T>
+{
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        if let Some(error) = self.error.take() {
+            return Poll::Ready(Some(Err(error)));
+        }
+        let next = ready!(self.poll_next(context));
+        let cut = next
+            .as_ref()
+            .err()
+            .map(|error| error.downcast_ref().copied().unwrap_or(Cut::Broken));
+        let mut progress = self.limits.progress.lock();
+        *progress = Progress {
+            last_frame: Instant::now(),
+            awaits_sender: false,
+            cut,
+            ..*progress
+        };
+        drop(progress);
+        if matches!(cut, Some(Cut::Broken)) {
+            // Delay the error by one poll, so that the connection can first write the data that it
+            // has. An error would discard it.
+            self.error = next.err();
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        Poll::Ready(next.transpose())
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.error.is_none() && self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
+    }
+}

@@ -1,0 +1,165 @@
+//! Answers the HTTP-01 challenges of the cluster's ACME account, before any route, redirect or
+//! access rule applies. Requests for other tokens are routed normally.
+//!
+//! The leader publishes the challenges in ConfigMaps. They are listed when a request for one
+//! arrives, rather than watched. So the CA's request can never arrive before this node knows the
+//! challenge, and an idle proxy does no work.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use caravel_client::Api;
+use caravel_ingress_rules::acme::{CHALLENGES, Challenge, Frontend, KEY, NAMESPACE, PATH};
+use http::request::Parts;
+use http::{HeaderValue, Method, Response, header};
+use http_body_util::{BodyExt as _, Full};
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::api::ListParams;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::limits::shares::{Account, size_of_headers};
+use crate::proxy::body::Body;
+
+/// The minimum time between two lists, however many requests arrive.
+const PAUSE: Duration = Duration::from_millis(200);
+/// The timeout of one list. A request may wait for two, and CAs wait for about 10 s.
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
+/// The memory charged for a waiting request, in addition to its headers.
+const COST: usize = 8 << 10;
+
+#[derive(Default)]
+pub(crate) struct Challenges {
+    client: OnceLock<kube::Client>,
+    last: Mutex<Option<Read>>,
+}
+
+/// The start time of a list request, and its result unless it was cancelled.
+type Read = (Instant, Option<Arc<[Challenge]>>);
+
+impl Challenges {
+    /// Sets the API client. Until then, no challenge is answered.
+    pub fn connect(&self, client: &kube::Client) {
+        self.client.get_or_init(|| client.clone());
+    }
+
+    /// Returns the response to a known challenge. `gateway` is the UID of the Gateway that got the
+    /// request, or `None` on the ports of Ingresses.
+    pub async fn respond(
+        &self,
+        account: &Arc<Account>,
+        gateway: Option<&str>,
+        host: &str,
+        head: &Parts,
+    ) -> Option<Response<Body>> {
+        let token = token(head)?;
+        let client = self.client.get()?;
+        let _charge = account.charge(COST + size_of_headers(&head.headers)).ok()?;
+        let challenges = Box::pin(self.current(|| read(client))).await;
+        let frontend = gateway.map_or(Frontend::Ingress, |uid| Frontend::Gateway(uid.to_owned()));
+        let text = find(&challenges, &frontend, host, token)?;
+        let body = Full::new(Bytes::from(text.to_owned())).map_err(|never| match never {});
+        let mut response = Response::new(body.boxed_unsync());
+        let headers = response.headers_mut();
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        Some(response)
+    }
+
+    /// Returns the result of a list that started after this call. Waiting requests share one list.
+    async fn current<F>(&self, read: impl FnOnce() -> F) -> Arc<[Challenge]>
+    where
+        F: Future<Output = Vec<Challenge>>,
+    {
+        let arrived = Instant::now();
+        let mut last = self.last.lock().await;
+        if let Some((started, challenges)) = &*last {
+            match challenges {
+                Some(challenges) if *started >= arrived => return challenges.clone(),
+                _ => sleep_until(*started + PAUSE).await,
+            }
+        }
+        // Record the start first: a client that disconnects cancels the list, but not the pause
+        // after it.
+        let (_, result) = last.insert((Instant::now(), None));
+        let challenges = timeout(READ_TIMEOUT, read()).await.unwrap_or_default();
+        result.insert(challenges.into()).clone()
+    }
+}
+
+fn token(head: &Parts) -> Option<&str> {
+    let token = head.uri.path().strip_prefix(PATH)?;
+    let is_base64url = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    let is_token = (1..=255).contains(&token.len()) && token.bytes().all(is_base64url);
+    (is_token && head.method == Method::GET).then_some(token)
+}
+
+fn find<'a>(all: &'a [Challenge], frontend: &Frontend, host: &str, token: &str) -> Option<&'a str> {
+    let mut matching = all
+        .iter()
+        .filter(|challenge| challenge.token == token && challenge.host == host);
+    let challenge = matching.find(|challenge| challenge.frontends.contains(frontend))?;
+    Some(&challenge.key_authorization)
+}
+
+async fn read(client: &kube::Client) -> Vec<Challenge> {
+    let api = Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE);
+    let list = api.list(&ListParams::default().labels(CHALLENGES)).await;
+    let list = list.inspect_err(|error| tracing::debug!(%error, "cannot read the ACME challenges"));
+    let parse = |object: ConfigMap| serde_json::from_str::<Vec<_>>(object.data?.get(KEY)?).ok();
+    let objects = list.into_iter().flat_map(|list| list.items);
+    objects.filter_map(parse).flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt as _;
+    use std::cell::Cell;
+
+    fn stored() -> Vec<Challenge> {
+        let json = include_str!("../../../../tests/upgrade/acme/challenges.json");
+        serde_json::from_str(json).unwrap()
+    }
+
+    #[test]
+    fn a_challenge_is_answered_only_for_its_host_at_its_frontends() {
+        let gateway = |uid: &str| Frontend::Gateway(uid.to_owned());
+        for (frontend, host, token, expected) in [
+            (Frontend::Ingress, "a.test", "one", Some("one.thumbprint")),
+            (gateway("uid-1"), "b.test", "two", Some("two.thumbprint")),
+            (Frontend::Ingress, "b.test", "two", None),
+            (gateway("uid-2"), "b.test", "two", None),
+            (Frontend::Ingress, "b.test", "one", None),
+            (Frontend::Ingress, "a.test", "other", None),
+        ] {
+            assert_eq!(find(&stored(), &frontend, host, token), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_of_challenge_requests_shares_few_reads() {
+        let (challenges, reads) = (Challenges::default(), Cell::new(0));
+        let read = || async {
+            reads.update(|count| count + 1);
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            stored()
+        };
+        // These clients disconnect at once.
+        for _ in 0..100 {
+            assert!(challenges.current(read).now_or_never().is_none());
+        }
+        assert_eq!(reads.get(), 1);
+        let flood = (0..1000).map(|_| challenges.current(read));
+        let results = futures::future::join_all(flood).await;
+        assert!(results.iter().all(|result| result.len() == 2));
+        assert_eq!(reads.get(), 2);
+        tokio::time::advance(Duration::from_millis(1)).await;
+        let hangs = challenges.current(std::future::pending).await;
+        assert!(
+            hangs.is_empty(),
+            "the result of an earlier list must not be reused"
+        );
+    }
+}

@@ -1,0 +1,114 @@
+//! The error and redirect responses that the proxy generates itself.
+
+use http::{HeaderValue, Response, StatusCode, header};
+
+use crate::proxy::body::{self, Body, Cut};
+
+/// A response that the proxy gives in place of a backend's.
+pub(crate) type LocalResponse = Box<Response<Body>>;
+
+/// An error page: a status with a fixed text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Page {
+    status: StatusCode,
+    text: &'static str,
+    closes: bool,
+    is_temporary: bool,
+}
+
+pub(crate) const FORBIDDEN: Page = Page::new(StatusCode::FORBIDDEN, "403 forbidden\n").closing();
+pub(crate) const NOT_FOUND: Page = Page::new(StatusCode::NOT_FOUND, "404 page not found\n");
+pub(crate) const MISDIRECTED: Page = Page::new(
+    StatusCode::MISDIRECTED_REQUEST,
+    "open a new connection for this host\n",
+)
+.closing();
+pub(crate) const NAMESPACE_IS_FULL: Page =
+    Page::unavailable("too many open requests to this namespace\n").temporary();
+pub(crate) const TIMED_OUT: Page = Page::new(
+    StatusCode::GATEWAY_TIMEOUT,
+    "the backend did not respond in time\n",
+);
+
+impl Page {
+    pub const fn new(status: StatusCode, text: &'static str) -> Self {
+        Self {
+            status,
+            text,
+            closes: false,
+            is_temporary: false,
+        }
+    }
+
+    pub const fn bad_request(text: &'static str) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, text).closing()
+    }
+
+    pub const fn unavailable(text: &'static str) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, text)
+    }
+
+    /// Makes the response close an HTTP/1 connection.
+    const fn closing(self) -> Self {
+        Self {
+            closes: true,
+            ..self
+        }
+    }
+
+    /// Adds `Retry-After`.
+    pub const fn temporary(self) -> Self {
+        Self {
+            is_temporary: true,
+            ..self
+        }
+    }
+}
+
+impl From<Cut> for Page {
+    fn from(cut: Cut) -> Self {
+        let page = match cut {
+            Cut::TooLarge => Self::new(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                "the request body is too large\n",
+            ),
+            Cut::Stalled => Self::new(
+                StatusCode::REQUEST_TIMEOUT,
+                "the request body did not arrive in time\n",
+            ),
+            Cut::Broken => Self::bad_request("the request body is malformed or incomplete\n"),
+            Cut::OverShare => Self::new(
+                StatusCode::TOO_MANY_REQUESTS,
+                "too many open requests from this address\n",
+            )
+            .temporary(),
+        };
+        page.closing()
+    }
+}
+
+impl From<Page> for LocalResponse {
+    fn from(page: Page) -> Self {
+        let mut response = Response::new(body::full(page.text));
+        *response.status_mut() = page.status;
+        let headers = response.headers_mut();
+        headers.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("text/plain; charset=utf-8"),
+        );
+        if page.closes {
+            headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        if page.is_temporary {
+            headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        response.into()
+    }
+}
+
+pub(crate) fn redirect(status: StatusCode, url: String) -> LocalResponse {
+    let mut response = LocalResponse::from(Page::new(status, ""));
+    let location = HeaderValue::try_from(url).map(|url| (header::LOCATION, url));
+    response.headers_mut().extend(location);
+    response
+}

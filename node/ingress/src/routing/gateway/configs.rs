@@ -1,0 +1,92 @@
+//! Watches the ConfigMaps in which the leader publishes each Gateway and route. Only the latest
+//! version of each is kept until it is applied to the routing table.
+
+use std::collections::{HashMap, HashSet};
+
+use caravel_client::Api;
+use caravel_gateway::config::{Config, KEY};
+use caravel_ingress_rules::gateways::{self, LABEL, NAMESPACE};
+use caravel_ingress_rules::shared_ports::{self, SharedPorts};
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::runtime::watcher::{self, Event};
+
+use crate::source::changes::PAGE_SIZE;
+
+#[derive(Default)]
+pub(crate) struct Configs {
+    /// The watch. It starts only once Gateways are in use, because API servers of an earlier
+    /// release would refuse it.
+    events: Option<BoxStream<'static, Event<ConfigMap>>>,
+    /// The changed configurations, with `None` for one to remove.
+    pending: HashMap<String, Option<Config>>,
+    known: HashSet<String>,
+    /// During a relist, the known ConfigMaps that have not appeared in it yet.
+    unlisted: HashSet<String>,
+    is_listed: bool,
+    /// The hosts that Gateways and routes ask for on ports 80 and 443, which Ingresses use too.
+    pub shared_ports: SharedPorts,
+}
+
+impl Configs {
+    pub fn start(&mut self, client: &kube::Client) {
+        self.events.get_or_insert_with(|| {
+            let selected = watcher::Config::default()
+                .labels(LABEL)
+                .page_size(PAGE_SIZE);
+            caravel_endpoints::events(Api::namespaced(client.clone(), NAMESPACE).watcher(selected))
+                .boxed()
+        });
+    }
+
+    pub fn is_listed(&self) -> bool {
+        self.is_listed || self.events.is_none()
+    }
+
+    /// Waits for one watch event and records it. Cancel-safe.
+    pub async fn changed(&mut self) {
+        let event = match &mut self.events {
+            Some(events) => events.next().await,
+            None => None,
+        };
+        match event {
+            Some(Event::Apply(object) | Event::InitApply(object)) => {
+                let name = object.metadata.name.unwrap_or_default();
+                let mut data = object.data.unwrap_or_default();
+                let record = data.get(shared_ports::KEY);
+                let record = record.and_then(|json| serde_json::from_str(json).ok());
+                self.shared_ports
+                    .set(&name, gateways::source(&data).zip(record));
+                let json = data.remove(KEY).unwrap_or_default();
+                let parsed =
+                    caravel_host::blocking_if_large(json.len(), || serde_json::from_str(&json));
+                let log = |error: &_| tracing::warn!(config = name, %error, "it is not served; is this node upgraded?");
+                let config = parsed.inspect_err(log).ok();
+                self.unlisted.remove(&name);
+                self.known.insert(name.clone());
+                self.pending.insert(name, config);
+            }
+            Some(Event::Delete(object)) => self.remove(object.metadata.name.unwrap_or_default()),
+            Some(Event::Init) => self.unlisted = self.known.clone(),
+            Some(Event::InitDone) => {
+                for name in std::mem::take(&mut self.unlisted) {
+                    self.remove(name);
+                }
+                self.is_listed = true;
+            }
+            None => std::future::pending().await,
+        }
+    }
+
+    pub fn take(&mut self) -> HashMap<String, Option<Config>> {
+        std::mem::take(&mut self.pending)
+    }
+
+    fn remove(&mut self, name: String) {
+        self.unlisted.remove(&name);
+        self.known.remove(&name);
+        self.shared_ports.set(&name, None);
+        self.pending.insert(name, None);
+    }
+}

@@ -1,0 +1,113 @@
+//! The TLS settings of a Gateway's port: its listeners' certificates, the validation of client
+//! certificates, and the certificate that it presents to backends.
+
+use std::sync::Arc;
+
+use caravel_api::ObjectName;
+use caravel_gateway::config::{Listener, Mode};
+use rustls::ServerConfig;
+use rustls::pki_types::ServerName;
+use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::sign::CertifiedKey;
+
+use super::Frontend;
+use crate::source::certificates::LoadedCertificates;
+
+impl Frontend {
+    /// Whether a connection that was accepted with the settings `earlier` is still valid. Since its
+    /// handshake, the port may have passed to another Gateway, or its client CA may have changed.
+    pub fn accepts_clients_of(&self, earlier: &Self) -> bool {
+        std::ptr::eq(self, earlier)
+            || self.uid == earlier.uid && self.port.client_ca == earlier.port.client_ca
+    }
+
+    /// Adds the Gateway's client certificate to the backend's TLS settings. Returns `None` while
+    /// that certificate has not arrived.
+    pub fn add_client_certificate(
+        &self,
+        tls: crate::pool::backend_tls::BackendTls,
+        certificates: &LoadedCertificates,
+    ) -> Option<crate::pool::backend_tls::BackendTls> {
+        let Some(secret) = &self.client_certificate else {
+            return Some(tls);
+        };
+        Some(tls.with_certificate(certificates.borrow().as_ref()?.get(secret)?.clone()))
+    }
+
+    pub fn server_config(
+        &self,
+        listener: &Listener,
+        certificates: &LoadedCertificates,
+    ) -> Option<Arc<ServerConfig>> {
+        listener.certificates.first()?;
+        let is_https = listener.mode == Mode::Https;
+        let build = || {
+            let builder = match self.port.client_ca.as_ref().filter(|_| is_https) {
+                None => caravel_tls::server().with_no_client_auth(),
+                Some(pem) => {
+                    let roots = caravel_ingress_rules::certificate::roots(pem);
+                    let verifier = WebPkiClientVerifier::builder_with_provider(
+                        roots.into(),
+                        caravel_tls::provider().into(),
+                    )
+                    .build()
+                    .ok()?;
+                    caravel_tls::server().with_client_cert_verifier(verifier)
+                }
+            };
+            let mut config = builder.with_cert_resolver(Arc::new(Resolver {
+                listeners: caravel_gateway::config::Port {
+                    client_ca: None,
+                    ..self.port.clone()
+                },
+                certificates: certificates.clone(),
+            }));
+            if is_https {
+                config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+            }
+            Some(Arc::new(config))
+        };
+        self.tls[usize::from(is_https)].get_or_init(build).clone()
+    }
+}
+
+struct Resolver {
+    listeners: caravel_gateway::config::Port,
+    certificates: LoadedCertificates,
+}
+
+impl std::fmt::Debug for Resolver {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("Resolver")
+    }
+}
+
+impl ResolvesServerCert for Resolver {
+    /// Picks the listener's certificate that the client supports and that matches the SNI, or else
+    /// its first one.
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let host = hello.server_name().unwrap_or_default().to_ascii_lowercase();
+        let all = self.certificates.borrow().clone()?;
+        let load = |secret: &ObjectName| all.get(secret);
+        let mut own = self
+            .listeners
+            .listener(&host)?
+            .certificates
+            .iter()
+            .filter_map(load);
+        let first = own.clone().next();
+        let name = ServerName::try_from(host.as_str()).ok();
+        let fits = |key: &&Arc<CertifiedKey>| {
+            let leaf = key
+                .cert
+                .first()
+                .and_then(|leaf| ParsedCertificate::try_from(leaf).ok());
+            let names = leaf.zip(name.as_ref());
+            key.key.choose_scheme(hello.signature_schemes()).is_some()
+                && names.is_some_and(|(leaf, name)| {
+                    rustls::client::verify_server_name(&leaf, name).is_ok()
+                })
+        };
+        own.find(fits).or(first).cloned()
+    }
+}

@@ -1,0 +1,97 @@
+//! The route model: how to handle a request that has matched a rule (ADR 77).
+//!
+//! Only the two submodules distinguish Ingresses from Gateways. They do no I/O; `proxy` serves the
+//! resulting `Route`.
+
+pub(crate) mod gateway;
+pub(crate) mod ingress;
+
+use std::time::Duration;
+
+use caravel_api::ObjectName;
+use caravel_gateway::cors::Cors;
+use caravel_gateway::filters::Headers;
+use caravel_ingress_rules::{Edits, Features, Options};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
+
+use crate::proxy::page::{LocalResponse, Page};
+use crate::routing::destination::Destination;
+
+pub(crate) struct Route<'a> {
+    /// The Ingress or Gateway API route. Connections to pods are charged to its namespace.
+    pub owner: &'a ObjectName,
+    /// The path of the matched Ingress rule, or the literal start of its regular expression. It is
+    /// empty for a Gateway API route.
+    pub path: &'a str,
+    /// The address lists, authentication, rate limits, affinity and body limits.
+    pub options: &'a Options,
+    pub requires_https: bool,
+    /// The error response, if the rule is invalid or refuses this request.
+    pub refusal: Option<Page>,
+    /// The CORS settings, with the status of a preflight's response.
+    pub cors: Option<(&'a Cors, StatusCode)>,
+    /// The idle timeout: for the backend's response, and between the frames of either body.
+    pub timeout: Duration,
+    /// The time limit of the whole request.
+    pub deadline: Option<Duration>,
+    pub changes: Vec<Change<'a>>,
+}
+
+/// A route, with either its backend or a response that the proxy gives itself, such as a redirect.
+pub(crate) type Matched<'a> = (Route<'a>, Result<Destination<'a>, LocalResponse>);
+
+/// A change to the request or response. Changes apply in order, after the proxy's own headers.
+pub(crate) enum Change<'a> {
+    Target(Uri),
+    SetHeader(HeaderName, HeaderValue),
+    RequestHeaders(&'a Headers),
+    ResponseHeaders(&'a Headers),
+    /// An Ingress's header edits, for both the request and the response.
+    Edits(Edits),
+    Mirror(Destination<'a>),
+}
+
+impl Route<'_> {
+    pub fn features(&self) -> Option<&Features> {
+        self.options.features.as_deref()
+    }
+
+    /// Returns the bytes that were allocated for this request's changes.
+    pub fn size(&self) -> usize {
+        let sizes = self.changes.iter().map(|change| match change {
+            Change::Target(uri) => crate::limits::shares::size_of_target(uri),
+            Change::SetHeader(_, value) => value.len(),
+            Change::Edits(edits) => edits.size(),
+            Change::RequestHeaders(_) | Change::ResponseHeaders(_) | Change::Mirror(_) => 0,
+        });
+        sizes.sum()
+    }
+
+    pub fn change_response(&self, status: StatusCode, headers: &mut HeaderMap) {
+        for change in &self.changes {
+            match change {
+                Change::ResponseHeaders(modifier) => modifier.apply(headers),
+                Change::Edits(edits) => edits.response(status, headers),
+                _ => {}
+            }
+        }
+    }
+}
+
+impl Change<'_> {
+    /// Builds a rewrite, and rejects a path with dot segments. Rewriting `/static(.*)` to
+    /// `/files/$1` would otherwise turn `/static../secret` into `/files/../secret`.
+    fn target(text: String) -> Result<Self, Page> {
+        let is_resolved = |path: &str| {
+            caravel_gateway::path::resolved(path).is_ok_and(|resolved| resolved == path)
+        };
+        match http::uri::PathAndQuery::try_from(text) {
+            Ok(target) if is_resolved(target.path()) => Ok(Self::Target(target.into())),
+            _ => Err(Page::bad_request("the rewritten path is not valid\n")),
+        }
+    }
+
+    fn header(name: HeaderName, value: &str) -> Option<Self> {
+        Some(Self::SetHeader(name, value.try_into().ok()?))
+    }
+}

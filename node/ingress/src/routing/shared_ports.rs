@@ -1,0 +1,167 @@
+//! Decides whether a Gateway or the Ingresses serve a host, when they share ports 80 and 443
+//! (ADR 81). It does no I/O.
+//!
+//! A *claim* is a hostname that an Ingress, a Gateway or a route asks for, and the earliest claim
+//! gets the host. A [`Frontend`] is one port of a Gateway, which is also served on a node port of
+//! its own.
+
+use std::sync::{Arc, LazyLock};
+
+use caravel_gateway::config::{Gateway, Listener, Mode, Port};
+use caravel_ingress_rules::shared_ports::Owner;
+
+use crate::routing::gateway::{Frontend, frontends};
+use crate::source::state::State;
+
+/// Returns the Gateway's port that serves `host`, or `None` for the Ingresses. `port` is the port
+/// that accepted the connection, and `host` is its SNI or the request's host, in lower case.
+pub(crate) fn frontend<'a>(state: &'a State, port: u16, host: &str) -> Option<&'a Arc<Frontend>> {
+    let (shared, ingresses) = (&state.shared_ports, &state.routes.table);
+    // A Gateway's node port never serves Ingresses. A tenant controls the Service in front of it,
+    // so other namespaces' traffic must not pass through it.
+    let own = state.gateways.ports.get(&port);
+    if own.is_some() || !shared.is_in_use() {
+        return own;
+    }
+    let node_port = shared.node_port(port);
+    let gateway = node_port.and_then(|node_port| state.gateways.ports.get(&node_port));
+    match shared.owner(ingresses, host) {
+        Owner::Ingress => None,
+        Owner::Nobody => gateway.filter(|gateway| gateway.port.listener(host).is_some()),
+        Owner::Gateway(claim) => gateway.or_else(|| {
+            // On a port that the Gateway does not use, Ingresses may serve the host if they are in
+            // the claim's namespace, or if the claim names no host.
+            let is_own = ingresses.namespace_of(host) == Some(&claim.source.namespace);
+            let is_left_to_ingresses = node_port.is_none() && (claim.is_hostless || is_own);
+            if is_left_to_ingresses {
+                None
+            } else {
+                closed(port)
+            }
+        }),
+    }
+}
+
+/// Returns a placeholder port without routes and certificates. It refuses a host that belongs to a
+/// Gateway, so that no Ingress serves it.
+fn closed(port: u16) -> Option<&'static Arc<Frontend>> {
+    static CLOSED: LazyLock<Vec<Arc<Frontend>>> = LazyLock::new(|| {
+        frontends(Gateway {
+            ports: vec![any_host(80, Mode::Http), any_host(443, Mode::Https)],
+            ..Gateway::default()
+        })
+    });
+    CLOSED.iter().find(|closed| closed.port.port == port)
+}
+
+fn any_host(port: u16, mode: Mode) -> Port {
+    Port {
+        port,
+        node_port: port,
+        listeners: vec![Listener {
+            mode,
+            ..Listener::default()
+        }],
+        client_ca: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use caravel_api::ObjectName;
+    use caravel_ingress_rules::Table;
+    use serde_json::{from_str, from_value, json};
+
+    use super::*;
+
+    /// Returns a state with one Ingress, and a Gateway in the namespace `own` that shares port 443.
+    /// At revision 812, the Gateway has claimed `a.test`, `*.wild.test`, any host, and
+    /// `*.idle.test`. That last claim loses to every Ingress that names a matching host. `rank`
+    /// says when the Ingress made its claim: `r` and a revision, or `t` and a creation time.
+    fn state(namespace: &str, host: &str, rank: &str) -> State {
+        let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+        let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);
+        let ingress = json!({
+            "metadata": {"namespace": namespace, "name": "web", "annotations": {"caravel.io/ingress-claims": format!("{rank}x1")}},
+            "spec": {"ingressClassName": "caravel", "rules": [{"host": host, "http": {"paths": paths}}]},
+        });
+        let mut state = State::default();
+        state.routes.table = Table::build([&from_value(ingress).unwrap()]);
+        let mut ports = frontends(Gateway {
+            uid: "gateway".to_owned(),
+            ports: vec![any_host(443, Mode::Https)],
+            ..Gateway::default()
+        });
+        state.gateways.ports = Arc::new([(30443, ports.remove(0))].into());
+        let record = from_str(include_str!(
+            "../../../../tests/upgrade/gateway/shared.json"
+        ))
+        .unwrap();
+        let source = ObjectName::new("own", "Gateway/public");
+        state.shared_ports.set("config", Some((source, record)));
+        state
+    }
+
+    /// Describes who serves `host` on port 80, on port 443, and on the node port.
+    fn served(state: &State, host: &str) -> String {
+        let name = |port| match frontend(state, port, host) {
+            None => "ingress",
+            Some(frontend) if frontend.uid.is_empty() => "closed",
+            Some(_) => "gateway",
+        };
+        [80, 443, 30443].map(name).join(" ")
+    }
+
+    #[test]
+    fn a_host_on_a_shared_port_stays_with_the_earlier_claim() {
+        #[rustfmt::skip] // a table
+        let cases = [
+            // Columns: the Ingress's namespace, host and rank, the request's host, and who serves
+            // it on each of the three ports.
+            ("other", "a.test", "r811", "a.test", "ingress ingress gateway"),
+            ("other", "a.test", "t1767225600", "a.test", "ingress ingress gateway"),
+            ("other", "a.test", "r812", "a.test", "closed gateway gateway"),
+            ("other", "a.test", "r813", "a.test", "closed gateway gateway"),
+            ("own", "a.test", "r812", "a.test", "ingress ingress gateway"),
+            ("own", "a.test", "r813", "a.test", "ingress gateway gateway"),
+            ("other", "*.test", "r811", "a.test", "ingress ingress gateway"),
+            ("other", "*.test", "r813", "a.test", "closed gateway gateway"),
+            ("other", "a.b.wild.test", "r813", "a.b.wild.test", "closed gateway gateway"),
+            ("other", "a.idle.test", "r813", "a.idle.test", "ingress ingress gateway"),
+            ("other", "a.idle.test", "r813", "b.idle.test", "closed gateway gateway"),
+            ("other", "b.test", "r813", "b.test", "ingress ingress gateway"),
+            ("other", "", "r811", "a.test", "closed gateway gateway"),
+            ("other", "", "r811", "b.test", "ingress ingress gateway"),
+            ("other", "", "r811", "", "ingress ingress gateway"),
+            ("other", "", "r811", "b.idle.test", "ingress ingress gateway"),
+            ("other", "", "r813", "b.idle.test", "closed gateway gateway"),
+            ("own", "*.test", "r811", "a.test", "ingress ingress gateway"),
+            ("other", "", "r813", "b.test", "ingress gateway gateway"),
+        ];
+        for (namespace, named, rank, host, expected) in cases {
+            let mut state = state(namespace, named, rank);
+            assert_eq!(served(&state, host), expected, "{namespace} {named} {rank}");
+            state.shared_ports.set("config", None);
+            assert_eq!(served(&state, host), "ingress ingress gateway");
+        }
+    }
+
+    #[test]
+    fn an_upgraded_route_without_hostnames_keeps_its_hosts_from_other_namespaces() {
+        for (namespace, expected) in [("other", true), ("own", false)] {
+            let mut state = state(namespace, "b.test", "r813");
+            // Revision 0 marks a claim that release 0.4.0 already served.
+            let record = from_value(json!({"hosts": {"": 0}})).unwrap();
+            let source = ObjectName::new("own", "HTTPRoute/web");
+            state.shared_ports.set("route", Some((source, record)));
+            assert_eq!(frontend(&state, 443, "b.test").is_some(), expected);
+        }
+    }
+
+    #[test]
+    fn a_gateway_whose_config_is_refused_keeps_its_hosts() {
+        let mut state = state("own", "a.test", "r813");
+        state.gateways.ports = Arc::default();
+        assert!(frontend(&state, 443, "a.test").is_some_and(|closed| closed.port.is_tls()));
+    }
+}

@@ -1,0 +1,161 @@
+//! A TCP connection to a client or a pod. It reports reads and blocked writes to its [`Account`],
+//! which estimates the connection's memory use from them. It also passes the account's *stall
+//! limit* to the kernel. That is how long the peer may stop reading before the connection is
+//! closed.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+
+use crate::limits::shares::{Account, MAX_BUFFER};
+use crate::server::timeouts::{self, UNRESPONSIVE};
+
+/// Up to this size, copying the slices into one buffer for `send` is faster than `writev`.
+const MAX_COPIED: usize = 1024;
+
+pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
+
+pub(crate) struct Socket {
+    /// Whether to ignore write errors. A backend may respond to an upload early and close, and its
+    /// response must still be read.
+    pub reads_after_reset: bool,
+    stream: TcpStream,
+    account: Arc<Account>,
+    is_blocked: bool,
+    /// The stall limit that was last set on the socket.
+    stall_limit: Duration,
+}
+
+impl Socket {
+    pub fn new(stream: TcpStream, account: Arc<Account>) -> Self {
+        // Limit the unsent data. Otherwise the kernel would buffer megabytes for a peer that does
+        // not read, and they would count against the process's memory limit.
+        _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_BUFFER as u32);
+        Self {
+            stream,
+            account,
+            is_blocked: false,
+            stall_limit: UNRESPONSIVE,
+            reads_after_reset: false,
+        }
+    }
+
+    fn after_write(
+        &mut self,
+        written: Poll<io::Result<usize>>,
+        length: usize,
+    ) -> Poll<io::Result<usize>> {
+        let limit = self.account.stall_limit.get();
+        if std::mem::replace(&mut self.stall_limit, limit) != limit {
+            _ = timeouts::set_stall_limit(&socket2::SockRef::from(&self.stream), limit);
+        }
+        let is_blocked = written.is_pending();
+        if std::mem::replace(&mut self.is_blocked, is_blocked) != is_blocked {
+            self.account.set_blocked(is_blocked);
+        }
+        match written {
+            Poll::Ready(Err(_)) if self.reads_after_reset && !self.account.is_upgraded() => {
+                Poll::Ready(Ok(length))
+            }
+            written => written,
+        }
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+        self.account.note_received(buffer.filled().len() - before);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        data: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write(context, data);
+        self.after_write(written, data.len())
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        data: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if let [only] = data {
+            return self.poll_write(context, only);
+        }
+        let length = data.iter().map(|slice| slice.len()).sum();
+        if length <= MAX_COPIED {
+            let mut buffer = [0; MAX_COPIED];
+            let length = io::Write::write_vectored(&mut &mut buffer[..], data)?;
+            return self.poll_write(context, &buffer[..length]);
+        }
+        let written = Pin::new(&mut self.stream).poll_write_vectored(context, data);
+        self.after_write(written, length)
+    }
+
+    /// If this were false, hyper would copy frames into its own buffer, which is not charged.
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt as _;
+
+    use super::*;
+    use crate::limits::shares::Backends;
+
+    #[tokio::test]
+    async fn the_kernel_waits_as_long_as_the_longest_request_and_keeps_probing() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = caravel_host::net::connect(listener.local_addr().unwrap());
+        let stream = stream.await.unwrap();
+        timeouts::detect_dead_peer(&socket2::SockRef::from(&stream)).unwrap();
+        let mut socket = Socket::new(stream, Backends::default().admit("a").unwrap());
+        // Columns: a request's timeout, and the socket's `TCP_USER_TIMEOUT` afterwards, in seconds.
+        // It is a minute more than the longest timeout so far, at least 120, and unset if very
+        // long.
+        for (timeout, expected) in [
+            (5, Some(120)),
+            (600, Some(660)),
+            (60, Some(660)),
+            (86_400, None),
+        ] {
+            socket
+                .account
+                .stall_limit
+                .extend_for(Duration::from_secs(timeout));
+            socket.write_all(b"x").await.unwrap();
+            let options = socket2::SockRef::from(&socket.stream);
+            let limit = options.tcp_user_timeout().unwrap();
+            assert_eq!(limit, expected.map(Duration::from_secs), "{timeout}");
+            assert!(options.keepalive().unwrap());
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Tracks the load on each Service port for autoscaling, and which ports have had recent requests
+//! (ADR 62).
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+use caravel_api::ObjectName;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+/// The load on one Service port. It exists while a route uses the port, even if the pods change.
+#[derive(Debug, Default)]
+pub(crate) struct Load {
+    pub service: ObjectName,
+    pub failures: crate::pool::balancer::Failures,
+    pub pods: watch::Sender<Pods>,
+    /// Whether a pod has accepted a connection since the Service last had none.
+    pub is_listening: AtomicBool,
+    /// Held by the one waiting request that tries to connect to a pod.
+    pub probe: tokio::sync::Mutex<()>,
+    /// The requests that have arrived since the last sample.
+    pub requests: AtomicU64,
+    /// The requests in flight.
+    pub open: AtomicU64,
+    /// The requests that wait for the Service to be scaled up from zero.
+    pub waiting: AtomicU64,
+    /// Whether the reporter, the task that sends load reports to the node's daemon, samples this
+    /// port or is about to.
+    pub is_sampled: AtomicBool,
+}
+
+/// The latest endpoints, for requests that wait.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Pods {
+    /// Whether the Service scales to zero, and is scaled up when a request waits for it.
+    pub can_sleep: bool,
+    pub addresses: Arc<[SocketAddr]>,
+}
+
+impl PartialEq for Load {
+    fn eq(&self, other: &Self) -> bool {
+        self.service == other.service
+    }
+}
+
+impl Eq for Load {}
+
+impl Load {
+    pub fn of(service: &ObjectName) -> Arc<Self> {
+        Arc::new(Self {
+            service: service.clone(),
+            ..Self::default()
+        })
+    }
+
+    pub fn publish(&self, can_sleep: bool, addresses: &[SocketAddr]) {
+        if addresses.is_empty() {
+            self.is_listening.store(false, SeqCst);
+        }
+        self.failures.retain(addresses);
+        let addresses = addresses.into();
+        self.pods.send_replace(Pods {
+            can_sleep,
+            addresses,
+        });
+    }
+}
+
+/// The channel through which requests notify the reporter.
+#[derive(Default)]
+pub(crate) struct Loads {
+    /// The ports that were idle and now have a request.
+    pub started: Mutex<Vec<Arc<Load>>>,
+    /// Whether a Service has got its first waiting request.
+    pub is_urgent: AtomicBool,
+    pub changed: Notify,
+}
+
+/// A guard that counts a request as open.
+pub(crate) struct Open(Arc<Load>);
+
+/// A guard that counts a request as waiting for a pod.
+pub(crate) struct Waiting<'a>(&'a Load);
+
+impl Loads {
+    pub fn open(&self, load: &Arc<Load>) -> Open {
+        load.requests.fetch_add(1, SeqCst);
+        load.open.fetch_add(1, SeqCst);
+        if !load.is_sampled.load(SeqCst) && !load.is_sampled.swap(true, SeqCst) {
+            self.started.lock().push(load.clone());
+            self.changed.notify_one();
+        }
+        Open(load.clone())
+    }
+
+    /// Counts a request as waiting, or returns `None` if `limit` requests are already waiting.
+    pub fn wait<'a>(&self, load: &'a Load, limit: u64) -> Option<Waiting<'a>> {
+        let (earlier, waiting) = (load.waiting.fetch_add(1, SeqCst), Waiting(load));
+        if earlier == 0 {
+            self.is_urgent.store(true, SeqCst);
+            self.changed.notify_one();
+        }
+        (earlier < limit).then_some(waiting)
+    }
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.0.open.fetch_sub(1, SeqCst);
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.waiting.fetch_sub(1, SeqCst);
+    }
+}
