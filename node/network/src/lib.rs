@@ -9,37 +9,20 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 pub mod announce;
-mod attacher;
-pub mod encryption;
-#[cfg(any(test, feature = "test-hooks"))]
-mod fake;
-pub mod firewall;
-pub mod ipam;
-mod leave;
-pub mod links;
-pub mod listeners;
-pub mod liveness;
-pub mod member;
-mod monitor;
-pub mod netns;
-pub mod plugin;
+mod kernel;
+mod nftables;
+mod peers;
 pub mod pods;
 pub mod policy;
-pub mod probe;
-mod ranges;
-mod raw;
-pub mod routes;
 pub mod services;
-mod spawn;
-mod syntax;
-pub mod sysctl;
-pub mod tuning;
-pub mod tunnel;
 
-pub use attacher::Attacher;
+pub use kernel::monitor::Monitor;
+pub use kernel::{firewall, links, listeners, netns, sysctl, tuning};
+pub use peers::{encryption, liveness, member, routes, tunnel};
+pub use pods::attacher::Attacher;
 #[cfg(any(test, feature = "test-hooks"))]
-pub use fake::FakeNetwork;
-pub use leave::{disconnect, leave};
-pub use monitor::Monitor;
+pub use pods::fake::FakeNetwork;
+pub use pods::leave::{disconnect, leave};
 pub use pods::{Attached, NetworkConfig, NetworkError, PodNetwork};
+pub use pods::{ipam, plugin, probe};
 pub use services::{Firewall, FirewallError, RuleDiff, ServiceProxy};

@@ -1,5 +1,13 @@
 //! The built-in pod network: attaches pods to the node's bridge, and routes to other nodes' pods.
 
+pub(crate) mod attacher;
+#[cfg(any(test, feature = "test-hooks"))]
+pub(crate) mod fake;
+pub mod ipam;
+pub(crate) mod leave;
+pub mod plugin;
+pub mod probe;
+
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -9,12 +17,12 @@ use caravel_wireguard::Implementation;
 use ipnet::IpNet;
 use tokio::sync::Mutex;
 
-use crate::encryption::EncryptedPlan;
-use crate::ipam::{self, Ipam, IpamError, gateway};
-use crate::links::{LinkError, Links};
-use crate::routes::RoutePlan;
-use crate::tunnel::{self, Tunnel};
-use crate::{netns, sysctl};
+use crate::kernel::links::{LinkError, Links};
+use crate::kernel::{netns, sysctl};
+use crate::peers::encryption::EncryptedPlan;
+use crate::peers::routes::RoutePlan;
+use crate::peers::tunnel::{self, Tunnel};
+use ipam::{Ipam, IpamError, gateway};
 
 /// The prefix of the names of the pods' veths on the host.
 pub(crate) const VETH: &str = "cv";
@@ -421,7 +429,8 @@ mod tests {
                 "10.42.7.77".parse().unwrap(),
             );
             let mut plan = RoutePlan::default();
-            plan.routes.insert(crate::routes::Route { cidr, via });
+            plan.routes
+                .insert(crate::peers::routes::Route { cidr, via });
             for cidr in ["10.42.6.0/24", "fd00:0:0:6::/64"] {
                 let cidr: IpNet = cidr.parse().unwrap();
                 let (next_hop, address) = (gateway(cidr), "192.0.2.6".parse().unwrap());
@@ -431,7 +440,7 @@ mod tests {
                     mac,
                     address,
                 });
-                plan.routes.insert(crate::routes::Route {
+                plan.routes.insert(crate::peers::routes::Route {
                     cidr,
                     via: next_hop,
                 });

@@ -8,29 +8,16 @@
 //! `budget` limits the size of one namespace's rules, and `turns` keeps its large changes from
 //! delaying those of other namespaces.
 
-mod affinity;
-mod base;
 mod budget;
 mod catalog;
 mod compile;
-mod conntrack;
-mod diff;
-mod dns;
+mod dataplane;
 mod endpoints;
-#[cfg(test)]
-mod fake;
 mod frontends;
-mod host_ports;
-mod loopback;
 mod machine;
-mod nft;
-mod outages;
-mod picker;
 mod proxy;
 mod reserved;
-mod reset;
-mod ruleset;
-mod sources;
+mod rules;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -38,14 +25,14 @@ mod turns;
 mod usage;
 
 pub use catalog::{Catalog, HealthCheck, Inputs};
-pub use conntrack::forget_address;
-pub use diff::RuleDiff;
-pub use host_ports::HostPort;
+pub use dataplane::conntrack::forget_address;
+pub use dataplane::diff::RuleDiff;
+pub use dataplane::nft::Nft;
+pub use dataplane::reset::{Cluster, Connections, Released};
 pub use machine::{DnsPorts, Machine, Occupied};
-pub use nft::Nft;
 pub use proxy::ServiceProxy;
-pub use reset::{Cluster, Connections, Released};
-pub use ruleset::{UdpEndpoints, UdpRoutes};
+pub use rules::host_ports::HostPort;
+pub use rules::ruleset::{UdpEndpoints, UdpRoutes};
 pub use table::Problem;
 pub use usage::Usage;
 

@@ -172,7 +172,7 @@ fn neighbour_advertisement(
     ]
     .concat();
     let summed = [&source[..], &destination, &[0, 32, 0, 58], &icmp].concat();
-    icmp[2..4].copy_from_slice(&crate::raw::checksum(&summed));
+    icmp[2..4].copy_from_slice(&crate::kernel::raw::checksum(&summed));
     let body = [
         &[0x60, 0, 0, 0, 0, 32, 58, 255][..],
         &source,

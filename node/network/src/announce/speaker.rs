@@ -18,7 +18,7 @@ use super::election::{Claim, Election, Fitness, INTERVAL};
 use super::frames::{self, Mac, ReceivedFrame};
 use super::wire::{self, Wire};
 use crate::Monitor;
-use crate::links::{Interface, LinkError, Links};
+use crate::kernel::links::{Interface, LinkError, Links};
 
 const TICK: Duration = Duration::from_millis(50);
 /// Links are listed again `SETTLE` after a netlink event, and otherwise every `PERIOD`.

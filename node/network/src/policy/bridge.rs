@@ -18,8 +18,8 @@ use caravel_net::{Family, number};
 
 use super::Machine;
 use super::table::Table;
+use crate::nftables::syntax::Syntax as _;
 use crate::pods::veth_name;
-use crate::syntax::Syntax as _;
 
 const FROM_POD: &[&str] = &[
     "iifname != @ports accept",

@@ -25,7 +25,7 @@ use super::members::{BUDGET, RULE};
 use super::sets::Sets;
 use super::table::Table;
 use super::{Machine, Objects, keys_in};
-use crate::syntax::Syntax as _;
+use crate::nftables::syntax::Syntax as _;
 
 /// One namespace's part of the table of one IP family.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

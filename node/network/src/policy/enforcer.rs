@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use super::state::State;
 use super::table::removal;
 use super::{Machine, Objects, TABLE};
+use crate::nftables::syntax::Syntax as _;
 use crate::services::{Firewall, FirewallError, RuleDiff};
-use crate::syntax::Syntax as _;
 
 pub struct Enforcer<F> {
     firewall: F,

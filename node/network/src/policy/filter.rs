@@ -16,7 +16,7 @@ use super::members::BUDGET;
 use super::sets::Sets;
 use super::table::{Change, Table};
 use super::{Machine, Objects};
-use crate::syntax::Syntax as _;
+use crate::nftables::syntax::Syntax as _;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Filter {

@@ -23,8 +23,8 @@ use super::members::{ELEMENT, Members, RANGE, SET, Selection};
 use super::sets::{NamedSet, Sets};
 use super::table::Table;
 use super::{Machine, Objects, keys_in};
-use crate::ranges::Ranges;
-use crate::syntax::Syntax as _;
+use crate::nftables::ranges::Ranges;
+use crate::nftables::syntax::Syntax as _;
 
 const PROTOCOLS: [(&str, &str); 3] = [("TCP", "tcp"), ("UDP", "udp"), ("SCTP", "sctp")];
 

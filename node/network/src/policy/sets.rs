@@ -10,7 +10,7 @@ use caravel_pod::policy_feed::Peer;
 use super::members::{ELEMENT, Members, SET};
 use super::table::Change;
 use super::{Machine, Objects, differences, keys_in};
-use crate::syntax::Syntax as _;
+use crate::nftables::syntax::Syntax as _;
 
 pub(super) type Sets = BTreeMap<String, NamedSet>;
 

@@ -14,7 +14,7 @@ use std::collections::{BTreeSet, VecDeque};
 use super::filter::Filter;
 use super::table::{Change, Table};
 use super::{Machine, Objects, bridge, differences, keys_in, sets};
-use crate::syntax::Syntax as _;
+use crate::nftables::syntax::Syntax as _;
 
 pub(super) struct State {
     objects: Objects,

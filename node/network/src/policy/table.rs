@@ -128,7 +128,7 @@ impl Table {
 
 /// Returns commands that delete the table, and that succeed even if it does not exist.
 pub(super) fn removal(family: &str) -> String {
-    crate::syntax::removal(&format!("{family} {TABLE}"))
+    crate::nftables::syntax::removal(&format!("{family} {TABLE}"))
 }
 
 /// Returns the entries of `these` whose names are not in `from`.

@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 
 use super::state::State;
 use super::*;
+use crate::nftables::syntax::Syntax as _;
 use crate::services::{Firewall as _, Nft, RuleDiff};
-use crate::syntax::Syntax as _;
 
 thread_local! {
     pub(super) static PODS_VISITED: Cell<usize> = const { Cell::new(0) };

@@ -14,7 +14,8 @@ use k8s_openapi::jiff::Timestamp;
 use super::catalog::{Inputs, Key, namespace};
 use super::endpoints::is_ready;
 use super::machine::Machine;
-use super::{frontends, reserved, sources};
+use super::rules::sources;
+use super::{frontends, reserved};
 
 /// The budget of one namespace, per IP family.
 pub(super) const BUDGET: usize = 250_000;

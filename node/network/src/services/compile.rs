@@ -16,10 +16,11 @@ use k8s_openapi::api::core::v1::ServiceSpec;
 use super::catalog::{Inputs, namespace};
 use super::endpoints::{Endpoint, by_port, choose, limit_per_node, serving};
 use super::machine::Machine;
-use super::picker::Picker;
-use super::ruleset::{Role, RuleSet, Shared, Sticky, UdpEndpoints};
-use super::{affinity, budget, frontends, sources};
-use crate::syntax::Syntax as _;
+use super::rules::picker::Picker;
+use super::rules::ruleset::{Role, RuleSet, Shared, Sticky, UdpEndpoints};
+use super::rules::{affinity, sources};
+use super::{budget, frontends};
+use crate::nftables::syntax::Syntax as _;
 
 const REFUSE: &str = "goto no-endpoint";
 

@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::Service;
 
 use super::machine::Machine;
 use super::reserved;
-use super::ruleset::Role;
+use super::rules::ruleset::Role;
 
 /// The most pairs of an address and a port per Service. The cluster IP and the load balancer's
 /// addresses have priority.

@@ -9,7 +9,7 @@ use caravel_net::{Cidrs, Family, Port};
 use ipnet::IpNet;
 use k8s_openapi::api::discovery::v1::Endpoint;
 
-use crate::encryption::BridgeAddresses;
+use crate::peers::encryption::BridgeAddresses;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Machine {
@@ -109,6 +109,6 @@ impl Machine {
 
     /// The address of the pods' bridge.
     pub(super) fn gateway(&self, family: Family) -> Option<IpAddr> {
-        self.pod_ranges?.of(family).map(crate::ipam::gateway)
+        self.pod_ranges?.of(family).map(crate::pods::ipam::gateway)
     }
 }

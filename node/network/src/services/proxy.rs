@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::base::base;
-use super::diff::{RuleDiff, diff};
+use super::dataplane::diff::{RuleDiff, diff};
+use super::rules::base::base;
 use super::table::{Problem, Table};
 use super::turns::Turns;
 use super::{Catalog, Firewall, FirewallError, HostPort, Machine, UdpRoutes};
-use crate::syntax::{Syntax as _, removal};
+use crate::nftables::syntax::{Syntax as _, removal};
 
 pub struct ServiceProxy<F> {
     pub catalog: Catalog,

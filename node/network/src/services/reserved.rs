@@ -8,7 +8,7 @@ use caravel_net::external::Record;
 use k8s_openapi::api::core::v1::Service;
 
 use super::machine::Machine;
-use super::ruleset::Role;
+use super::rules::ruleset::Role;
 
 /// Whether an address is reserved, so that no Service gets rules for it. `role` says why the
 /// Service has the address, and must not be `Role::Cluster`.

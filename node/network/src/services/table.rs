@@ -19,10 +19,11 @@ use k8s_openapi::api::core::v1::Service;
 use super::budget::{Ledger, exceeded_limit};
 use super::catalog::{Catalog, Inputs, Key};
 use super::compile::compile;
-use super::host_ports::{self, HostPort};
 use super::machine::Machine;
-use super::ruleset::{Role, RuleSet, Shared};
-use super::{affinity, frontends, reserved};
+use super::rules::affinity;
+use super::rules::host_ports::{self, HostPort};
+use super::rules::ruleset::{Role, RuleSet, Shared};
+use super::{frontends, reserved};
 
 /// A Service's claim to an address and port. Of several claims to the same pair, the first in sort
 /// order wins: by role, then by age (a Unix time), then by key.
@@ -70,7 +71,8 @@ impl Table {
 
     /// Whether the permanent rules are the same on `machine`, so that the table can be kept.
     pub fn can_be_kept(&self, machine: &Machine) -> bool {
-        super::base::base(&self.machine, self.family) == super::base::base(machine, self.family)
+        super::rules::base::base(&self.machine, self.family)
+            == super::rules::base::base(machine, self.family)
     }
 
     /// Advances to the catalog's current state. Returns the old and the new version of the rules

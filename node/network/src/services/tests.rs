@@ -10,7 +10,7 @@ use caravel_api::ObjectName;
 use caravel_net::Port;
 use serde_json::{Value, json};
 
-use super::fake::FakeFirewall;
+use super::dataplane::fake::FakeFirewall;
 use super::{DnsPorts, Firewall, HostPort, Machine, Nft, Occupied, ServiceProxy};
 
 mod limits;

@@ -1,0 +1,151 @@
+//! Maintains the VXLAN link, and its neighbour and forwarding database (FDB) entries for the other
+//! nodes.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use caravel_net::Cidrs;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::link::{InfoData, InfoVxlan, LinkAttribute, LinkInfo, LinkMessage};
+use rtnetlink::packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+};
+use rtnetlink::{LinkVxlan, NeighbourMessageBuilder};
+
+use super::{ErrorContext, LinkError, Links, ignore_errno, query};
+use crate::peers::tunnel::{LINK, Remote, Tunnel, VNI, mac};
+use crate::pods::ipam::gateway;
+
+/// An entry of the link: whether it is in the FDB (true) or the neighbour table (false), its MAC
+/// address, and its IP.
+type Entry = (bool, Vec<u8>, IpAddr);
+
+impl Links {
+    /// Creates the VXLAN link and returns its index. A link with other settings is replaced,
+    /// because the kernel cannot change them.
+    pub(crate) async fn ensure_tunnel(
+        &self,
+        tunnel: &Tunnel,
+        ranges: Cidrs,
+        mtu: u32,
+    ) -> Result<u32, LinkError> {
+        let link = LinkVxlan::new(LINK, VNI).port(tunnel.port).learning(false);
+        let link = match tunnel.address {
+            IpAddr::V4(_) if !tunnel.is_local => link,
+            IpAddr::V4(address) => link.local(address),
+            IpAddr::V6(address) => link.local6(address),
+        };
+        let wanted = link.address(mac(ranges).to_vec()).down().build();
+        let found = query::link(self.handle.link().dump().match_name(LINK)).await;
+        let found = found.ok().flatten();
+        if found.is_none_or(|found| immutable_settings(&found) != immutable_settings(&wanted)) {
+            self.remove(LINK).await?;
+            let created = self.handle.link().add(wanted).execute().await;
+            created.doing(|| format!("create the VXLAN link {LINK}"))?;
+        }
+        let index = self
+            .bring_up(LINK, mtu)
+            .await
+            .map_err(|error| match error {
+                LinkError::Netlink { doing, source } => LinkError::Netlink {
+                    doing: format!("{doing} on UDP port {}", tunnel.port),
+                    source,
+                },
+                other => other,
+            })?;
+        // Give the link the first address of each pod range. The node then uses it as the source of
+        // what it sends or masquerades through the tunnel, so that replies take the tunnel too.
+        for range in ranges.iter() {
+            self.add_address(index, gateway(range).into()).await?;
+        }
+        Ok(index)
+    }
+
+    /// Makes the link's entries exactly those of `remotes`. Returns the errors of those that the kernel refused.
+    pub(crate) async fn set_remotes(
+        &self,
+        link: u32,
+        remotes: &BTreeSet<Remote>,
+    ) -> Result<Vec<LinkError>, LinkError> {
+        let entries = |remote: &Remote| {
+            [
+                (true, remote.mac.to_vec(), remote.address),
+                (false, remote.mac.to_vec(), remote.next_hop),
+            ]
+        };
+        let mut missing: BTreeSet<Entry> = remotes.iter().flat_map(entries).collect();
+        let (neighbours, mut refused) = (self.handle.neighbour(), Vec::new());
+        for family in [AddressFamily::Unspec, AddressFamily::Bridge] {
+            let listed = query::list(|| neighbours.dump().match_family(family).execute()).await;
+            let all = listed.doing(|| "list neighbours".into())?;
+            for found in all
+                .into_iter()
+                .filter(|neighbour| neighbour.header.ifindex == link)
+            {
+                if entry(&found).is_some_and(|existing| !missing.remove(&existing)) {
+                    let removed = ignore_errno(neighbours.del(found).execute().await, libc::ENOENT);
+                    refused.extend(removed.doing(|| format!("remove an entry of {LINK}")).err());
+                }
+            }
+        }
+        for (is_fdb, mac, address) in missing {
+            let mut message = NeighbourMessageBuilder::new()
+                .ifindex(link)
+                .destination(address)
+                .link_layer_address(&mac);
+            if is_fdb {
+                message = message
+                    .family(AddressFamily::Bridge)
+                    .flags(NeighbourFlags::Own);
+            }
+            let added = neighbours.replace(message.build()).execute().await;
+            refused.extend(added.doing(|| format!("add {address} to {LINK}")).err());
+        }
+        Ok(refused)
+    }
+}
+
+/// Returns the link's settings that the kernel cannot change, for comparison.
+fn immutable_settings(link: &LinkMessage) -> BTreeSet<String> {
+    let mut settings = BTreeSet::new();
+    for attribute in &link.attributes {
+        let infos = match attribute {
+            LinkAttribute::Address(mac) => {
+                settings.insert(format!("{mac:?}"));
+                continue;
+            }
+            LinkAttribute::LinkInfo(infos) => infos,
+            _ => continue,
+        };
+        for info in infos {
+            if let LinkInfo::Data(InfoData::Vxlan(all)) = info {
+                use InfoVxlan::{Id, Local, Local6, Port};
+                let fixed = all
+                    .iter()
+                    .filter(|setting| matches!(setting, Id(_) | Port(_) | Local(_) | Local6(_)));
+                settings.extend(fixed.map(|setting| format!("{setting:?}")));
+            }
+        }
+    }
+    settings
+}
+
+/// Parses an entry. Returns `None` for the kernel's own, such as those of multicast groups.
+fn entry(message: &NeighbourMessage) -> Option<Entry> {
+    let (mut mac, mut address) = (None, None);
+    for attribute in &message.attributes {
+        match attribute {
+            NeighbourAttribute::LinkLayerAddress(found) => mac = Some(found.clone()),
+            NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => {
+                address = Some((*ip).into())
+            }
+            NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => {
+                address = Some((*ip).into())
+            }
+            _ => {}
+        }
+    }
+    let is_fdb = message.header.family == AddressFamily::Bridge;
+    let is_ours = is_fdb || message.header.state == NeighbourState::Permanent;
+    is_ours.then_some((is_fdb, mac?, address?))
+}

@@ -1,0 +1,83 @@
+//! Decides which node an internal IP belongs to: its *holder*. Pure.
+//!
+//! A node reports its own addresses, so a false report could divert the pods' traffic for any
+//! machine. A node therefore holds an IP only after it has answered a WireGuard probe at that IP.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use crate::peers::routes::PeerNode;
+
+/// The name of the node that holds each IP.
+pub type Holders = BTreeMap<IpAddr, String>;
+/// Maps each node's name to the UDP endpoints at which it was the last to answer a probe.
+pub type Answers = BTreeMap<String, BTreeSet<SocketAddr>>;
+
+/// Computes the new holders. A holder keeps an IP for as long as it reports it, even without a key
+/// or a working path, so that traffic never falls back to clear text.
+///
+/// A node could answer at another node's IP by creating a node port there that forwards to itself.
+/// So if several nodes report one IP, only answers on WireGuard's `port` count, because no node
+/// forwards that port.
+pub fn holders(before: &Holders, nodes: &[PeerNode], answers: &Answers, port: u16) -> Holders {
+    let mut claims = BTreeMap::<IpAddr, Vec<&String>>::new();
+    for node in nodes {
+        for ip in &node.site.addresses {
+            claims.entry(*ip).or_default().push(&node.name);
+        }
+    }
+    let holder = |(ip, names): (IpAddr, Vec<&String>)| {
+        let counts = |at: &SocketAddr| at.ip() == ip && (names.len() == 1 || at.port() == port);
+        let has_answered =
+            |name: &&String| answers.get(*name).is_some_and(|all| all.iter().any(counts));
+        let earlier = before.get(&ip).filter(|name| names.contains(name));
+        let name = names.iter().copied().find(has_answered).or(earlier)?;
+        Some((ip, name.clone()))
+    };
+    claims.into_iter().filter_map(holder).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use caravel_net::node::Site;
+
+    #[test]
+    fn a_node_holds_an_address_from_its_first_answer_until_it_stops_reporting_it() {
+        let ip: IpAddr = "192.0.2.2".parse().unwrap();
+        // Columns: the earlier holder, the nodes that report the IP (one letter each), the node
+        // that answers and its port, and the new holder. WireGuard's port is 1.
+        for (before, claimants, answer, expected) in [
+            (None, "a", None, None),
+            (None, "a", Some(("a", 1)), Some("a")),
+            (None, "a", Some(("a", 2)), Some("a")),
+            (None, "a", Some(("b", 1)), None),
+            (Some("a"), "a", None, Some("a")),
+            (Some("a"), "b", None, None),
+            (Some("a"), "ba", Some(("b", 30_000)), Some("a")),
+            (None, "ba", Some(("b", 30_000)), None),
+            (Some("b"), "ba", Some(("a", 1)), Some("a")),
+        ] {
+            let node = |name: char| PeerNode {
+                name: name.into(),
+                ranges: "10.42.1.0/24".parse().unwrap(),
+                site: Site {
+                    addresses: vec![ip],
+                    ..Site::default()
+                },
+                wireguard: None,
+            };
+            let nodes = Vec::from_iter(claimants.chars().map(node));
+            let before = Holders::from_iter(before.map(|name| (ip, name.to_owned())));
+            let answers = Answers::from_iter(
+                answer.map(|(name, port)| (name.to_owned(), [(ip, port).into()].into())),
+            );
+            let found = holders(&before, &nodes, &answers, 1);
+            assert_eq!(
+                found.get(&ip).map(String::as_str),
+                expected,
+                "{before:?} {claimants} {answer:?}"
+            );
+        }
+    }
+}

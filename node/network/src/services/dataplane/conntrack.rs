@@ -1,0 +1,304 @@
+//! Reads and deletes conntrack entries through ctnetlink: the flows of a deleted pod's IP, and
+//! selected TCP flows. The module `udp` keeps UDP flows on valid endpoints. The constants are from
+//! linux/netfilter/nfnetlink_conntrack.h.
+
+pub(crate) mod udp;
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsRawFd, OwnedFd};
+
+use nix::sys::socket::{
+    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, setsockopt, socket,
+    sockopt,
+};
+use nix::sys::time::TimeVal;
+
+const GET: u16 = 0x101;
+const DELETE: u16 = 0x102;
+const NESTED: u16 = 0x8000;
+/// The combined length of the netlink and netfilter headers.
+const HEADERS: usize = 20;
+const TUPLE_ORIGINAL: u16 = 1;
+const TUPLE_REPLY: u16 = 2;
+const STATUS: u16 = 3;
+const ZONE: u16 = 18;
+/// The attributes with the counters of the original and of the reply direction.
+const COUNTERS: [u16; 2] = [9, 10];
+const COUNTER_PACKETS: u16 = 1;
+const STATUS_ASSURED: u32 = 4;
+const TUPLE_IP: u16 = 1;
+const TUPLE_PROTOCOL: u16 = 2;
+const PROTOCOL_NUMBER: u16 = 1;
+/// The nested attributes that lead to the state of a TCP flow.
+const TCP_STATE: [u16; 3] = [4, 1, 1];
+/// The attribute types of an IPv4 address and its port. An IPv6 address's type is greater by two.
+const SOURCE: (u16, u16) = (1, 2);
+const DESTINATION: (u16, u16) = (2, 3);
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct Tuple {
+    pub source: SocketAddr,
+    pub destination: SocketAddr,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TcpState {
+    Connecting,
+    /// Open in at least one direction.
+    Open,
+    Closed,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct TcpFlow {
+    pub original: Tuple,
+    pub reply: Tuple,
+    pub state: TcpState,
+    /// Whether the handshake has completed.
+    pub is_assured: bool,
+    /// The packets that the client and the server have sent. A flow that began before the sysctl
+    /// `nf_conntrack_acct` was enabled has no counters.
+    pub packets: [Option<u64>; 2],
+}
+
+/// Calls `select` for each TCP flow, and deletes those for which it returns true.
+pub(crate) fn forget_tcp(mut select: impl FnMut(&TcpFlow) -> bool) -> io::Result<()> {
+    forget(|flow| tcp_flow(flow).is_some_and(|flow| select(&flow)))
+}
+
+fn tcp_flow(flow: &[u8]) -> Option<TcpFlow> {
+    let state = match TCP_STATE.into_iter().try_fold(flow, attribute)? {
+        // State 1 is SYN_SENT. States 2 to 5 are SYN_RECV, ESTABLISHED, FIN_WAIT and CLOSE_WAIT.
+        [1] => TcpState::Connecting,
+        [2..=5] => TcpState::Open,
+        _ => TcpState::Closed,
+    };
+    let packets = COUNTERS.map(|direction| {
+        let count = attribute(attribute(flow, direction)?, COUNTER_PACKETS)?;
+        Some(u64::from_be_bytes(count.try_into().ok()?))
+    });
+    Some(TcpFlow {
+        original: tuple(flow, TUPLE_ORIGINAL, libc::IPPROTO_TCP)?,
+        reply: tuple(flow, TUPLE_REPLY, libc::IPPROTO_TCP)?,
+        state,
+        is_assured: status(flow) & STATUS_ASSURED != 0,
+        packets,
+    })
+}
+
+/// Removes every flow to or from `ip`. Established flows bypass NetworkPolicies, so a new pod must
+/// not inherit those of the IP's previous owner.
+///
+/// # Errors
+/// When the kernel does not list its flows.
+pub fn forget_address(ip: IpAddr) -> io::Result<()> {
+    forget(|flow| {
+        let mut tuples = [TUPLE_ORIGINAL, TUPLE_REPLY].into_iter();
+        tuples.any(|which| {
+            attribute(flow, which).and_then(|tuple| address(tuple, SOURCE.0)) == Some(ip)
+        })
+    })
+}
+
+/// Dumps the conntrack table, and deletes each flow for which `select` returns true.
+fn forget(mut select: impl FnMut(&[u8]) -> bool) -> io::Result<()> {
+    let netlink = Netlink::open()?;
+    let mut deletions = Vec::new();
+    netlink.dump(|family, flow| {
+        if let Some(tuple) = attribute(flow, TUPLE_ORIGINAL).filter(|_| select(flow)) {
+            let mut key = encode(TUPLE_ORIGINAL | NESTED, tuple);
+            if let Some(zone) = attribute(flow, ZONE) {
+                key.extend(encode(ZONE, zone));
+            }
+            deletions.push((family, key));
+        }
+    })?;
+    for (family, key) in deletions {
+        netlink.delete(family, &key)?;
+    }
+    Ok(())
+}
+
+struct Netlink(OwnedFd);
+
+impl Netlink {
+    fn open() -> io::Result<Self> {
+        let socket = socket(
+            AddressFamily::Netlink,
+            SockType::Raw,
+            SockFlag::SOCK_CLOEXEC,
+            SockProtocol::NetlinkNetFilter,
+        )?;
+        setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::new(5, 0))?;
+        Ok(Self(socket))
+    }
+
+    /// Calls `visit` with the address family and the attributes of each flow, if it is in the
+    /// default conntrack zone or in Caravel's own.
+    fn dump(&self, mut visit: impl FnMut(u8, &[u8])) -> io::Result<()> {
+        let fd = self.0.as_raw_fd();
+        let request = message(GET, libc::NLM_F_DUMP, libc::AF_UNSPEC as u8, &[]);
+        send(fd, &request, MsgFlags::empty())?;
+        let mut buffer = vec![0; 64 * 1024];
+        loop {
+            let length = recv(fd, &mut buffer, MsgFlags::empty())?;
+            let mut rest = &buffer[..length];
+            while let Some(&[a, b, c, d, e, f]) = rest.first_chunk() {
+                match i32::from(u16::from_ne_bytes([e, f])) {
+                    libc::NLMSG_DONE => return Ok(()),
+                    libc::NLMSG_ERROR => {
+                        return Err(io::Error::other("the kernel refused to list its flows"));
+                    }
+                    _ => {}
+                }
+                let length = u32::from_ne_bytes([a, b, c, d]) as usize;
+                let flow = rest
+                    .get(HEADERS..length)
+                    .ok_or(io::ErrorKind::InvalidData)?;
+                if attribute(flow, ZONE).is_none_or(|zone| zone == udp::PARKED) {
+                    visit(rest[HEADERS - 4], flow);
+                }
+                rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+            }
+        }
+    }
+
+    /// Deletes a flow, unless it has expired. `key` must have a tuple, or the kernel deletes all flows.
+    fn delete(&self, family: u8, key: &[u8]) -> io::Result<()> {
+        match self.request(DELETE, 0, family, key) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+
+    fn request(&self, kind: u16, flags: i32, family: u8, attributes: &[u8]) -> io::Result<()> {
+        let fd = self.0.as_raw_fd();
+        let request = message(kind, flags | libc::NLM_F_ACK, family, attributes);
+        send(fd, &request, MsgFlags::empty())?;
+        // The error number follows the netlink header.
+        let mut response = [0; 20];
+        recv(fd, &mut response, MsgFlags::empty())?;
+        let [.., a, b, c, d] = response;
+        match i32::from_ne_bytes([a, b, c, d]) {
+            0 => Ok(()),
+            code => Err(io::Error::from_raw_os_error(-code)),
+        }
+    }
+}
+
+fn status(flow: &[u8]) -> u32 {
+    let bits = attribute(flow, STATUS).and_then(|bits| bits.try_into().ok());
+    bits.map_or(0, u32::from_be_bytes)
+}
+
+fn tuple(flow: &[u8], direction: u16, protocol: i32) -> Option<Tuple> {
+    let tuple = attribute(flow, direction)?;
+    Some(Tuple {
+        source: socket_address(tuple, protocol, SOURCE)?,
+        destination: socket_address(tuple, protocol, DESTINATION)?,
+    })
+}
+
+fn encode(kind: u16, value: &[u8]) -> Vec<u8> {
+    let length = (value.len() + 4) as u16;
+    let mut bytes = [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), value].concat();
+    bytes.resize(bytes.len().next_multiple_of(4), 0);
+    bytes
+}
+
+fn socket_address(
+    tuple: &[u8],
+    protocol_number: i32,
+    (ip, port): (u16, u16),
+) -> Option<SocketAddr> {
+    let protocol = attribute(tuple, TUPLE_PROTOCOL)?;
+    if attribute(protocol, PROTOCOL_NUMBER)? != [protocol_number as u8] {
+        return None;
+    }
+    let port = u16::from_be_bytes(attribute(protocol, port)?.try_into().ok()?);
+    Some(SocketAddr::new(address(tuple, ip)?, port))
+}
+
+fn address(tuple: &[u8], which: u16) -> Option<IpAddr> {
+    let addresses = attribute(tuple, TUPLE_IP)?;
+    match attribute(addresses, which) {
+        Some(ipv4) => Some(<[u8; 4]>::try_from(ipv4).ok()?.into()),
+        None => Some(
+            <[u8; 16]>::try_from(attribute(addresses, which + 2)?)
+                .ok()?
+                .into(),
+        ),
+    }
+}
+
+fn attribute(mut list: &[u8], wanted: u16) -> Option<&[u8]> {
+    loop {
+        let &[a, b, c, d] = list.first_chunk()?;
+        let length = usize::from(u16::from_ne_bytes([a, b]));
+        let value = list.get(4..length)?;
+        if u16::from_ne_bytes([c, d]) & !NESTED == wanted {
+            return Some(value);
+        }
+        list = list.get(length.next_multiple_of(4)..)?;
+    }
+}
+
+fn message(kind: u16, flags: i32, family: u8, attributes: &[u8]) -> Vec<u8> {
+    let length = (HEADERS + attributes.len()) as u32;
+    let flags = (libc::NLM_F_REQUEST | flags) as u16;
+    [
+        &length.to_ne_bytes()[..],
+        &kind.to_ne_bytes(),
+        &flags.to_ne_bytes(),
+        &[0; 8],
+        &[family, 0, 0, 0],
+        attributes,
+    ]
+    .concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::{Ipv4Addr, UdpSocket};
+    use std::process::Command;
+
+    #[test]
+    fn the_flows_of_an_address_are_removed_in_both_directions() {
+        if caravel_support::skip::without_root() {
+            return;
+        }
+        let in_namespace = std::thread::spawn(|| {
+            nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
+            let track = "ip link set lo up && nft 'table ip t { chain c { type filter hook output priority 0; ct state new; }; }'";
+            assert!(
+                Command::new("sh")
+                    .args(["-c", track])
+                    .status()
+                    .unwrap()
+                    .success()
+            );
+            let sockets = [1, 2, 3]
+                .map(|host| UdpSocket::bind((Ipv4Addr::new(127, 0, 0, host), 99)).unwrap());
+            for (from, to) in [(0, 1), (1, 2), (0, 2)] {
+                sockets[from]
+                    .send_to(b"a", sockets[to].local_addr().unwrap())
+                    .unwrap();
+            }
+            let flows = || {
+                let count = std::cell::Cell::new(0);
+                forget(|_| {
+                    count.set(count.get() + 1);
+                    false
+                })
+                .unwrap();
+                count.get()
+            };
+            assert_eq!(flows(), 3);
+            forget_address([127, 0, 0, 2].into()).unwrap();
+            assert_eq!(flows(), 1);
+        });
+        in_namespace.join().unwrap();
+    }
+}

@@ -1,0 +1,134 @@
+//! Follows the packet counters of the TCP connections with unreachable nodes. Pure.
+//!
+//! A *sample* is one pass over the conntrack table. The first of an outage is its *baseline*, and
+//! later ones show which connections are silent, and which nodes are alive after all. A
+//! connection's *lost* end is the one on the unreachable node.
+//!
+//! Any packet from a node keeps its connections from being reset for a while. It does not show that
+//! the node can be reached: if only the direction towards it is cut, its retransmissions still
+//! arrive. A node counts as *alive* only after a new handshake, or if one connection has packets in
+//! more consecutive samples than retransmissions could explain.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::lost::{LostEnd, LostPods};
+use crate::services::dataplane::conntrack::{TcpFlow, TcpState, Tuple};
+
+/// The number of consecutive samples with packets that shows a node to be alive. Samples are a
+/// second apart, and TCP retransmits after 0.2, 0.6, 1.4, 3 and 6.2 s, so retransmissions appear in
+/// at most four in a row.
+const ALIVE_STREAK: u8 = 5;
+/// How long a packet prevents resets. Linux waits at most 120 s between retransmissions.
+const RESET_HOLD_OFF: Duration = Duration::from_secs(130);
+
+struct TrackedFlow {
+    end: LostEnd,
+    /// The packets from the lost end, at the last sample.
+    packets: Option<u64>,
+    /// The number of consecutive samples in which packets have arrived.
+    streak: u8,
+    /// The time of the last sample in which packets have arrived.
+    last_heard: Option<Duration>,
+}
+
+#[derive(Default)]
+pub(in crate::services) struct Traffic {
+    /// The nodes that have a baseline.
+    nodes: BTreeSet<String>,
+    /// The connections of the baselines, by their original tuple and their server.
+    flows: HashMap<(Tuple, IpAddr), TrackedFlow>,
+    /// The nodes from which any packet has arrived since their baseline, with the time of that sample.
+    last_heard: BTreeMap<Arc<str>, Duration>,
+}
+
+#[derive(Default)]
+pub(in crate::services) struct Sample {
+    /// The time of the sample, measured from any fixed instant.
+    pub time: Duration,
+    /// The nodes with which packets pass in both directions.
+    pub alive: BTreeSet<String>,
+    /// The open connections that may be reset: neither their lost end nor another pod on its node
+    /// has sent a packet since the baseline, or within [`RESET_HOLD_OFF`].
+    pub silent: Vec<(TcpFlow, LostEnd)>,
+    /// The open connections on which no packet has been counted since the previous sample.
+    pub idle: Vec<(TcpFlow, LostEnd)>,
+}
+
+impl Traffic {
+    /// Adds one conntrack entry to the sample.
+    pub fn visit(&mut self, flow: &TcpFlow, lost: &LostPods, sample: &mut Sample) {
+        // A client may reuse its port. The new connection is recognized by another server, or by a
+        // lower packet counter.
+        let key = (flow.original, flow.reply.source.ip());
+        let tracked = self.flows.get_mut(&key);
+        if let Some(tracked) =
+            tracked.filter(|tracked| tracked.end.packets(flow) >= tracked.packets)
+        {
+            let packets = tracked.end.packets(flow);
+            if std::mem::replace(&mut tracked.packets, packets) == packets {
+                tracked.streak = 0;
+            } else {
+                tracked.streak = tracked.streak.saturating_add(1);
+                tracked.last_heard = Some(sample.time);
+            }
+            if tracked.end.shows_pod_network_works && tracked.streak > 0 {
+                self.last_heard
+                    .insert(tracked.end.node.clone(), sample.time);
+            }
+            if tracked.end.shows_pod_network_works && tracked.streak >= ALIVE_STREAK {
+                sample.alive.insert(tracked.end.node.to_string());
+            }
+            if tracked.streak == 0 && flow.state == TcpState::Open {
+                sample.idle.push((*flow, tracked.end.clone()));
+                // Without counters, nothing shows that the connection is silent.
+                if packets.is_some() && has_expired(tracked.last_heard, sample.time) {
+                    sample.silent.push((*flow, tracked.end.clone()));
+                }
+            }
+        } else if let Some(end) = lost.end(flow) {
+            if self.nodes.contains(&*end.node) {
+                if flow.is_assured && end.shows_pod_network_works {
+                    sample.alive.insert(end.node.to_string());
+                    self.last_heard.insert(end.node, sample.time);
+                }
+            } else if flow.state != TcpState::Connecting {
+                let packets = end.packets(flow);
+                let tracked = TrackedFlow {
+                    end,
+                    packets,
+                    streak: 0,
+                    last_heard: None,
+                };
+                self.flows.insert(key, tracked);
+            }
+        }
+    }
+
+    /// Ends a sample of these nodes, after all flows have been visited.
+    pub fn finish(&mut self, nodes: impl Iterator<Item = String>, sample: &mut Sample) {
+        self.nodes.extend(nodes);
+        let now = sample.time;
+        sample
+            .silent
+            .retain(|(_, end)| has_expired(self.last_heard.get(&end.node).copied(), now));
+    }
+
+    /// Forgets the nodes whose outage is over.
+    pub fn retain(&mut self, unreachable: &BTreeSet<String>) {
+        if !self.nodes.is_subset(unreachable) {
+            self.nodes.retain(|node| unreachable.contains(node));
+            self.last_heard
+                .retain(|node, _| unreachable.contains(&**node));
+            self.flows
+                .retain(|_, tracked| unreachable.contains(&*tracked.end.node));
+            self.flows.shrink_to_fit();
+        }
+    }
+}
+
+fn has_expired(last_heard: Option<Duration>, now: Duration) -> bool {
+    last_heard.is_none_or(|last_heard| now >= last_heard + RESET_HOLD_OFF)
+}

@@ -1,0 +1,234 @@
+//! Redirects and resets the TCP connections with pods on unreachable nodes, so that their peers do
+//! not hang (ADR 89). The end of a connection that is not on such a node is its *survivor*.
+//!
+//! A valid reset needs a sequence number that only the survivor knows, so it takes three steps:
+//!
+//! - The pod's address is added to the nftables set `lost`, and the conntrack entry is deleted.
+//! - The survivor is sent a forged SYN-ACK, to which it replies with a challenge ACK (RFC 5961).
+//! - That ACK counts as a new flow to an address in `lost`, so a rule rejects it with a TCP reset,
+//!   whose sequence number comes from the ACK.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use caravel_net::Family;
+use ipnet::IpNet;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+
+use super::conntrack::{self, TcpState, Tuple};
+use super::outages::last_endpoints::LastEndpoints;
+use super::outages::lost::LostPods;
+use super::outages::traffic::{Sample, Traffic};
+use super::outages::{Action, Outages, Ranges};
+use crate::kernel::raw;
+use crate::nftables::syntax::Syntax as _;
+use crate::services::{Catalog, Firewall as _, Machine, Nft, RuleDiff};
+
+/// The inputs of [`Connections::release`].
+pub struct Cluster<'a> {
+    pub catalog: &'a Catalog,
+    pub machine: &'a Machine,
+    /// Returns a node's pod ranges, or `None` if the Node was deleted.
+    pub ranges_of: &'a dyn Fn(&str) -> Option<Vec<IpNet>>,
+    /// Returns all EndpointSlices. The catalog lacks those of headless Services.
+    pub slices: &'a dyn Fn() -> Vec<Arc<EndpointSlice>>,
+}
+
+/// The result of [`Connections::release`].
+#[derive(Default)]
+pub struct Released {
+    /// The nodes that count as unreachable, but whose pods still exchange packets with this node.
+    pub alive: BTreeSet<String>,
+    /// Whether the table `caravel` was changed.
+    pub has_changed_table: bool,
+}
+
+/// The connections with the pods of unreachable nodes.
+#[derive(Default)]
+pub struct Connections {
+    outages: Outages,
+    traffic: Traffic,
+    first_sample: Option<Instant>,
+}
+
+impl Connections {
+    /// Returns the interval at which to call [`Self::release`], unless nothing is left to do.
+    pub fn period(&self) -> Option<Duration> {
+        self.outages.period(Instant::now())
+    }
+
+    /// Redirects, resets or verifies the connections for which that is due. `has_new_rules` says
+    /// whether the Service rules have just changed. They must already avoid the unreachable nodes.
+    pub fn release(&mut self, cluster: &Cluster<'_>, has_new_rules: bool) -> Released {
+        let unreachable = &cluster.machine.unreachable_nodes;
+        let plan = self.outages.plan(
+            unreachable,
+            cluster.ranges_of,
+            has_new_rules,
+            Instant::now(),
+        );
+        let mut released = Released::default();
+        for (&action, nodes) in &plan {
+            let lost = || LostPods::new(nodes, cluster.catalog, cluster.machine);
+            let result = match action {
+                Action::Redirect => redirect(&lost()),
+                Action::Sample => self.sample(&lost(), nodes).and_then(|sample| {
+                    let connections = to_reset(&sample, &plan, cluster);
+                    released.alive = sample.alive;
+                    released.has_changed_table = !connections.is_empty();
+                    reset(&connections)
+                }),
+                // `Action::Sample` has already done these, since they need its result.
+                Action::Reset | Action::ResetAll => Ok(()),
+                Action::Verify => verify(&lost()),
+            };
+            if let Err(error) = result {
+                tracing::warn!(%error, ?action, "connections to unreachable nodes may hang");
+            }
+        }
+        self.traffic.retain(unreachable);
+        released
+    }
+
+    /// Reads the packet counters of the connections with these nodes, without deleting any.
+    fn sample(&mut self, lost: &LostPods, nodes: &Ranges) -> io::Result<Sample> {
+        let mut sample = Sample {
+            time: self.first_sample.get_or_insert_with(Instant::now).elapsed(),
+            ..Sample::default()
+        };
+        conntrack::forget_tcp(|flow| {
+            self.traffic.visit(flow, lost, &mut sample);
+            false
+        })?;
+        self.traffic.finish(nodes.keys().cloned(), &mut sample);
+        Ok(sample)
+    }
+}
+
+/// Returns the original tuple and the surviving end's tuple of each connection to reset.
+fn to_reset(
+    sample: &Sample,
+    plan: &BTreeMap<Action, Ranges>,
+    cluster: &Cluster<'_>,
+) -> Vec<(Tuple, Tuple)> {
+    let is_due = |action, node: &str| {
+        plan.get(&action)
+            .is_some_and(|nodes| nodes.contains_key(node))
+    };
+    let mut due = Vec::new();
+    for (action, flows) in [
+        (Action::Reset, &sample.silent),
+        (Action::ResetAll, &sample.idle),
+    ] {
+        due.extend(flows.iter().filter(|(_, end)| is_due(action, &end.node)));
+    }
+    if due.is_empty() {
+        return Vec::new();
+    }
+    let servers = due.iter().map(|(flow, _)| flow.reply.source.ip()).collect();
+    let last = LastEndpoints::new(
+        &servers,
+        &(cluster.slices)(),
+        cluster.catalog,
+        cluster.machine,
+    );
+    due.retain(|(flow, end)| is_due(Action::ResetAll, &end.node) || !last.contains(flow));
+    let tuples = due
+        .iter()
+        .map(|(flow, end)| (flow.original, end.survivor(flow)));
+    tuples.collect()
+}
+
+/// Deletes the conntrack entries of unanswered SYNs, so that a retransmission picks a new endpoint.
+fn redirect(lost: &LostPods) -> io::Result<()> {
+    conntrack::forget_tcp(|flow| flow.state == TcpState::Connecting && lost.end(flow).is_some())
+}
+
+fn reset(connections: &[(Tuple, Tuple)]) -> io::Result<()> {
+    if connections.is_empty() {
+        return Ok(());
+    }
+    let (originals, survivors): (HashSet<Tuple>, Vec<Tuple>) = connections.iter().copied().unzip();
+    // Add the rule first, or a retransmission would recreate the conntrack entry.
+    Nft.apply(&rejection(&survivors))
+        .map_err(io::Error::other)?;
+    conntrack::forget_tcp(|flow| originals.contains(&flow.original))?;
+    tracing::info!(
+        count = survivors.len(),
+        "reset connections to unreachable nodes"
+    );
+    challenge(&survivors)
+}
+
+/// Makes each survivor send an ACK after its peer's node has returned. A pod that no longer knows
+/// the connection replies with a reset.
+fn verify(lost: &LostPods) -> io::Result<()> {
+    let mut survivors = Vec::new();
+    conntrack::forget_tcp(|flow| {
+        let end = lost.end(flow).filter(|_| flow.state == TcpState::Open);
+        survivors.extend(end.map(|end| end.survivor(flow)));
+        false
+    })?;
+    challenge(&survivors)
+}
+
+/// Builds the script that adds the survivors' peers to the set `lost`.
+fn rejection(survivors: &[Tuple]) -> RuleDiff {
+    let destinations = BTreeSet::from_iter(survivors.iter().map(|tuple| tuple.destination.ip()));
+    let mut script = String::new();
+    for ip in destinations {
+        // Adding an element again does not renew its timeout, so it is deleted in between. The
+        // first `add` keeps that deletion from failing.
+        for verb in ["add", "delete", "add"] {
+            script += &format!(
+                "{verb} element {} caravel lost {{ {ip} }}\n",
+                Family::of(ip).ip()
+            );
+        }
+    }
+    RuleDiff { script }
+}
+
+fn challenge(survivors: &[Tuple]) -> io::Result<()> {
+    for family in Family::BOTH {
+        let mut tuples = survivors
+            .iter()
+            .filter(|tuple| family.has(tuple.source.ip()))
+            .peekable();
+        if tuples.peek().is_some() {
+            let socket = raw::socket(family.unspecified(), libc::IPPROTO_RAW.into())?;
+            for tuple in tuples {
+                // If this fails, the connection is reset when this end next sends.
+                let _ = socket.send_to(
+                    &syn_ack(tuple.destination, tuple.source),
+                    &SocketAddr::new(tuple.source.ip(), 0).into(),
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Builds a SYN-ACK with its IP header. Conntrack creates no flow for it, so it is not translated.
+fn syn_ack(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
+    const TCP: u8 = 6;
+    const LENGTH: u8 = 20;
+    const HOPS: u8 = 64;
+    let addresses = [raw::octets(from.ip()), raw::octets(to.ip())].concat();
+    let mut segment = [0; LENGTH as usize];
+    segment[..2].copy_from_slice(&from.port().to_be_bytes());
+    segment[2..4].copy_from_slice(&to.port().to_be_bytes());
+    // The header's length, and the flags.
+    segment[12..14].copy_from_slice(&[0x50, 0x12]);
+    let checksum = raw::checksum(&[&addresses[..], &[0, TCP, 0, LENGTH], &segment].concat());
+    segment[16..18].copy_from_slice(&checksum);
+    // The kernel fills in the length and the checksum of an IPv4 header.
+    let header: &[u8] = match to {
+        SocketAddr::V4(_) => &[0x45, 0, 0, 0, 0, 0, 0, 0, HOPS, TCP, 0, 0],
+        SocketAddr::V6(_) => &[0x60, 0, 0, 0, 0, LENGTH, TCP, HOPS],
+    };
+    [header, &addresses, &segment].concat()
+}

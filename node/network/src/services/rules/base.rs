@@ -1,0 +1,117 @@
+//! The permanent part of the Services' nftables table for one IP family: the maps and chains that
+//! exist regardless of any Service. Pure.
+
+use caravel_net::Family;
+use caravel_net::node::PROBE_PORT;
+
+use crate::nftables::syntax::Syntax as _;
+use crate::services::machine::Machine;
+
+/// Returns the nft commands that create the permanent maps and chains.
+///
+/// - As with kube-proxy, traffic is masqueraded if it leaves the pod range, reaches a Service from
+///   outside that range, or returns to the sending pod through a Service. The masquerade mark is
+///   then cleared, or the tunnel's outer packet would inherit it.
+/// - The cluster DNS address is assigned to every node, but no host port or node port applies to
+///   it, so that none can take over the node's DNS server or API load balancer.
+/// - The chain `input` answers the other nodes' TCP liveness probes with a reset, before the host's
+///   firewall can drop them (ADR 89).
+pub(crate) fn base(machine: &Machine, family: Family) -> String {
+    let Some(cluster) = machine.cluster_cidr.of(family).map(|range| range.trunc()) else {
+        return String::new();
+    };
+    let (ip, addr, dns) = (family.ip(), family.addr(), machine.dns_ip);
+    let t = format!("{ip} caravel");
+    let (loopback, multicast) = match family {
+        Family::V4 => ("127.0.0.0/8", "224.0.0.0/4"),
+        Family::V6 => ("::1", "ff00::/8"),
+    };
+    let exempt_dns = match family.has(dns) {
+        true => format!("add rule {t} dispatch {ip} daddr {dns} return\n"),
+        false => String::new(),
+    };
+    // Packets to unallocated cluster IPs are dropped, not rejected: the Service may be new, and
+    // then the client's retransmission gets through.
+    let drop =
+        |range| format!("add rule {t} refuse {ip} daddr {range} fib daddr type != local drop\n");
+    let ranges = machine
+        .ranges
+        .iter()
+        .filter(|range| machine.proxies_services && family.has(range.addr()));
+    let unallocated: String = ranges.map(drop).collect();
+    let egress = if machine.masquerades_pods {
+        format!(
+            "add rule {t} postrouting {ip} saddr {cluster} {ip} daddr != {cluster} {ip} daddr != {multicast} fib saddr type != local masquerade fully-random\n"
+        )
+    } else {
+        String::new()
+    };
+    // The set `lost` has the addresses on unreachable nodes whose connections are being reset. This
+    // matches a packet of such a connection, which the chain `refuse` rejects with a TCP reset. It
+    // must skip DNAT: with bridge netfilter, the reset would not be translated back, and the client
+    // would ignore it.
+    let lost = format!("tcp flags & (syn | rst) == 0 {ip} daddr @lost");
+    let dns_rules = super::dns::rules(machine, family);
+    let loopback_rules = super::loopback::rules(machine, family);
+    let affinity_maps = super::affinity::permanent_maps(family);
+    let mut base = format!(
+        "\
+add map {t} services {{ type inet_proto . {addr} . inet_service : verdict; }}
+add map {t} hostports {{ type inet_proto . {addr} . inet_service : verdict; }}
+add map {t} anyhostports {{ type inet_proto . inet_service : verdict; }}
+add map {t} nodeports {{ type inet_proto . inet_service : verdict; }}
+add map {t} refused {{ type inet_proto . {addr} . inet_service : verdict; }}
+add map {t} refusedports {{ type inet_proto . inet_service : verdict; }}
+{affinity_maps}add set {t} clusterips {{ type {addr}; }}
+add set {t} virtualips {{ type {addr}; }}
+add set {t} lost {{ type {addr}; timeout 3m; }}
+add set {t} hairpins {{ type {addr} . {addr}; }}
+add chain {t} to-masquerade
+add rule {t} to-masquerade meta mark set meta mark or 0x4000
+add chain {t} no-endpoint
+add rule {t} no-endpoint reject
+add chain {t} dispatch
+add rule {t} dispatch {lost} return
+{dns_rules}add rule {t} dispatch {ip} saddr != {cluster} {ip} daddr @clusterips jump to-masquerade
+add rule {t} dispatch meta l4proto . {ip} daddr . th dport vmap @services
+{exempt_dns}add rule {t} dispatch fib daddr type != local return
+add rule {t} dispatch meta l4proto . {ip} daddr . th dport vmap @hostports
+{loopback_rules}add rule {t} dispatch {ip} daddr {loopback} return
+add rule {t} dispatch meta l4proto . th dport vmap @anyhostports
+add rule {t} dispatch meta l4proto . th dport vmap @nodeports
+add chain {t} prerouting {{ type nat hook prerouting priority dstnat; policy accept; }}
+add rule {t} prerouting jump dispatch
+add chain {t} output {{ type nat hook output priority -110; policy accept; }}
+add rule {t} output jump dispatch
+add chain {t} postrouting {{ type nat hook postrouting priority srcnat; policy accept; }}
+add rule {t} postrouting meta mark & 0x4000 == 0x4000 meta mark set meta mark xor 0x4000 masquerade fully-random
+add rule {t} postrouting ct status dnat {ip} saddr . {ip} daddr @hairpins masquerade fully-random
+{egress}add chain {t} refuse
+add rule {t} refuse {lost} reject with tcp reset
+add rule {t} refuse meta l4proto . {ip} daddr . th dport vmap @refused
+add rule {t} refuse fib daddr type local meta l4proto . th dport vmap @refusedports
+add rule {t} refuse {ip} daddr @virtualips goto no-endpoint
+{unallocated}add chain {t} forward {{ type filter hook forward priority filter - 10; policy accept; }}
+add rule {t} forward ct state new jump refuse
+add chain {t} input {{ type filter hook input priority filter - 10; policy accept; }}
+add rule {t} input ct state new jump refuse
+add rule {t} input tcp dport {PROBE_PORT} {ip} saddr {cluster} {ip} daddr {cluster} reject with tcp reset
+add chain {t} localout {{ type filter hook output priority filter - 10; policy accept; }}
+add rule {t} localout ct state new jump refuse
+"
+    );
+    // Host ports on loopback need `route_localnet` on the bridge. That setting disables the
+    // kernel's check for loopback addresses in packets from other links, so the chain `martians`
+    // drops those.
+    if family == Family::V4 {
+        base += &format!(
+            "\
+add rule {t} postrouting ip saddr {loopback} ip daddr {cluster} ct status dnat masquerade fully-random
+add chain {t} martians {{ type filter hook prerouting priority raw; policy accept; }}
+add rule {t} martians iif != lo ip saddr {loopback} drop
+add rule {t} martians iif != lo ip daddr {loopback} drop
+"
+        );
+    }
+    base
+}

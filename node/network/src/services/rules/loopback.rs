@@ -1,0 +1,35 @@
+//! The nftables rules that serve node ports and load balancers on 127.0.0.1. Pure.
+//!
+//! The kernel does not route a packet with a loopback address off the machine, unless
+//! `route_localnet` is set on every link. That setting is unsafe: whenever the rules are flushed,
+//! it lets neighbours reach the machine's loopback services (CVE-2020-8558).
+//!
+//! Instead, these rules replace 127.0.0.1 with the address of the pod bridge while a packet is
+//! routed, and restore it in replies. Conntrack has already recorded the connection with 127.0.0.1,
+//! and the endpoint sees neither address, because the connection is masqueraded.
+
+use caravel_net::Family;
+
+use crate::services::machine::Machine;
+
+/// Returns the rules for the table `ip caravel`, whose chain `dispatch` must have the first of them
+/// right after its lookup of host ports. The port on which the node reaches the API servers is
+/// excluded.
+pub(crate) fn rules(machine: &Machine, family: Family) -> String {
+    let Some(bridge) = machine.gateway(family).filter(|_| family == Family::V4) else {
+        return String::new();
+    };
+    let api = machine.api.port();
+    format!(
+        "\
+add rule ip caravel dispatch ip daddr 127.0.0.1 th dport != {api} meta l4proto . th dport vmap @nodeports
+add rule ip caravel to-masquerade ip saddr 127.0.0.1 ip saddr set {bridge}
+add chain ip caravel loopback-out {{ type filter hook output priority -120; policy accept; }}
+add rule ip caravel loopback-out ip saddr 127.0.0.1 ct direction original ct status dnat ct status snat ip saddr set {bridge}
+add chain ip caravel loopback-route {{ type filter hook prerouting priority dstnat + 10; policy accept; }}
+add rule ip caravel loopback-route ip daddr 127.0.0.1 iif != lo ct direction reply ct status snat ip daddr set {bridge}
+add chain ip caravel loopback-in {{ type filter hook input priority mangle; policy accept; }}
+add rule ip caravel loopback-in ip daddr {bridge} ct direction reply ct original ip saddr 127.0.0.1 ip daddr set 127.0.0.1
+"
+    )
+}

@@ -1,0 +1,99 @@
+//! The data types for a part of the Services' nftables table, such as the rules of one Service.
+//!
+//! A *destination* is a protocol, address and port of a Service, or a protocol and a node port.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+/// The endpoints of each UDP destination. A node port has the unspecified address.
+pub type UdpRoutes = BTreeMap<SocketAddr, Arc<UdpEndpoints>>;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct UdpEndpoints {
+    pub(crate) usable: BTreeSet<SocketAddr>,
+    /// The endpoints that get no new traffic because their node is unreachable. It is empty if all
+    /// endpoints are on such nodes, because those are then used anyway.
+    pub(crate) avoided: BTreeSet<SocketAddr>,
+}
+
+/// Why a Service has an address and port. If several Services claim the same, the earlier variant
+/// wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Role {
+    Cluster,
+    NodePort,
+    Balancer,
+    External,
+    /// A load balancer on an address of the machine that the Node does not list.
+    UnlistedBalancer,
+}
+
+/// Identifies the chain and the map that pick a random endpoint. All destinations with `count`
+/// endpoints share them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Picker {
+    /// Whether the picker is for node ports, whose map keys have no address.
+    pub by_port: bool,
+    /// Whether the picker has only this node's endpoints, for the traffic policy `Local`.
+    pub local: bool,
+    pub count: usize,
+}
+
+/// The chain for a namespace's destinations that have session affinity, the same time-out and the same number of endpoints.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Sticky {
+    pub namespace: String,
+    pub seconds: i32,
+    pub picker: Picker,
+}
+
+/// An object that many Services may need. The table has it once, and counts its users.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Shared {
+    Picker(Picker),
+    Sticky(Sticky),
+    /// The chain and map from which a new client of a `Sticky` draws its endpoint.
+    Draw(Picker),
+    /// The map in which a namespace's Services remember their clients.
+    Affinity(String),
+    /// An element of the set of cluster IPs. It is shared because a deleted Service and a new one
+    /// may have the same cluster IP for a moment.
+    ClusterIp(IpAddr),
+    /// A local pod that is an endpoint. Its connections to itself through a Service are
+    /// masqueraded.
+    Hairpin(IpAddr),
+    /// A cluster IP or an address from a pool. Connections to its unused ports are refused.
+    Virtual(IpAddr),
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct RuleSet {
+    /// Regular chains: their rules in order.
+    pub chains: BTreeMap<String, Vec<String>>,
+    /// The declarations of sets and maps, except those that the table always has.
+    pub sets: BTreeMap<String, String>,
+    /// By set or map: each key with its value, which is empty in a set.
+    pub elements: BTreeMap<String, BTreeMap<String, String>>,
+    pub shared: BTreeSet<Shared>,
+    /// The valid endpoints of UDP flows.
+    pub udp: UdpRoutes,
+}
+
+impl RuleSet {
+    pub fn element(&mut self, set: &str, key: String, value: impl Into<String>) {
+        let elements = self.elements.entry(set.to_owned()).or_default();
+        elements.insert(key, value.into());
+    }
+
+    /// Adds the contents of `other`, whose names must differ from those here. `other.shared` is
+    /// dropped, because the caller counts the users of shared objects itself.
+    pub fn merge(&mut self, other: Self) {
+        self.chains.extend(other.chains);
+        self.sets.extend(other.sets);
+        self.udp.extend(other.udp);
+        for (set, elements) in other.elements {
+            self.elements.entry(set).or_default().extend(elements);
+        }
+    }
+}
