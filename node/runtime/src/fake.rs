@@ -8,8 +8,8 @@ use caravel_host::clock::machine_now;
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
-use crate::cgroup::pod_group;
-use crate::deadlines::{self, Deadlines};
+use crate::disk::deadlines::{self, Deadlines};
+use crate::host::cgroup::pod_group;
 use crate::runtime::{ExitCode, Runtime, RuntimeError, Session};
 use crate::spec::{ContainerSpec, ExecSpec, Resources, SandboxSpec};
 use crate::state::{

@@ -1,6 +1,7 @@
 //! Linux facilities of the host: processes, descriptors, mounts and sockets.
 
 pub(crate) mod allocator;
+pub mod cgroup;
 pub(crate) mod fds;
 pub(crate) mod inherited;
 pub(crate) mod inside;

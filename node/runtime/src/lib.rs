@@ -3,20 +3,24 @@
 //!
 //! The daemon uses only the [`Runtime`] trait. Its real implementation, [`Shims`], never calls
 //! libcontainer itself: it re-executes this binary as `caravel shim`, which forks the shims, and as
-//! `caravel exec-helper`. Their entry points are [`shim::main`] and [`exec_helper::main`], which the program must dispatch
+//! `caravel exec-helper`. Their entry points are [`shim::main`] and [`container::exec_helper::main`], which the program must dispatch
 //! before it starts any thread. Containers therefore outlive the daemon, and a restarted daemon
 //! finds them by scanning the state directory.
 //!
 //! This crate must not depend on the Pod type: its inputs are plain values.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
+mod container;
+mod disk;
 mod host;
 pub mod runtime;
-mod security;
 pub mod spec;
 pub mod state;
 pub mod trial;
 
+pub use container::exec_helper;
+pub use disk::{deadlines, logs};
+pub use host::cgroup;
 pub use host::fds::watch as async_fd;
 pub use host::inherited::reset_umask;
 pub use host::inside::read as read_inside;
@@ -31,20 +35,8 @@ pub use state::{
     Container, ContainerExit, ContainerState, Exit, Sandbox, Started, Stats, User, Written,
 };
 
-pub mod cgroup;
-pub mod deadlines;
-mod diagnosis;
-pub mod exec_helper;
-mod executor;
-mod external;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod fake;
-pub mod logs;
-mod oci;
-mod paths;
-mod protocol;
-mod record;
-mod removal;
 mod sandbox;
 pub mod shim;
 mod shims;

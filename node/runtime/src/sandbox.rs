@@ -9,8 +9,8 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 
-use crate::cgroup::{self, Hierarchy};
-use crate::paths::{self, read_json, write_atomic};
+use crate::disk::paths::{self, read_json, write_atomic};
+use crate::host::cgroup::{self, Hierarchy};
 use crate::spec::SandboxSpec;
 use crate::state::{Sandbox, Users};
 

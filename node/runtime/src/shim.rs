@@ -15,11 +15,11 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{ForkResult, fork, setsid};
 use serde::{Deserialize, Serialize};
 
-use crate::cgroup::Hierarchy;
+use crate::container::oci;
+use crate::disk::paths::{self, read_json, write_atomic};
+use crate::host::cgroup::Hierarchy;
 use crate::host::fds;
 use crate::host::socket_path::SocketPath;
-use crate::oci;
-use crate::paths::{self, read_json, write_atomic};
 use crate::spec::ContainerSpec;
 use crate::state::{Process, Sandbox, Started};
 
@@ -32,6 +32,7 @@ pub mod log;
 mod mount_points;
 mod parent;
 mod pause;
+pub(crate) mod protocol;
 mod relay;
 mod title;
 mod trial;
@@ -126,7 +127,7 @@ fn send(report: &mut File, message: &Report) {
 /// daemon saves it later.
 fn record_exit(dir: &Path, exit: &crate::state::Exit) {
     if let Ok(Some(order)) = read_json::<Order>(&dir.join(paths::SANDBOX)) {
-        let _ = crate::record::save_exit(&order.layer, exit);
+        let _ = crate::disk::record::save_exit(&order.layer, exit);
     }
 }
 

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::resource::{Resource, getrlimit};
 
-use crate::cgroup::{self, Hierarchy};
-use crate::security::capabilities;
+use crate::container::security::capabilities;
+use crate::host::cgroup::{self, Hierarchy};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceNode {

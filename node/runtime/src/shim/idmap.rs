@@ -24,7 +24,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use oci_spec::runtime::{LinuxDevice, LinuxDeviceType, Mount, Spec};
 
-use crate::oci::is_default_device;
+use crate::container::oci::is_default_device;
 use crate::spec::ContainerSpec;
 use crate::state::{Sandbox, Users};
 

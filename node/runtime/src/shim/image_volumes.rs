@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use nix::mount::MsFlags;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags};
 
+use crate::disk::paths::{COPIED, VOLUMES, write_atomic};
 use crate::host::inside;
-use crate::paths::{COPIED, VOLUMES, write_atomic};
 use crate::spec::{ContainerSpec, Mount, Propagation};
 
 /// The limit on a container's image volumes. Further ones stay in the writable layer.

@@ -164,7 +164,7 @@ impl<'a> View<'a> {
     /// Makes sure that a directory, or a file, is at the resolved `path`.
     fn ensure(&self, path: &Path, directory: bool) -> io::Result<()> {
         let Some(Location { mount, root, rest }) = self.locate(path) else {
-            if directory && crate::oci::is_default_device(path) {
+            if directory && crate::container::oci::is_default_device(path) {
                 return Err(io::Error::other(
                     "a directory is needed, but the container has a device there",
                 ));

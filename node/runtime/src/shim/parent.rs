@@ -14,7 +14,7 @@ use nix::unistd::{ForkResult, fork};
 
 use super::title::Title;
 use super::{Report, send};
-use crate::cgroup::Hierarchy;
+use crate::host::cgroup::Hierarchy;
 use crate::host::fds;
 
 /// Reads requests from stdin: a container's directory, with the pipe for its report. Each shim runs `shim` and exits with its result.

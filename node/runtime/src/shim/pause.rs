@@ -12,7 +12,7 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Gid, Pid, Uid, fork};
 
 use super::{Report, redirect_streams, send};
-use crate::paths::{self, write_atomic};
+use crate::disk::paths::{self, write_atomic};
 use crate::state::Process;
 
 pub fn run(dir: &Path, mut report: File) -> i32 {

@@ -19,10 +19,10 @@ use nix::unistd::Pid;
 
 use super::launch::{Launched, Streams, unmount_root};
 use super::log::{Log, Source};
-use crate::cgroup::{Hierarchy, stats};
+use crate::disk::paths::{self, write_atomic};
+use crate::host::cgroup::{Hierarchy, stats};
 use crate::host::fds;
-use crate::paths::{self, write_atomic};
-use crate::protocol;
+use crate::shim::protocol;
 use crate::spec::ContainerSpec;
 use crate::state::{Exit, Started};
 

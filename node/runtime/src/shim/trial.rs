@@ -13,8 +13,8 @@ use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::Pid;
 
 use super::launch;
-use crate::cgroup::Hierarchy;
-use crate::paths::{LAYERS, ROOTFS};
+use crate::disk::paths::{LAYERS, ROOTFS};
+use crate::host::cgroup::Hierarchy;
 use crate::sandbox;
 use crate::spec::{ContainerSpec, Resources, SandboxSpec};
 use crate::trial::{self, REPLACED, Trial, TrialError};

@@ -14,8 +14,9 @@ use nix::sched::{CloneFlags, setns};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork};
 
+use crate::container::oci;
+use crate::host::inside;
 use crate::spec::{ContainerSpec, Mount, Propagation};
-use crate::{host::inside, oci};
 
 /// Moves devices whose path is outside `/dev` to a temporary path in it, because libcontainer creates devices only there. Each gets a mount
 /// point at its real path. Returns the bind mounts that [`finish`] must make.

@@ -9,10 +9,10 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::Shims;
 use super::background::{self, RelayEnds};
+use crate::disk::paths::{self, read_json};
 use crate::host::socket_path::SocketPath;
-use crate::paths::{self, read_json};
-use crate::protocol;
 use crate::runtime::{Input, RuntimeError, Session};
+use crate::shim::protocol;
 use crate::spec::ContainerSpec;
 
 /// The bytes that are buffered between the shim and a caller that does not read.

@@ -10,8 +10,8 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{broadcast, mpsc, oneshot};
 
-use crate::protocol;
 use crate::runtime::{RuntimeError, Size};
+use crate::shim::protocol;
 use crate::state::{ContainerExit, Exit, Process};
 
 /// How long a detaching client still gets output, such as the response to its last input.

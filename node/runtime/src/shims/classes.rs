@@ -1,7 +1,7 @@
 //! The cgroups of the QoS classes, above the pods. Upstream: pkg/kubelet/cm/qos_container_manager_linux.go.
 
 use super::Shims;
-use crate::cgroup::qos_group;
+use crate::host::cgroup::qos_group;
 use crate::runtime::Runtime;
 use crate::spec::{Qos, Resources};
 

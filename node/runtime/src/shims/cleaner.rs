@@ -3,16 +3,16 @@
 use std::io;
 use std::path::Path;
 
-use crate::cgroup::Hierarchy;
-use crate::external::External;
-use crate::paths::{self, Paths, read_json};
+use crate::container::external::External;
+use crate::disk::paths::{self, Paths, read_json};
+use crate::host::cgroup::Hierarchy;
 use crate::shim::Order;
 use crate::state::Process;
 
 /// Removes the container. Blocks.
 pub(super) fn clear(paths: &Paths, hierarchy: &Hierarchy, id: &str) -> io::Result<()> {
     let dir = paths.container(id);
-    let _no_execs = crate::removal::begin(&dir);
+    let _no_execs = crate::shims::removal::begin(&dir);
     let shim_inputs: Option<Order> = read_json(&dir.join(paths::SANDBOX)).unwrap_or(None);
     let shim: Option<Process> = read_json(&dir.join(paths::SHIM)).unwrap_or(None);
     if let Some(shim) = shim {

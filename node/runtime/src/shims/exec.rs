@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::terminal::Terminal;
 use super::{Shims, background, program};
-use crate::exec_helper::Message;
+use crate::container::exec_helper::Message;
 use crate::host::fds;
 use crate::runtime::{RuntimeError, Session};
 use crate::spec::ExecSpec;

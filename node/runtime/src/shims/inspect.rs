@@ -4,8 +4,8 @@ use std::path::Path;
 
 use serde::Deserialize;
 
-use crate::cgroup::stats::disk;
-use crate::paths::{COPIED, VOLUMES, read_json};
+use crate::disk::paths::{COPIED, VOLUMES, read_json};
+use crate::host::cgroup::stats::disk;
 use crate::state::{User, Written};
 
 /// Reads the user from the OCI bundle. That also works for containers that an earlier release

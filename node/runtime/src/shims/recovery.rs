@@ -14,8 +14,8 @@ use jiff::Timestamp;
 
 use super::cleaner::{remove, unmount_all, unmount_volumes};
 use super::names;
-use crate::paths::{self, Paths, read_json};
-use crate::record::{self, Record};
+use crate::disk::paths::{self, Paths, read_json};
+use crate::disk::record::{self, Record};
 use crate::spec::ContainerSpec;
 use crate::state::{Exit, Started};
 

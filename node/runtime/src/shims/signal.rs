@@ -1,7 +1,7 @@
 //! Sends a signal to a container.
 
 use super::{Shims, background};
-use crate::external::External;
+use crate::container::external::External;
 use crate::runtime::RuntimeError;
 use crate::state::{ContainerState, Process, Started};
 

@@ -9,7 +9,7 @@ use std::process::Stdio;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use super::{START, Shims, program};
-use crate::paths::{self, read_json};
+use crate::disk::paths::{self, read_json};
 use crate::runtime::RuntimeError;
 use crate::shim::Report;
 use crate::state::Process;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cgroup::Hierarchy;
+use crate::host::cgroup::Hierarchy;
 use crate::state::Process;
 
 /// The limit on search rounds. Processes that fork faster than they are found are left to the container's limits.

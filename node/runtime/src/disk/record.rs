@@ -11,7 +11,7 @@ use caravel_host::files;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::paths::{EXIT, read_json};
+use crate::disk::paths::{EXIT, read_json};
 use crate::spec::ContainerSpec;
 use crate::state::{Container, ContainerState, Exit};
 

@@ -7,7 +7,7 @@ use oci_spec::OciSpecError;
 use oci_spec::runtime::{Mount, MountBuilder};
 
 use super::Context;
-use crate::cgroup::Hierarchy;
+use crate::host::cgroup::Hierarchy;
 use crate::spec::{self, Propagation};
 
 const CGROUPS: &str = "/sys/fs/cgroup";

@@ -21,7 +21,9 @@ impl Drop for Lock {
 pub fn postpone(dir: &Path) -> Option<Lock> {
     let file = File::open(dir).ok()?;
     file.try_lock_shared().ok()?;
-    dir.join(crate::paths::SPEC).exists().then_some(Lock(file))
+    dir.join(crate::disk::paths::SPEC)
+        .exists()
+        .then_some(Lock(file))
 }
 
 /// Begins a removal: waits for the execs that are starting, and keeps out new ones. Blocks.
@@ -40,7 +42,7 @@ mod tests {
     #[test]
     fn no_exec_starts_once_the_removal_has_begun() {
         let dir = tempfile::tempdir().unwrap();
-        let spec = dir.path().join(crate::paths::SPEC);
+        let spec = dir.path().join(crate::disk::paths::SPEC);
         std::fs::write(&spec, "").unwrap();
         assert!(postpone(dir.path()).zip(postpone(dir.path())).is_some());
         let removing = begin(dir.path());

@@ -14,7 +14,7 @@ use libcontainer::syscall::syscall::create_syscall;
 use oci_spec::runtime::{LinuxCapabilities, LinuxSeccomp, Process};
 use rustix::fs::{FileType, Uid};
 
-use crate::external::Streams;
+use crate::container::external::Streams;
 
 /// The part of a container's confinement that an exec'd process applies to itself.
 #[derive(Clone)]

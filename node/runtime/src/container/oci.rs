@@ -15,10 +15,10 @@ use oci_spec::runtime::{
     PosixRlimitBuilder, PosixRlimitType, Process, ProcessBuilder, RootBuilder, Spec, UserBuilder,
 };
 
+use crate::container::security::capabilities;
+use crate::container::security::seccomp;
+use crate::container::security::user::Identity;
 use crate::host::machine::{DeviceNode, Machine};
-use crate::security::capabilities;
-use crate::security::seccomp;
-use crate::security::user::Identity;
 use crate::spec::{ContainerSpec, PidMode, Propagation, Resources, Seccomp};
 use crate::state::{Sandbox, Users};
 

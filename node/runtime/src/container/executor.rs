@@ -14,8 +14,8 @@ use libcontainer::workload::{
 };
 use oci_spec::runtime::Spec;
 
-use crate::diagnosis::{CHDIR_FAILED, EXEC_FAILED};
-use crate::security::confinement::Confinement;
+use crate::container::diagnosis::{CHDIR_FAILED, EXEC_FAILED};
+use crate::container::security::confinement::Confinement;
 
 /// The libcontainer executor for one container or exec.
 #[derive(Clone)]

@@ -21,18 +21,19 @@ use nix::unistd::Pid;
 use oci_spec::runtime::{Process, Spec};
 use serde::{Deserialize, Serialize};
 
-use crate::diagnosis::Diagnosis;
-use crate::executor::Payload;
-use crate::external::{External, Streams};
+use crate::container::diagnosis::Diagnosis;
+use crate::container::executor::Payload;
+use crate::container::external::{External, Streams};
+use crate::container::oci;
+use crate::container::security::confinement::{self, Confinement};
+use crate::container::security::seccomp;
+use crate::disk::paths::{self, LIBCONTAINER_ID, read_json};
 use crate::host::process::pidfd_open;
 use crate::host::socket_path::SocketPath;
-use crate::paths::{self, LIBCONTAINER_ID, read_json};
-use crate::security::confinement::{self, Confinement};
-use crate::security::seccomp;
+use crate::host::{fds, oom_score};
 use crate::shim::Order;
 use crate::spec::ContainerSpec;
 use crate::state::Sandbox;
-use crate::{host::fds, host::oom_score, oci};
 
 mod children;
 
@@ -197,7 +198,7 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
         let null = OpenOptions::new().read(true).write(true).open("/dev/null");
         null.map(OwnedFd::from).map_err(|error| error.to_string())
     };
-    let removal_lock = crate::removal::postpone(dir).ok_or("the container is gone")?;
+    let removal_lock = crate::shims::removal::postpone(dir).ok_or("the container is gone")?;
     let shim_inputs: Option<Order> = read_json(&dir.join(paths::SANDBOX)).unwrap_or(None);
     let shim_inputs = shim_inputs.ok_or("the container is gone")?;
     let external = External::of(&shim_inputs.sandbox, dir);

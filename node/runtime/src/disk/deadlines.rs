@@ -18,7 +18,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::paths::{read_json, safe_name, write_atomic};
+use crate::disk::paths::{read_json, safe_name, write_atomic};
 
 /// The error message of a container whose pod's deadline passed while it was starting.
 pub(crate) const EXPIRED: &str = "the node's lease has expired";
