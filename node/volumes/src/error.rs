@@ -97,7 +97,7 @@ pub enum Cause {
     Field(String),
     /// A downward API item has no value.
     #[error(transparent)]
-    Downward(#[from] crate::downward::DownwardError),
+    Downward(#[from] crate::sources::downward::DownwardError),
     /// The service account token could not be fetched.
     #[error("failed to fetch token: {0}")]
     Token(String),

@@ -7,50 +7,34 @@
 //!
 //! The first two steps are pure. Mounts go through the `Mounter` trait, which has a fake for tests.
 
-mod clients;
-pub mod content;
 mod deadline;
-mod device;
-pub mod downward;
 mod error;
-#[cfg(any(test, feature = "test-hooks"))]
-mod fake;
-mod guarantees;
-pub mod health;
-mod host_path;
-pub mod image;
-mod local;
-pub mod local_path;
-mod mount_options;
-mod mount_table;
-pub mod mounter;
+mod files;
+mod mounts;
 mod needs;
-mod nfs;
-mod ownership;
-mod persistent;
-pub mod probe;
-mod quota;
+mod remote;
 mod setup;
-pub mod shared;
-pub mod space;
-mod sub_path;
+mod sources;
 mod teardown;
 mod wait;
-mod writer;
 
 pub use caravel_tree::usage;
 pub use deadline::{Operation, detached};
-pub use downward::Facts;
 pub use error::{Cause, VolumeError};
+pub use files::ownership::apply_fs_group;
+pub use files::quota::ATTRIBUTE as QUOTA_ATTRIBUTE;
+pub use files::space;
 #[cfg(any(test, feature = "test-hooks"))]
-pub use fake::{FakeMounter, ShareState};
-pub use guarantees::missing_guarantees;
-pub use mount_table::MountEntry;
-pub use mounter::{FileSystem, KernelMounter, Mounter};
+pub use mounts::fake::{FakeMounter, ShareState};
+pub use mounts::mount_table::MountEntry;
+pub use mounts::mounter;
+pub use mounts::mounter::{FileSystem, KernelMounter, Mounter};
+pub use mounts::sub_path::sub_path;
 pub use needs::{Claimed, Needs, Objects, Source, TokenFailure, TokenRequest, env_needs, needs};
-pub use ownership::apply_fs_group;
-pub use persistent::source as bound_volume;
-pub use quota::ATTRIBUTE as QUOTA_ATTRIBUTE;
+pub use remote::guarantees::missing_guarantees;
+pub use remote::{health, probe, shared};
 pub use setup::{refresh, setup};
-pub use sub_path::sub_path;
+pub use sources::downward::Facts;
+pub use sources::persistent::source as bound_volume;
+pub use sources::{content, downward, image, local_path};
 pub use teardown::teardown;

@@ -11,13 +11,15 @@ use std::path::{Path, PathBuf};
 use caravel_api::storage::claim_of;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod, Volume};
 
-use crate::content::{Files, MAX_BYTES, files, fs_group};
-use crate::downward::Facts;
 use crate::error::{Cause, VolumeError, io};
-use crate::host_path;
-use crate::mounter::{FileSystem, Mounter};
+use crate::files::writer;
+use crate::mounts::mounter::{FileSystem, Mounter};
 use crate::needs::Objects;
-use crate::{nfs, persistent, writer};
+use crate::remote::nfs;
+use crate::sources::content::{Files, MAX_BYTES, files, fs_group};
+use crate::sources::downward::Facts;
+use crate::sources::host_path;
+use crate::sources::persistent;
 
 mod huge_pages;
 mod memory;

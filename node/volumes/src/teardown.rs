@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::deadline::{self, Operation};
 use crate::error::{Cause, io as failed};
-use crate::mounter::{Mounter, is_external};
+use crate::mounts::mounter::{Mounter, is_external};
 
 /// Unmounts everything below the Pod's directory, then deletes it. A missing directory is not an
 /// error. Returns the mount points whose file systems are still flushing.

@@ -4,7 +4,7 @@ use caravel_api::quantity::Quantity;
 use caravel_pod::resources::ceiling;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
 
-use crate::downward::Facts;
+use crate::sources::downward::Facts;
 
 /// The pod's memory limit, or the node's allocatable memory if that is less.
 pub(super) fn of_pod(pod: &Pod, facts: &Facts) -> Option<u64> {

@@ -21,9 +21,9 @@ use nix::mount::MsFlags;
 
 use crate::deadline::Operation;
 use crate::error::{Cause, io as failed};
-use crate::mount_options;
-use crate::mount_table::{self, MountEntry};
-use crate::mounter::{FileSystem, Mounter};
+use crate::mounts::mount_options;
+use crate::mounts::mount_table::{self, MountEntry};
+use crate::mounts::mounter::{FileSystem, Mounter};
 
 const PORT: u16 = 2049;
 const PING_TIMEOUT: Duration = Duration::from_secs(8);

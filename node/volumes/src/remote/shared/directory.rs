@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use super::{Secret, connect, discard, open_directory, remove};
 use crate::deadline::{self, Operation};
 use crate::error::{Cause, io as failed};
-use crate::mounter::Mounter;
+use crate::mounts::mounter::Mounter;
 
 /// The path, relative to the kubelet's directory, that holds the clients' homes as
 /// `<queue>/<volume>`. There is one queue for each share and kind of change, and each runs a

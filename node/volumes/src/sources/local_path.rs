@@ -19,8 +19,8 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::mounter::Mounter;
-use crate::quota;
+use crate::files::quota;
+use crate::mounts::mounter::Mounter;
 
 /// The last path component of every root.
 pub const DIRECTORY: &str = "volumes";

@@ -11,9 +11,10 @@ use k8s_openapi::api::core::v1::{PersistentVolumeSpec, Pod, Volume};
 
 use crate::deadline::Operation;
 use crate::error::Cause;
-use crate::mounter::Mounter;
+use crate::mounts::mounter::Mounter;
 use crate::needs::{Claimed, Objects};
-use crate::{host_path, local, nfs};
+use crate::remote::nfs;
+use crate::sources::{host_path, local};
 
 /// Sets up the volume that is bound to the claim `name`, and returns its path on the node.
 pub(crate) fn setup(

@@ -15,8 +15,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::Path;
 
-use crate::content::{File, Files};
 use crate::error::{Cause, io as failed};
+use crate::sources::content::{File, Files};
 
 const DATA: &str = "..data";
 

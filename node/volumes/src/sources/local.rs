@@ -11,10 +11,11 @@ use std::path::Path;
 use k8s_openapi::api::core::v1::{LocalVolumeSource, Pod};
 use nix::mount::MsFlags;
 
-use crate::device::{self, Device};
 use crate::error::{Cause, io};
-use crate::mounter::Mounter;
-use crate::{mount_options, ownership};
+use crate::files::ownership;
+use crate::mounts::device::{self, Device};
+use crate::mounts::mount_options;
+use crate::mounts::mounter::Mounter;
 
 /// Mounts the volume at `target` and applies `fsGroup`, blocking until both are done. If the volume
 /// is a directory, only those `options` apply that are flags of a bind mount, such as `noexec`.

@@ -7,7 +7,7 @@ use caravel_pod::shared_fs::{Share, is_name};
 
 use super::Secret;
 use crate::error::Cause;
-use crate::mount_options;
+use crate::mounts::mount_options;
 
 /// A client's command line, except for the mount point, which is appended last.
 pub(super) struct ClientCommand {

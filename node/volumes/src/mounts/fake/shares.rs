@@ -12,7 +12,7 @@ use caravel_pod::shared_fs::Share;
 
 use super::FakeMounter;
 use crate::error::{Cause, io as failed};
-use crate::shared::{Clients, Secret, home};
+use crate::remote::shared::{Clients, Secret, home};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShareState {

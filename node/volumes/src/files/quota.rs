@@ -184,7 +184,7 @@ mod tests {
             return;
         }
         // The fixture is the output of `getfattr --dump`, since git stores no extended attributes.
-        let dump = include_str!("../../../tests/upgrade/local-path/attributes");
+        let dump = include_str!("../../../../tests/upgrade/local-path/attributes");
         let (name, value) = dump.lines().find_map(|line| line.split_once('=')).unwrap();
         let volume = tempfile::tempdir().unwrap();
         let directory = File::open(volume.path()).unwrap();

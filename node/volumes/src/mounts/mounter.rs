@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use rustix::fs::{AtFlags, CWD, StatVfsMountFlags, StatxAttributes, StatxFlags, statx};
 
-use crate::clients::Clients;
 use crate::deadline::{self, Operation};
 use crate::error::Cause;
-use crate::mount_table::{self, MountEntry, as_in_mount_table};
-use crate::quota;
+use crate::files::quota;
+use crate::mounts::mount_table::{self, MountEntry, as_in_mount_table};
+use crate::remote::clients::Clients;
 
 /// The argument of [`Mounter::with_deadline`].
 pub type Work = Box<dyn FnOnce(&dyn Mounter) -> Result<(), Cause> + Send>;

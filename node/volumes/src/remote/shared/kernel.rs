@@ -15,9 +15,9 @@ use rustix::fs::{AtFlags, StatxAttributes, StatxFlags, statx};
 
 use super::{Clients, ROOT, Secret, cgroup, command, detach, fuse, nfs};
 use crate::error::{Cause, io as failed};
-use crate::mount_options;
-use crate::mounter::{KernelMounter, Mounter as _};
-use crate::probe;
+use crate::mounts::mount_options;
+use crate::mounts::mounter::{KernelMounter, Mounter as _};
+use crate::remote::probe;
 
 /// A marker file in the home. It exists from the completion of a mount until an abort or an
 /// unmount.

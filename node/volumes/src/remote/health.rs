@@ -8,9 +8,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::mounter::Mounter;
-use crate::probe::{self, Access, RootedPath};
-use crate::space::Space;
+use crate::files::space::Space;
+use crate::mounts::mounter::Mounter;
+use crate::remote::probe::{self, Access, RootedPath};
 
 /// A running container's mount of a volume.
 #[derive(Clone, Debug)]
@@ -42,7 +42,7 @@ pub struct Health {
 
 /// Returns `None` for a volume that is not remote. Blocks for at most [`probe::TIMEOUT`].
 pub fn check(volume: &Path, mounts: &[ContainerMount], mounter: &dyn Mounter) -> Option<Health> {
-    if crate::shared::has_lost_client(volume, mounter) {
+    if crate::remote::shared::has_lost_client(volume, mounter) {
         return Some(Health {
             space: Err(io::Error::other("its client has exited")),
             mounts: vec![MountState::Lost; mounts.len()],

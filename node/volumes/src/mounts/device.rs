@@ -11,8 +11,8 @@ use std::process::{Command, Output};
 use nix::mount::MsFlags;
 
 use crate::error::{Cause, io};
-use crate::mount_options;
-use crate::mounter::{FileSystem, Mounter};
+use crate::mounts::mount_options;
+use crate::mounts::mounter::{FileSystem, Mounter};
 
 /// The supported file system types. The first is the default.
 const KINDS: [&str; 5] = ["ext4", "ext3", "ext2", "xfs", "btrfs"];

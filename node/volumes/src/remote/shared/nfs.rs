@@ -16,8 +16,8 @@ use rustix::fs::{Mode, OFlags, open};
 
 use super::fuse::ABORT_TIMEOUT;
 use crate::error::{Cause, io as failed};
-use crate::mount_table::{self, MountEntry};
-use crate::mounter::KernelMounter;
+use crate::mounts::mount_table::{self, MountEntry};
+use crate::mounts::mounter::KernelMounter;
 use crate::wait::wait;
 
 pub(super) fn mount(share: &Share, root: &Path) -> Result<(), Cause> {
@@ -29,7 +29,7 @@ pub(super) fn mount(share: &Share, root: &Path) -> Result<(), Cause> {
     };
     let mut options = share.options.clone();
     options.push("nosharecache".into());
-    crate::nfs::mount_blocking(source, &options, root, &KernelMounter)
+    crate::remote::nfs::mount_blocking(source, &options, root, &KernelMounter)
 }
 
 /// Returns the server's address, or `None` unless NFS is mounted at `root`.
@@ -38,7 +38,7 @@ pub(super) fn server(root: &Path) -> io::Result<Option<SocketAddr>> {
     Ok(mount.and_then(|mount| {
         let mut options = mount.options.iter();
         let address = options.find_map(|option| option.strip_prefix("addr="))?;
-        let port = crate::nfs::port(&mount.options);
+        let port = crate::remote::nfs::port(&mount.options);
         Some(SocketAddr::new(address.parse().ok()?, port))
     }))
 }

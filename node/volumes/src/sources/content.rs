@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod, Volume};
 
-use crate::downward::{self, DownwardError, Facts};
 use crate::error::Cause;
 use crate::needs::{Objects, Source, token_request};
+use crate::sources::downward::{self, DownwardError, Facts};
 
 mod trust_bundle;
 

@@ -60,13 +60,13 @@ fn a_volume_is_created_mounted_aborted_and_deleted() {
 
     abort(node.path(), &*mounter).unwrap();
     assert!(!is_usable(&target, &*mounter));
-    let container = [crate::health::ContainerMount {
+    let container = [crate::remote::health::ContainerMount {
         pid: 1,
         path: "/data".into(),
         is_sub_path: false,
     }];
-    let health = crate::health::check(&target, &container, &*mounter).unwrap();
-    assert_eq!(health.mounts, [crate::health::MountState::Lost]);
+    let health = crate::remote::health::check(&target, &container, &*mounter).unwrap();
+    assert_eq!(health.mounts, [crate::remote::health::MountState::Lost]);
     mount().unwrap();
     let (second_client, _) = mounter.share_at(&target).unwrap();
 

@@ -10,8 +10,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::deadline::Operation;
 use crate::error::Cause;
-use crate::mounter::{FileSystem, Mounter, Work};
-use crate::shared::Clients;
+use crate::mounts::mounter::{FileSystem, Mounter, Work};
+use crate::remote::shared::Clients;
 
 mod shares;
 
@@ -119,7 +119,7 @@ mod tests {
     use nix::sched::{CloneFlags, unshare};
 
     use super::*;
-    use crate::mounter::KernelMounter;
+    use crate::mounts::mounter::KernelMounter;
 
     fn suite(mounter: impl Mounter) {
         let disk = tempfile::tempdir().unwrap();
@@ -178,7 +178,7 @@ mod tests {
         std::fs::create_dir(top.path().join("disk")).unwrap();
         KernelMounter.tmpfs(&top.path().join("disk"), None).unwrap();
         let pod = k8s_openapi::api::core::v1::Pod::default();
-        crate::local::mount(
+        crate::sources::local::mount(
             &source,
             &["noexec".into()],
             (&pod, false),

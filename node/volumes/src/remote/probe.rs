@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 
 use caravel_host::PerHost;
 
-use crate::mounter::Mounter;
-use crate::space::{self, Space};
+use crate::files::space::{self, Space};
+use crate::mounts::mounter::Mounter;
 use crate::wait::wait;
 
 pub(crate) use process::{Access, Reading};

@@ -2,8 +2,8 @@
 
 use nix::mount::MsFlags;
 
-use crate::mount_options;
-use crate::mount_table::MountEntry;
+use crate::mounts::mount_options;
+use crate::mounts::mount_table::MountEntry;
 
 /// The options that protect data or the node. Bind mounts and FUSE mounts ignore `sync` and
 /// `dirsync`.

@@ -14,11 +14,11 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat, openat2};
 use nix::sys::stat::{Mode, fchmod, mkdirat};
 
-use crate::content::relative_path;
 use crate::deadline::Operation;
 use crate::error::{Cause, io as failed};
-use crate::mounter::{Mounter, is_external};
-use crate::probe::{self, RootedPath};
+use crate::mounts::mounter::{Mounter, is_external};
+use crate::remote::probe::{self, RootedPath};
+use crate::sources::content::relative_path;
 
 /// Bind-mounts the path `sub` of `volume` below the Pod's directory, and returns the mount point. A
 /// missing subPath is created as a directory. `index` distinguishes a container's mounts.

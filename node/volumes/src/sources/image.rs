@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use nix::mount::MsFlags;
 
 use crate::error::{Cause, io};
-use crate::mounter::{FileSystem, Mounter};
+use crate::mounts::mounter::{FileSystem, Mounter};
 use crate::setup::create;
 
 const DIRECTORY: &str = "volumes/kubernetes.io~image";

@@ -14,7 +14,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use crate::space::{self, Space};
+use crate::files::space::{self, Space};
 
 /// The name of the subcommand.
 pub const COMMAND: &str = "probe-volume";

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use super::command::ClientCommand;
 use super::{ROOT, cgroup, home, reset};
 use crate::error::{Cause, io as failed};
-use crate::mounter::{KernelMounter, Mounter as _};
-use crate::probe::{self, Reading};
+use crate::mounts::mounter::{KernelMounter, Mounter as _};
+use crate::remote::probe::{self, Reading};
 use crate::wait::wait;
 
 const PID: &str = "client.pid";

@@ -36,10 +36,10 @@ use rustix::fs::{Mode, OFlags, openat};
 use rustix::io::Errno;
 
 use crate::error::{Cause, io as failed};
-use crate::mounter::Mounter;
-use crate::probe;
+use crate::mounts::mounter::Mounter;
+use crate::remote::probe;
 
-pub use crate::clients::{Clients, Secret};
+pub use crate::remote::clients::{Clients, Secret};
 pub use cgroup::cgroup;
 pub use fuse::trim_log;
 
