@@ -4,14 +4,20 @@
 //! OpenAPI, garbage collection and namespace deletion read it. A built-in type takes precedence
 //! over a CRD with the same name.
 
+pub mod approval;
+pub mod conversion;
+pub mod definition;
+pub mod discovery;
+pub mod versions;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-use crate::definition::{Definition, Source, priority};
-use crate::key::{Key, ROOT, Revision};
 use crate::kinds::{KINDS, ResourceType, ResourceTypeRef, split_api_version};
+use crate::metadata::key::{Key, ROOT, Revision};
+use definition::{Definition, Source, priority};
 
 /// The resource types of one store snapshot. Cheap to clone.
 #[derive(Clone, Debug)]

@@ -9,9 +9,9 @@ use std::fmt::Debug;
 use k8s_openapi::Metadata;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::conversion::Conversion;
-use crate::definition::CustomResourceInfo;
-use crate::key::{Key, KeyRange, ROOT};
+use crate::catalog::conversion::Conversion;
+use crate::catalog::definition::CustomResourceInfo;
+use crate::metadata::key::{Key, KeyRange, ROOT};
 
 mod access;
 mod autoscaling;

@@ -2,12 +2,14 @@
 //!
 //! Follows `k8s.io/apimachinery/pkg/api/errors`. Clients act on code and reason; people read the message.
 
+pub mod field;
+
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
     ListMeta, Status, StatusCause, StatusDetails,
 };
 
-use crate::field::FieldErrors;
 use crate::kinds::ResourceType;
+use field::FieldErrors;
 
 /// A failed request, before it is encoded as a Status.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -374,8 +376,8 @@ fn qualified(group: &str, name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::field::{FieldError, Path};
     use crate::kinds::by_kind;
+    use crate::status::field::{FieldError, Path};
 
     #[test]
     fn messages_are_upstreams() {

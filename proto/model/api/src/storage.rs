@@ -4,6 +4,8 @@
 //! Follows `k8s.io/component-helpers/storage/volume`. Binding itself is done by the controllers and
 //! the scheduler.
 
+pub mod csi;
+
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};

@@ -2,13 +2,16 @@
 //!
 //! Follows `pkg/printers/internalversion/printers.go`. Cells are made from an object's JSON in any served version.
 
+pub(crate) mod columns;
+pub(crate) mod printer;
+
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::columns::PRINTERS;
 use crate::kinds::ResourceType;
-pub use crate::printer::Column;
-use crate::printer::{AGE, CREATED_AT, NAME, Printer, age, created_at, name, number};
+pub use crate::table::printer::Column;
+use columns::PRINTERS;
+use printer::{AGE, CREATED_AT, NAME, Printer, age, created_at, name, number};
 
 /// The printer for kinds that have none of their own.
 const DEFAULT: Printer = Printer {
@@ -65,7 +68,7 @@ pub fn of_scale(scale: &Value, now: Timestamp) -> (Vec<Value>, Vec<Value>) {
 mod tests {
     use super::*;
     use crate::kinds::KINDS;
-    use crate::time;
+    use crate::values::time;
     use serde_json::json;
 
     #[test]

@@ -9,8 +9,8 @@
 //! A kind's former groups, such as `extensions`, come last so that clients prefer the current one.
 
 use super::{NameList, ResourceType, Storage, Text};
-use crate::conversion::Conversion;
-use crate::versions::{autoscaling as hpa, beta, ingress};
+use crate::catalog::conversion::Conversion;
+use crate::catalog::versions::{autoscaling as hpa, beta, ingress};
 
 /// Defines `RESOURCE_TYPES` with one row for each older version.
 macro_rules! older {

@@ -1,0 +1,101 @@
+//! Columns of certificate requests and trust bundles.
+
+use crate::table::printer::{
+    AGE, Column, NAME, Printer, Printers, age, at, condition, labels, name, or_none, text,
+};
+use crate::values::time;
+
+pub(crate) const PRINTERS: Printers = &[
+    (
+        "certificates.k8s.io",
+        "CertificateSigningRequest",
+        &SIGNING_REQUEST,
+    ),
+    ("certificates.k8s.io", "ClusterTrustBundle", &BUNDLE),
+    ("certificates.k8s.io", "PodCertificateRequest", &POD_REQUEST),
+];
+
+const SIGNING_REQUEST: Printer = Printer {
+    columns: &[
+        NAME,
+        AGE,
+        Column::text("SignerName", "The name of the signer."),
+        Column::text("Requestor", "The user who created the request."),
+        Column::text(
+            "RequestedDuration",
+            "The requested lifetime of the certificate.",
+        ),
+        Column::text("Condition", "The state of the request."),
+    ],
+    cells: |object, now| {
+        let has_condition = |kind: &&str| !condition(object, "status.conditions", kind).is_null();
+        let mut state = vec![
+            ["Denied", "Approved"]
+                .into_iter()
+                .find(has_condition)
+                .unwrap_or("Pending"),
+        ];
+        state.extend(Some("Failed").filter(has_condition));
+        state.extend((!text(object, "status.certificate").is_empty()).then_some("Issued"));
+        let lifetime = at(object, "spec.expirationSeconds").as_i64();
+        vec![
+            name(object),
+            age(object, now),
+            or_none(text(object, "spec.signerName")),
+            text(object, "spec.username").into(),
+            or_none(&lifetime.map(time::human).unwrap_or_default()),
+            state.join(",").into(),
+        ]
+    },
+};
+
+const BUNDLE: Printer = Printer {
+    columns: &[NAME, Column::text("SignerName", "The name of the signer.")],
+    cells: |object, _| vec![name(object), or_none(text(object, "spec.signerName"))],
+};
+
+const POD_REQUEST: Printer = Printer {
+    columns: &[
+        NAME,
+        Column::text("PodName", "The pod that the certificate is for."),
+        Column::text("ServiceAccountName", "The pod's service account."),
+        Column::text("NodeName", "The pod's node."),
+        Column::text("SignerName", "The name of the signer."),
+        Column::text("State", "Pending, Issued, Denied or Failed."),
+        Column::text(
+            "UnverifiedUserAnnotations",
+            "Annotations from the pod's author.",
+        )
+        .wide(),
+    ],
+    cells: |object, _| {
+        let state = ["Issued", "Denied", "Failed"]
+            .into_iter()
+            .find(|kind| !condition(object, "status.conditions", kind).is_null());
+        vec![
+            name(object),
+            text(object, "spec.podName").into(),
+            text(object, "spec.serviceAccountName").into(),
+            text(object, "spec.nodeName").into(),
+            text(object, "spec.signerName").into(),
+            state.unwrap_or("Pending").into(),
+            labels(at(object, "spec.unverifiedUserAnnotations")).into(),
+        ]
+    },
+};
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn cells_are_upstreams() {
+        #[rustfmt::skip]
+        crate::table::printer::assert_cells(&[
+            (&SIGNING_REQUEST, json!({"spec": {"signerName": "e.com/s", "username": "u"}}), json!(["a", "60s", "e.com/s", "u", "<none>", "Pending"])),
+            (&SIGNING_REQUEST, json!({"spec": {"expirationSeconds": 600}, "status": {"certificate": "eA==", "conditions": [{"type": "Approved"}]}}), json!(["a", "60s", "<none>", "", "10m", "Approved,Issued"])),
+            (&POD_REQUEST, json!({"status": {"conditions": [{"type": "Denied"}]}}), json!(["a", "", "", "", "", "Denied", "<none>"])),
+        ]);
+    }
+}

@@ -1,0 +1,87 @@
+//! Columns of CustomResourceDefinitions and APIServices.
+
+use crate::table::printer::{
+    AGE, CREATED_AT, Column, NAME, Printer, Printers, age, created_at, list, name, or_none, text,
+};
+
+pub(crate) const PRINTERS: Printers = &[
+    (
+        "apiextensions.k8s.io",
+        "CustomResourceDefinition",
+        &DEFINITION,
+    ),
+    ("apiregistration.k8s.io", "APIService", &API_SERVICE),
+];
+
+const DEFINITION: Printer = Printer {
+    columns: &[
+        NAME,
+        Column::text("Scope", "Whether its objects are namespaced."),
+        Column::text("Versions", "The versions that are served."),
+        CREATED_AT,
+        Column::text("Group", "The API group.").wide(),
+        Column::text("Kind", "The kind of its objects.").wide(),
+        Column::text(
+            "ShortNames",
+            "Short names that kubectl accepts for the resource.",
+        )
+        .wide(),
+        Column::text("Established", "Whether the kind is served.").wide(),
+    ],
+    cells: |definition, _| {
+        let served = list(definition, "spec.versions")
+            .iter()
+            .filter(|version| version["served"] == true);
+        let versions: Vec<String> = served
+            .map(|version| match version["storage"] == true {
+                true => format!("{}(storage)", text(version, "name")),
+                false => text(version, "name").to_owned(),
+            })
+            .collect();
+        let short_names = list(definition, "spec.names.shortNames").iter();
+        let short_names: Vec<&str> = short_names
+            .filter_map(|short_name| short_name.as_str())
+            .collect();
+        let established = list(definition, "status.conditions")
+            .iter()
+            .any(|condition| condition["type"] == "Established" && condition["status"] == "True");
+        vec![
+            name(definition),
+            text(definition, "spec.scope").into(),
+            or_none(&versions.join(",")),
+            created_at(definition),
+            text(definition, "spec.group").into(),
+            text(definition, "spec.names.kind").into(),
+            or_none(&short_names.join(",")),
+            established.to_string().into(),
+        ]
+    },
+};
+
+const API_SERVICE: Printer = Printer {
+    columns: &[
+        NAME,
+        Column::text("Service", "The Service that serves this group version."),
+        Column::text("Available", "Whether the API is available."),
+        AGE,
+    ],
+    cells: |api, now| {
+        let service = match text(api, "spec.service.name") {
+            "" => "Local".to_owned(),
+            name => format!("{}/{name}", text(api, "spec.service.namespace")),
+        };
+        let available = match list(api, "status.conditions")
+            .iter()
+            .find(|condition| condition["type"] == "Available")
+        {
+            None => "Unknown".to_owned(),
+            Some(condition) if condition["status"] == "True" => "True".to_owned(),
+            Some(condition) => format!(
+                "{} ({})",
+                text(condition, "status"),
+                text(condition, "reason")
+            ),
+        };
+        vec![name(api), service.into(), available.into(), age(api, now)]
+    },
+};
