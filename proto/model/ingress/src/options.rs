@@ -11,12 +11,18 @@ mod affinity;
 pub(crate) mod aliases;
 mod auth;
 mod canary;
+pub mod edits;
 mod features;
 pub(crate) mod foreign;
 mod given;
 mod headers;
 mod limits;
+pub mod path_pattern;
 mod redirect;
+pub mod rewrite;
+pub mod settings;
+pub mod snippet;
+pub mod template;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -29,16 +35,16 @@ use caravel_gateway::cors::Cors;
 use http::HeaderValue;
 use ipnet::IpNet;
 
-use crate::edits::Edit;
 use crate::problem::Problem;
-use crate::snippet::Snippet;
-use crate::template::Template;
 pub use affinity::pod_for;
 pub(crate) use affinity::service_key;
 pub use auth::{AuthUrl, Basic, External, is_routable};
+use edits::Edit;
 pub use features::Features;
 pub(crate) use given::NGINX;
 pub use limits::Limits;
+use snippet::Snippet;
+use template::Template;
 
 pub(crate) const PREFIX: &str = "ingress.caravel.io/";
 const MAX_TIMEOUT_SECONDS: u64 = 86_400;

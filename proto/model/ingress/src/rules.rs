@@ -20,16 +20,17 @@ use caravel_api::{ObjectMetaExt as _, ObjectName};
 use caravel_gateway::path::normal;
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressRule};
 
-use crate::claims::{self, Claim, Rank};
 use crate::class::is_ours;
-use crate::htpasswd::Layout;
+use crate::credentials::acme;
+use crate::credentials::htpasswd::Layout;
+use crate::credentials::tls::certificates;
 use crate::options::aliases::Alias;
+use crate::options::path_pattern::{PathPattern, looks_like_regex};
 use crate::options::{NGINX, Options, SharedWith, service_key};
-use crate::path_pattern::{PathPattern, looks_like_regex};
 use crate::problem::Problem;
-use crate::served;
-use crate::tls::certificates;
-use crate::{acme, budget, extras};
+use crate::tenancy::claims::{self, Claim, Rank};
+use crate::tenancy::served;
+use crate::tenancy::{budget, extras};
 use left_out::LeftOut;
 
 /// The host of the rules that have none.

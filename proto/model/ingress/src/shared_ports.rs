@@ -14,8 +14,8 @@ use caravel_gateway::hostname;
 use imbl::{HashMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
-use crate::claims::Rank;
 use crate::table::Table;
+use crate::tenancy::claims::Rank;
 
 /// The data key of the [`Record`] in the ConfigMap of a Gateway or route. Proxies of release 0.4.0
 /// ignore it.

@@ -30,8 +30,8 @@ use caravel_gateway::hostname::is_address;
 use imbl::OrdMap;
 use k8s_openapi::api::networking::v1::Ingress;
 
-use crate::claims::Rank;
 use crate::rules::{Backend, Kind, Rules};
+use crate::tenancy::claims::Rank;
 use index::{Claimant, Index, Key, Scope, Slot};
 pub use route::Route;
 

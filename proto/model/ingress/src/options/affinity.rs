@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use k8s_openapi::jiff::Timestamp;
 
 use super::given::{Given, Parsed};
-use crate::template::Variables;
+use crate::options::template::Variables;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Affinity {

@@ -6,9 +6,9 @@ use http::uri::Authority;
 use http::{HeaderName, HeaderValue, Method};
 
 use super::given::{Given, Parsed};
-use crate::edits::header_name;
-use crate::htpasswd::Layout;
-use crate::template::Template;
+use crate::credentials::htpasswd::Layout;
+use crate::options::edits::header_name;
+use crate::options::template::Template;
 
 const MAX_RESPONSE_HEADERS: usize = 64;
 const MAX_REQUEST_HEADERS: usize = 16;

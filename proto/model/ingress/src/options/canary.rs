@@ -7,7 +7,7 @@ use caravel_gateway::pattern::{Search, SearchError, Work};
 use http::HeaderName;
 
 use super::given::Given;
-use crate::template::Variables;
+use crate::options::template::Variables;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Canary {

@@ -12,10 +12,10 @@ use super::given::Given;
 use super::headers;
 use super::limits::Limits;
 use super::redirect::Redirect;
-use crate::edits::Edit;
-use crate::rewrite::Rewrite;
-use crate::snippet::Snippet;
-use crate::template::Template;
+use crate::options::edits::Edit;
+use crate::options::rewrite::Rewrite;
+use crate::options::snippet::Snippet;
+use crate::options::template::Template;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Features {

@@ -12,9 +12,9 @@ use caravel_gateway::cors::Cors;
 
 use super::given::{Given, NGINX, boolean, ranges};
 use super::{Features, MAX_TIMEOUT_SECONDS, Options, aliases};
+use crate::options::snippet::{Snippet, size};
 use crate::problem::Problem;
-use crate::served;
-use crate::snippet::{Snippet, size};
+use crate::tenancy::served;
 
 const TRAEFIK: &str = "traefik.ingress.kubernetes.io/";
 /// The annotation prefixes of controllers that run in the cluster.

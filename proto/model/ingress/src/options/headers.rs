@@ -1,9 +1,9 @@
 //! The annotations that change headers: `proxy-redirect-*`, `proxy-cookie-*`, and an `upstream-vhost` with variables.
 
 use super::given::{Given, Parsed};
-use crate::edits::{Edit, Field};
-use crate::snippet::RULE_VARIABLES;
-use crate::template::Template;
+use crate::options::edits::{Edit, Field};
+use crate::options::snippet::RULE_VARIABLES;
+use crate::options::template::Template;
 
 pub(super) fn read(given: &mut Given<'_>) -> Vec<Edit<Template>> {
     let to = given

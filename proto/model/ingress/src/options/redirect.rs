@@ -4,7 +4,7 @@
 use http::StatusCode;
 
 use super::given::{Given, Parsed};
-use crate::template::Template;
+use crate::options::template::Template;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Redirect {

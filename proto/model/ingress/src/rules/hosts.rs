@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::networking::v1::{Ingress, IngressRule};
 
 use super::{ANY, Backend, Compiler, Item, Kind, NO_SERVICE, Port};
-use crate::claims::{Claim, Rank};
 use crate::options::Options;
 use crate::options::aliases::Alias;
+use crate::tenancy::claims::{Claim, Rank};
 
 impl<'a> Compiler<'a> {
     pub(super) fn add_aliases(

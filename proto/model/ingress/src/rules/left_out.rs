@@ -9,7 +9,7 @@ use caravel_gateway::path::decoded;
 use caravel_gateway::pattern::literal_start;
 use k8s_openapi::api::networking::v1::HTTPIngressPath;
 
-use crate::path_pattern::looks_like_regex;
+use crate::options::path_pattern::looks_like_regex;
 
 /// The most entries of one Ingress. Beyond that, they are merged into one.
 const MAX_ENTRIES: usize = 8;

@@ -12,12 +12,12 @@ use caravel_gateway::pattern::Work;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 
 use super::route::Route;
-use crate::edits::{Edit, Edits};
-use crate::path_pattern::Refusal;
-use crate::rewrite::{Rewritten, escaped_in_path};
+use crate::options::edits::{Edit, Edits};
+use crate::options::path_pattern::Refusal;
+use crate::options::rewrite::{Rewritten, escaped_in_path};
+use crate::options::snippet::{Flow, Run, Snippet, Values};
+use crate::options::template::Variables;
 use crate::rules::{Backend, Kind, NO_SERVICE, Port};
-use crate::snippet::{Flow, Run, Snippet, Values};
-use crate::template::Variables;
 
 /// The limit on internal redirects, as in nginx.
 const MAX_REROUTES: usize = 10;

@@ -4,8 +4,8 @@
 //! written without a scheme, so `a/x` is the path `/x` on the host `a`.
 
 use super::*;
-use crate::rewrite::Rewritten;
-use crate::template::Variables;
+use crate::options::rewrite::Rewritten;
+use crate::options::template::Variables;
 use caravel_gateway::path::normal;
 use serde_json::{Map, json};
 

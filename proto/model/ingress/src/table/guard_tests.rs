@@ -137,7 +137,7 @@ fn a_guarded_rule_that_is_not_served_still_blocks_requests_in_its_namespace() {
     ] {
         let with = |url: &str| ingress(name, &[guard], &[("b.u/", "first"), (url, "admin")]);
         let limited = |mut ingress, limit| {
-            crate::served::record(&mut ingress, Some(limit));
+            crate::tenancy::served::record(&mut ingress, Some(limit));
             ingress
         };
         let mut resource = with("a.t/admin");

@@ -22,11 +22,11 @@ use caravel_gateway::pattern::Work;
 use super::Table;
 use super::index::{Scope, Slot};
 use super::route::Route;
-use crate::claims::Rank;
-use crate::path_pattern::Refusal;
+use crate::options::path_pattern::Refusal;
 use crate::problem::Problem;
 use crate::rules::left_out::SEVERAL_HOSTS;
 use crate::rules::{ANY, Guarded, Item, Kind, Rules, wildcard_of};
+use crate::tenancy::claims::Rank;
 
 /// The most left-out rules of one namespace that are checked for a request. If there are more, the
 /// request is refused.

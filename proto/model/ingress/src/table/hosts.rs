@@ -9,10 +9,10 @@ use super::Table;
 use super::index::{Claimant, Scope, Slot};
 use super::route::Route;
 use crate::options::NGINX;
-use crate::path_pattern::Refusal;
+use crate::options::path_pattern::Refusal;
+use crate::options::snippet::Snippet;
 use crate::problem::Problem;
 use crate::rules::{Kind, Rules};
-use crate::snippet::Snippet;
 
 /// The most distinct server snippets of one namespace on one host. With more, every request gets
 /// 403.

@@ -24,8 +24,8 @@ use imbl::OrdSet;
 
 use super::Table;
 use super::route::Route;
-use crate::claims::{Claim, Rank};
 use crate::rules::{ANY, Item, Kind, MAX_PATH, Rules, wildcard_of};
+use crate::tenancy::claims::{Claim, Rank};
 
 /// What entries compete for. Only its hash is stored, which has a secret key so that no tenant can
 /// cause a collision.

@@ -20,8 +20,8 @@ use caravel_gateway::path::normal;
 
 use super::Table;
 use super::index::{Claimant, Key, Scope, Slot};
-use crate::claims::{Claim, Rank};
 use crate::rules::wildcard_of;
+use crate::tenancy::claims::{Claim, Rank};
 
 impl Table {
     /// The rank that a namespace's new claim inherits, if the namespace already has or has reserved

@@ -9,7 +9,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
 
 use super::*;
-use crate::claims;
+use crate::tenancy::claims;
 
 #[derive(Default)]
 pub(super) struct Cluster {

@@ -19,7 +19,7 @@ use caravel_gateway::pattern::{Shares, Work, is_literal};
 use super::Table;
 use super::index::{Claimant, Scope, Slot};
 use super::route::Route;
-use crate::path_pattern::starts_with;
+use crate::options::path_pattern::starts_with;
 use crate::rules::{ANY, Item, Kind};
 
 impl Table {

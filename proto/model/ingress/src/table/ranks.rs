@@ -6,8 +6,8 @@
 
 use super::Table;
 use super::index::{Scope, Slot};
-use crate::claims::Rank;
 use crate::rules::Rules;
+use crate::tenancy::claims::Rank;
 
 impl Table {
     /// The rank and the namespace of the winning claim to a host, which names the host itself or

@@ -1,7 +1,7 @@
 //! The rule that a request has matched.
 
 use super::Table;
-use crate::path_pattern::Refusal;
+use crate::options::path_pattern::Refusal;
 use crate::rules::{ANY, Backend, Item, Rules};
 
 #[derive(Clone, Copy)]

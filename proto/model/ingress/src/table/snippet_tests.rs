@@ -6,8 +6,8 @@ use http::{HeaderMap, StatusCode};
 
 use super::annotation_tests::{GUARD, ingress, problems};
 use super::*;
-use crate::rewrite::Rewritten;
-use crate::template::Variables;
+use crate::options::rewrite::Rewritten;
+use crate::options::template::Variables;
 
 /// Describes how a request is handled: the proxy's own response, or the Service and the target that
 /// it gets, or the reason for a refusal. `Closed` means that an access restriction refuses it, or

@@ -4,18 +4,18 @@
 //!
 //! No cost may rise in a later release, or an upgrade would stop serving rules of a namespace whose
 //! budget is full. So snippets and aliases, which were added later, have a [separate
-//! budget](crate::extras).
+//! budget](crate::tenancy::extras).
 
 use std::collections::HashSet;
 
 use caravel_gateway::pattern::is_literal;
 use k8s_openapi::api::networking::v1::{Ingress, IngressBackend, IngressRule, IngressSpec};
 
-use crate::claims;
 use crate::class::is_ours;
+use crate::options::path_pattern::looks_like_regex;
 use crate::options::{NGINX, PREFIX, foreign};
-use crate::path_pattern::looks_like_regex;
-use crate::served;
+use crate::tenancy::claims;
+use crate::tenancy::served;
 
 pub const BUDGET: usize = 16 << 20;
 
@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn a_stored_limit_leaves_the_later_rules_unserved_and_unclaimed() {
-        let stored = include_str!("../../../../tests/upgrade/ingress-claims/partly-served.json");
+        let stored = include_str!("../../../../../tests/upgrade/ingress-claims/partly-served.json");
         let mut ingress: Ingress = serde_json::from_str(stored).unwrap();
         let served = |ingress: &Ingress| {
             let table = Table::build([ingress]);

@@ -4,7 +4,7 @@
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
-use crate::template::{GROUPS, Template, Variables};
+use crate::options::template::{GROUPS, Template, Variables};
 
 /// The characters to escape in a captured group. Groups come from the decoded path, so without
 /// escaping, a `?` would start a query, and the backend would decode a `%` a second time.

@@ -9,10 +9,10 @@ use caravel_gateway::pattern::{Search, Work};
 use http::{HeaderValue, StatusCode};
 
 use super::{Block, Condition, Flag, Location, RULE_VARIABLES, Snippet, Step, Subject, Test};
-use crate::edits::{Edit, Edits};
-use crate::path_pattern::Refusal;
-use crate::rewrite::{Rewrite, Rewritten, escaped_in_path};
-use crate::template::{GROUPS, Template, Variables};
+use crate::options::edits::{Edit, Edits};
+use crate::options::path_pattern::Refusal;
+use crate::options::rewrite::{Rewrite, Rewritten, escaped_in_path};
+use crate::options::template::{GROUPS, Template, Variables};
 
 /// The work that is charged for one directive, in addition to the length of its text.
 const DIRECTIVE_COST: usize = 32;

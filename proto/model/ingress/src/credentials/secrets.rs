@@ -7,8 +7,8 @@ use std::sync::Arc;
 use caravel_api::ObjectName;
 use imbl::OrdMap;
 
-use crate::claims::Rank;
 use crate::rules::Rules;
+use crate::tenancy::claims::Rank;
 
 /// The total limit, since every node that serves Ingresses holds them all.
 pub const MAX_SECRETS: usize = 8192;

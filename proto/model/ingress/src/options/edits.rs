@@ -4,8 +4,8 @@
 use http::uri::Authority;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 
-use crate::path_pattern::Refusal;
-use crate::template::Template;
+use crate::options::path_pattern::Refusal;
+use crate::options::template::Template;
 
 /// The size limit of one request's edits, in bytes.
 const MAX_SIZE: usize = 64 << 10;

@@ -13,9 +13,9 @@ use std::iter::repeat_n;
 use caravel_api::storage::annotation;
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress};
 
+use crate::credentials::tls::certificates;
 use crate::options::aliases::{self, Alias};
-use crate::served;
-use crate::tls::certificates;
+use crate::tenancy::served;
 
 /// The annotation. It holds the ranks of the sorted claims, run-length encoded as `RANKxCOUNT`.
 /// `r812x2,t1767225600x1,newx1` means two claims from revision 812, one that ranks by a creation
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn aliases_have_their_own_ranks_and_do_not_change_those_of_other_claims() {
-        let stored = include_str!("../../../../tests/upgrade/ingress-claims/server-alias.json");
+        let stored = include_str!("../../../../../tests/upgrade/ingress-claims/server-alias.json");
         let mut old: Ingress = serde_json::from_str(stored).unwrap();
         let expected = [
             ("b.test".into(), Rank::Revision(8)),
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn a_stored_annotation_is_read_and_an_invalid_one_is_ignored() {
-        let stored = include_str!("../../../../tests/upgrade/ingress-claims/ingress.json");
+        let stored = include_str!("../../../../../tests/upgrade/ingress-claims/ingress.json");
         let mut ingress: Ingress = serde_json::from_str(stored).unwrap();
         assert_eq!(
             Vec::from_iter(ranks(&ingress)),

@@ -7,8 +7,8 @@ use caravel_api::ObjectName;
 use k8s_openapi::api::core::v1::Secret;
 use serde::{Deserialize, Serialize};
 
-use crate::certificate;
-use crate::htpasswd::{self, Layout};
+use crate::credentials::certificate;
+use crate::credentials::htpasswd::{self, Layout};
 
 pub const PATH: &str = "/caravel/v1/ingress-certificates";
 /// An idle stream repeats [`Update::Synced`] this often.
@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn the_stored_lines_of_an_earlier_release_are_read_and_written_unchanged() {
-        let stored = include_str!("../../../../tests/upgrade/formats/ingress-certificates.jsonl");
+        let stored =
+            include_str!("../../../../../tests/upgrade/formats/ingress-certificates.jsonl");
         for line in stored.lines() {
             let update: Update = serde_json::from_str(line).unwrap();
             assert_eq!(serde_json::to_string(&update).unwrap(), line);

@@ -5,8 +5,8 @@
 use http::{HeaderName, header};
 
 use super::Parsed;
-use crate::edits::{Edit, Field, header_name};
-use crate::template::Template;
+use crate::options::edits::{Edit, Field, header_name};
+use crate::options::template::Template;
 
 type Edits = Parsed<Vec<Edit<Template>>>;
 

@@ -14,8 +14,8 @@ use super::{
     Block, Condition, Flag, Location, MAX_EXPRESSIONS, Parsed, RULE_VARIABLES, Snippet, Step,
     Subject, Test, headers, tuning,
 };
-use crate::rewrite::Rewrite;
-use crate::template::Template;
+use crate::options::rewrite::Rewrite;
+use crate::options::template::Template;
 
 const MAX_VARIABLES: usize = RULE_VARIABLES.len() + 16;
 const UNSUPPORTED: &str = "is not supported";

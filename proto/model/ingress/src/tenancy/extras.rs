@@ -8,9 +8,10 @@
 
 use k8s_openapi::api::networking::v1::Ingress;
 
-use crate::budget::{ANNOTATED_PATH, REGEX};
+use crate::options::snippet;
 use crate::options::{NGINX, aliases};
-use crate::{served, snippet};
+use crate::tenancy::budget::{ANNOTATED_PATH, REGEX};
+use crate::tenancy::served;
 
 const BUDGET: usize = 16 << 20;
 /// The cost of an alias, including its host's entries and its certificate.
@@ -76,7 +77,8 @@ mod tests {
     use crate::table::Table;
 
     fn stored() -> Ingress {
-        let stored = include_str!("../../../../tests/upgrade/ingress-claims/extras-disabled.json");
+        let stored =
+            include_str!("../../../../../tests/upgrade/ingress-claims/extras-disabled.json");
         serde_json::from_str(stored).unwrap()
     }
 

@@ -17,9 +17,9 @@ use caravel_gateway::pattern::Search;
 use http::{HeaderValue, StatusCode};
 use ipnet::IpNet;
 
-use crate::edits::Edit;
-use crate::rewrite::Rewrite;
-use crate::template::Template;
+use crate::options::edits::Edit;
+use crate::options::rewrite::Rewrite;
+use crate::options::template::Template;
 pub(crate) use run::{Flow, Run, Values};
 pub(crate) use tuning::size;
 
