@@ -4,7 +4,11 @@
 //! All hosts take turns on one thread. When none has work, simulated time jumps to the next timer
 //! or message. The [`World`] holds the state outside the hosts, such as the network.
 
+pub mod faults;
+pub mod network;
+pub mod panics;
 mod tick;
+pub mod world;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,17 +17,17 @@ use std::time::Duration;
 use caravel_store::simulation::Disk;
 use futures::FutureExt as _;
 
-use crate::client::Client;
 use crate::host::system::{now, set_clocks};
 use crate::host::{Host, HostId};
 use crate::invariants::Violation;
 use crate::invariants::fencing::Fencing;
+use crate::invariants::observer::Observer;
 use crate::node::machine::Machine;
 use crate::node::programs::NodePrograms;
-use crate::observer::Observer;
 use crate::story::{NODES, Setup};
-use crate::world::{Exit, World};
+use crate::workload::client::Client;
 use crate::{node, server};
+use world::{Exit, World};
 
 pub struct Cluster {
     pub world: World,

@@ -8,14 +8,16 @@ mod exclusive;
 pub mod fencing;
 mod jobs;
 mod lifecycle;
+pub mod objects;
+pub mod observer;
 pub mod settled;
 
 use serde::{Deserialize, Serialize};
 
-use crate::objects::Change;
+use crate::cluster::world::State;
 use crate::story::Invariant;
-use crate::world::State;
 use availability::{Availability, Disruption};
+use objects::Change;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Violation {

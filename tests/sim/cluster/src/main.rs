@@ -5,27 +5,13 @@
 //! derives a story from a seed, and `play` runs it on a `cluster` of simulated machines (`host`).
 //! The `observer` checks the `invariants` after each write.
 
-mod apps;
-mod client;
 mod cluster;
-mod database;
-mod faults;
-mod generate;
 mod host;
 mod invariants;
-mod network;
 mod node;
-mod objects;
-mod observer;
-mod panics;
-mod play;
-mod script;
-mod search;
 mod server;
-mod shrink;
 mod story;
-mod user;
-mod world;
+mod workload;
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -59,14 +45,14 @@ enum Cli {
         #[arg(long)]
         cpu_seconds: Option<u64>,
         #[command(flatten)]
-        options: search::Options,
+        options: story::search::Options,
     },
     /// Play saved stories.
     Files {
         #[arg(required = true)]
         files: Vec<PathBuf>,
         #[command(flatten)]
-        options: search::Options,
+        options: story::search::Options,
     },
     /// Print a seed's story.
     Story { seed: u64 },
@@ -86,12 +72,12 @@ fn main() -> anyhow::Result<ExitCode> {
             cpu_seconds,
             options,
         } => {
-            let stories =
-                (from..=u64::MAX).map(|seed| (format!("seed {seed}"), generate::story(seed)));
+            let stories = (from..=u64::MAX)
+                .map(|seed| (format!("seed {seed}"), story::generate::story(seed)));
             let has_time = |_: &_| {
                 cpu_seconds.is_none_or(|limit| host::system::cpu_of_children().as_secs() < limit)
             };
-            search::run(stories.take(count).take_while(has_time), &options)
+            story::search::run(stories.take(count).take_while(has_time), &options)
         }
         Cli::Files { files, options } => {
             let mut stories = Vec::new();
@@ -100,10 +86,10 @@ fn main() -> anyhow::Result<ExitCode> {
                 let text = std::fs::read_to_string(file).context(name.clone())?;
                 stories.push((name.clone(), text.parse::<Story>().context(name)?));
             }
-            search::run(stories.into_iter(), &options)
+            story::search::run(stories.into_iter(), &options)
         }
         Cli::Story { seed } => {
-            write!(std::io::stdout(), "{}", generate::story(seed))?;
+            write!(std::io::stdout(), "{}", story::generate::story(seed))?;
             true
         }
         Cli::Play { trace } => {
@@ -138,7 +124,7 @@ fn play_here(story: Story, trace: bool) -> anyhow::Result<bool> {
     // Random generators are cached per thread, so the run needs a thread that has not used any yet.
     let thread = std::thread::Builder::new().stack_size(STACK);
     let outcome = thread
-        .spawn(move || play::play(story, &directory, trace))?
+        .spawn(move || story::play::play(story, &directory, trace))?
         .join();
     let outcome = outcome.ok().context("the run panicked")?;
     println!("{}", serde_json::to_string(&outcome)?);

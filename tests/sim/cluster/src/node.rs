@@ -22,9 +22,9 @@ use http_body_util::BodyExt as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::cluster::world::World;
 use crate::host::HostId;
 use crate::story::{Invariant, Setup};
-use crate::world::World;
 pub use machine::name;
 
 /// The timeout of a request to the kubelet API. It is longer than the server's own timeouts.

@@ -12,10 +12,10 @@ use caravel_server::simulation::{Nodes, Server};
 use caravel_store::simulation::Disk;
 use caravel_store::{Store, StoreConfig, Timing};
 
+use crate::cluster::world::World;
 use crate::host::HostId;
 use crate::node;
 use crate::story::Setup;
-use crate::world::World;
 
 /// Runs until the machine crashes.
 pub async fn run(world: World, id: u64, disk: Disk, setup: Setup) -> anyhow::Result<()> {

@@ -5,14 +5,19 @@
 //! a fault lasts. A pod that is *fenced* has opted in to be stopped when its node cannot renew its
 //! Lease, so that it can safely be started elsewhere.
 
+pub mod generate;
 mod parse;
+pub mod play;
+pub mod script;
+pub mod search;
+pub mod shrink;
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use crate::host::HostId;
-use crate::script::{Expectation, Write};
+use script::{Expectation, Write};
 
 pub const NODES: u64 = 5;
 /// The message of [`Fault::Panic`], the only panic that a run tolerates.

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use anyhow::ensure;
 
+use crate::cluster::world::State;
 use crate::host::system::now;
-use crate::objects::{Change, Object, Objects, count, number, text};
-use crate::world::State;
+use crate::invariants::objects::{Change, Object, Objects, count, number, text};
 
 /// After this long without a change, no controller still acts on an older state.
 const REST: Duration = Duration::from_secs(8);

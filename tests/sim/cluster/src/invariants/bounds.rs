@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use anyhow::ensure;
 
-use crate::objects::{Change, Object, Objects, count, number, text};
+use crate::invariants::objects::{Change, Object, Objects, count, number, text};
 
 /// For each Deployment's UID, the highest `spec.replicas` since its controller last observed it.
 /// The controller may still be acting on that value.

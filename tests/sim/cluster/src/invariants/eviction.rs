@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::ensure;
 
-use crate::apps::TOLERATION_SECONDS;
+use crate::cluster::world::State;
 use crate::host::{HostId, system::now};
-use crate::objects::{Change, Object, items};
-use crate::world::State;
+use crate::invariants::objects::{Change, Object, items};
+use crate::workload::apps::TOLERATION_SECONDS;
 
 const GRACE: Duration = Duration::from_secs(50);
 /// A controller's write may be delayed. It is still correct if its reason held this long ago.

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::bail;
 
-use crate::apps;
-use crate::objects::{Object, Objects, items};
-use crate::world::State;
+use crate::cluster::world::State;
+use crate::invariants::objects::{Object, Objects, items};
+use crate::workload::apps;
 
 /// Checks that `changed` shares nothing exclusive with another object of its kind.
 pub fn check(objects: &Objects, changed: &Object) -> anyhow::Result<()> {

@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use anyhow::ensure;
 
-use crate::apps::{self, BROKEN_IMAGE};
-use crate::database;
+use crate::cluster::world::{LEASE_WRITER, State};
 use crate::host::{HostId, system::now};
+use crate::invariants::objects::{Change, Objects, text};
 use crate::node;
-use crate::objects::{Change, Objects, text};
 use crate::story::NODES;
-use crate::world::{LEASE_WRITER, State};
+use crate::workload::apps::{self, BROKEN_IMAGE};
+use crate::workload::database;
 
 /// The time that a failover may take: the Lease's duration, its safety margin and a pod's start,
 /// with a few seconds to spare.

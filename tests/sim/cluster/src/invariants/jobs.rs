@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use anyhow::ensure;
 
-use crate::objects::{Change, Object, count, items, number, text};
+use crate::invariants::objects::{Change, Object, count, items, number, text};
 
 /// The pods of each Job, by the Job's UID and then the pod's. Each pod is in the last state in
 /// which it had the job-tracking finalizer.

@@ -4,8 +4,8 @@
 use anyhow::ensure;
 use serde_json::Value;
 
+use crate::invariants::objects::{Change, Object, items, number, text};
 use crate::node::processes::Processes;
-use crate::objects::{Change, Object, items, number, text};
 
 pub fn check(processes: &Processes, pod: &Object) -> anyhow::Result<()> {
     if pod.kind() != "Pod" {

@@ -5,9 +5,9 @@ use anyhow::{Context as _, bail, ensure};
 use caravel_api::time;
 use serde_json::Value;
 
-use crate::objects::{NAMESPACE, Object, Objects, count, items, number, text};
+use crate::cluster::world::State;
+use crate::invariants::objects::{NAMESPACE, Object, Objects, count, items, number, text};
 use crate::story::{INJECTED, NODES};
-use crate::world::State;
 
 /// Checks that all daemons are healthy, all test databases commit, and every object's status has
 /// reached its spec.

@@ -10,8 +10,8 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use crate::cluster::world::{State, World};
 use crate::host::{HostId, system::now};
-use crate::world::{State, World};
 
 /// The interval between health checks. The real load balancer takes about as long to give up on a
 /// server, after two failed checks.

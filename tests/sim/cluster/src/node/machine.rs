@@ -18,9 +18,9 @@ use caravel_volumes::FakeMounter;
 use futures::FutureExt as _;
 
 use super::hardware::Hardware;
-use crate::apps::BROKEN_IMAGE;
-use crate::database;
 use crate::story::Invariant;
+use crate::workload::apps::BROKEN_IMAGE;
+use crate::workload::database;
 
 /// The directory of the file system that all nodes share, relative to a node's root.
 const SHARED_DIR: &str = "../share";

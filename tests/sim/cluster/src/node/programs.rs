@@ -14,12 +14,12 @@ use caravel_runtime::{ContainerSpec, RuntimeError, Stats};
 use tokio::time::sleep;
 
 use super::processes::Process;
-use crate::apps::{self, AUTOSCALED};
-use crate::database;
+use crate::cluster::world::World;
 use crate::host::{HostId, system::now};
-use crate::objects::count;
+use crate::invariants::objects::count;
 use crate::story::INJECTED;
-use crate::world::World;
+use crate::workload::apps::{self, AUTOSCALED};
+use crate::workload::database;
 
 #[derive(Clone)]
 pub struct NodePrograms {

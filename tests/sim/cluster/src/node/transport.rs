@@ -21,9 +21,9 @@ use tokio_util::sync::CancellationToken;
 use tower::BoxError;
 
 use super::balancer::Connection;
+use crate::cluster::world::{LEASE_WRITER, World};
 use crate::host::HostId;
 use crate::story::WriteFault;
-use crate::world::{LEASE_WRITER, World};
 
 /// A write fault selects its writers by name. This is the name for all of a node's writes, except
 /// those of Leases.

@@ -13,8 +13,8 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use super::sabotage;
+use crate::cluster::world::World;
 use crate::story::{Invariant, WriteFault};
-use crate::world::World;
 
 pub struct FaultyExecutor<E> {
     pub real: Arc<E>,

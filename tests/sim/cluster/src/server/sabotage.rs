@@ -8,9 +8,9 @@ use caravel_controllers::Payload::Json;
 use caravel_controllers::{Action, Deletion};
 use serde_json::json;
 
-use crate::objects::{Object, number, text};
+use crate::cluster::world::World;
+use crate::invariants::objects::{Object, number, text};
 use crate::story::Invariant;
-use crate::world::World;
 
 /// Corrupts or refuses `action`, a write of the controller `identity`, so as to violate
 /// `invariant`.

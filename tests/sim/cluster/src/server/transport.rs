@@ -17,8 +17,8 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 
+use crate::cluster::world::World;
 use crate::host::HostId;
-use crate::world::World;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -8,7 +8,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::{Value, from_value};
 
 use super::{NODES, Setup, Step, Story};
-use crate::apps;
+use crate::workload::apps;
 
 impl FromStr for Story {
     type Err = anyhow::Error;
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn a_generated_story_round_trips_through_its_text() {
-        for story in (1..=500).map(crate::generate::story) {
+        for story in (1..=500).map(crate::story::generate::story) {
             assert_eq!(story.to_string().parse::<Story>().unwrap(), story);
         }
     }

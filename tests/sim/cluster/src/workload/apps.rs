@@ -8,8 +8,8 @@ use std::sync::LazyLock;
 use caravel_api::{ResourceType, kinds};
 use serde_json::{Value, json};
 
-use crate::database;
-use crate::objects::{Object, text};
+use crate::invariants::objects::{Object, text};
+use crate::workload::database;
 
 /// The application that has a HorizontalPodAutoscaler.
 pub const AUTOSCALED: &str = "elastic";

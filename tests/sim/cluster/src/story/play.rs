@@ -11,14 +11,14 @@ use std::time::Duration;
 use anyhow::ensure;
 use serde::{Deserialize, Serialize};
 
-use crate::client::Request;
 use crate::cluster::Cluster;
-use crate::faults::Faults;
+use crate::cluster::faults::Faults;
 use crate::host::{Host, system::now};
+use crate::invariants::objects::{NAMESPACE, Objects};
 use crate::invariants::{Violation, require, settled};
-use crate::objects::{NAMESPACE, Objects};
 use crate::story::{Fault, Invariant, Operation, Step, Story};
-use crate::user;
+use crate::workload::client::Request;
+use crate::workload::user;
 
 /// How long each final check waits for success. It exceeds the longest back-off of any controller.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1200);

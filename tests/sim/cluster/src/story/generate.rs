@@ -10,10 +10,10 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::apps::{self, AUTOSCALED, BROKEN_IMAGE};
 use crate::host::HostId;
-use crate::objects::Object;
+use crate::invariants::objects::Object;
 use crate::story::{Fault, NODES, Operation, Setup, Step, Story, Victim, WriteFault};
+use crate::workload::apps::{self, AUTOSCALED, BROKEN_IMAGE};
 
 /// The length of a story.
 const SECONDS: u64 = 360;

@@ -8,8 +8,8 @@ use anyhow::Context as _;
 use parking_lot::Mutex;
 
 use crate::invariants::Violation;
-use crate::play::Outcome;
-use crate::shrink::shrink;
+use crate::story::play::Outcome;
+use crate::story::shrink::shrink;
 use crate::story::{Invariant, Story};
 
 #[derive(clap::Args)]

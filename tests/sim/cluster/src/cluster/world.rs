@@ -17,13 +17,13 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::database::Database;
+use crate::cluster::network::Network;
 use crate::host::{HostId, system::now};
-use crate::network::Network;
+use crate::invariants::objects::Objects;
 use crate::node::machine::Machine;
 use crate::node::processes::Processes;
-use crate::objects::Objects;
 use crate::story::WriteFault;
+use crate::workload::database::Database;
 
 /// A write fault selects its writers by name. This is the name for the nodes' Lease renewals.
 pub const LEASE_WRITER: &str = "lease";

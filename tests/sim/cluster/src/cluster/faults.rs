@@ -6,17 +6,18 @@ use std::time::Duration;
 
 use rand::seq::IteratorRandom as _;
 
-use crate::client::Request;
 use crate::cluster::Cluster;
+use crate::cluster::panics;
+use crate::cluster::world::{Exit, World};
 use crate::host::{Host, HostId, system::now};
+use crate::invariants::objects::Object;
+use crate::invariants::observer::node_of;
 use crate::invariants::{Violation, require};
+use crate::node;
 use crate::node::processes::Process;
 use crate::node::programs::NodePrograms;
-use crate::objects::Object;
-use crate::observer::node_of;
 use crate::story::{Fault, INJECTED, Invariant, Victim};
-use crate::world::{Exit, World};
-use crate::{node, panics};
+use crate::workload::client::Request;
 
 #[derive(Default)]
 pub struct Faults {

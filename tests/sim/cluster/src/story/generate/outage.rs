@@ -7,9 +7,9 @@
 use rand::RngExt as _;
 
 use super::{Dice, KINDS_OF_DISRUPTION};
-use crate::apps;
+use crate::cluster::world::LEASE_WRITER;
 use crate::story::{Fault, Operation, Step, Victim, WriteFault};
-use crate::world::LEASE_WRITER;
+use crate::workload::apps;
 
 impl Dice {
     /// Returns the steps of an outage, each with its delay in seconds, and the number of seconds

@@ -9,13 +9,13 @@ use rand::seq::IteratorRandom as _;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use crate::apps::{self, BROKEN_IMAGE, TAINT};
-use crate::client::{Client, Request};
+use crate::cluster::world::State;
+use crate::invariants::objects::{NAMESPACE, Object, Objects, items};
 use crate::node;
-use crate::objects::{NAMESPACE, Object, Objects, items};
-use crate::script::{Write, kind_and_name};
 use crate::story::Operation;
-use crate::world::State;
+use crate::story::script::{Write, kind_and_name};
+use crate::workload::apps::{self, BROKEN_IMAGE, TAINT};
+use crate::workload::client::{Client, Request};
 
 /// A pod quota that no run reaches.
 const AMPLE_PODS: i64 = 500;

@@ -12,12 +12,12 @@ use caravel_store::{Event, EventKind, Store};
 use futures::FutureExt as _;
 use serde_json::Value;
 
+use crate::cluster::world::State;
 use crate::host::system::now;
+use crate::invariants::objects::{Change, NAMESPACE, Object, items, text};
 use crate::invariants::{Invariants, Violation, require};
-use crate::objects::{Change, NAMESPACE, Object, items, text};
-use crate::script::Expectations;
 use crate::story::Invariant;
-use crate::world::State;
+use crate::story::script::Expectations;
 
 pub struct Observer {
     pub trace: Trace,

@@ -9,9 +9,9 @@ use anyhow::ensure;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::apps;
 use crate::host::system::now;
-use crate::objects::{Object, Objects, items};
+use crate::invariants::objects::{Object, Objects, items};
+use crate::workload::apps;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged, deny_unknown_fields)]

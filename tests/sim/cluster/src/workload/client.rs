@@ -11,10 +11,10 @@ use http::{Method, StatusCode, header};
 use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
 
-use crate::apps::resource_type;
+use crate::cluster::world::World;
 use crate::host::HostId;
-use crate::objects::{NAMESPACE, Object};
-use crate::world::World;
+use crate::invariants::objects::{NAMESPACE, Object};
+use crate::workload::apps::resource_type;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
