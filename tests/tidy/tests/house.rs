@@ -91,6 +91,22 @@ fn the_house_is_tidy() {
     );
 }
 
+/// `a.rs` and the folder `a/` are one module.
+#[test]
+fn no_folder_has_more_than_twenty_modules() {
+    let mut files = Vec::new();
+    sources(&top(), &mut files);
+    let mut counts = BTreeMap::new();
+    for folder in files.iter().filter_map(|file| file.parent()) {
+        *counts.entry(folder).or_insert(0) += 1;
+    }
+    counts.retain(|_, count| *count > 20);
+    assert!(
+        counts.is_empty(),
+        "group the modules of these folders by the path that the data takes: {counts:#?}"
+    );
+}
+
 const CIRCLES_HEAD: &str = "\
 # Import circles that are tolerated: a crate, then its files (`crate` is lib.rs or main.rs). A circle may shrink, not grow.
 # Write this list again: CIRCLES=write cargo test -p caravel-test-tidy --test house circle -- --nocapture
