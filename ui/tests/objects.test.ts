@@ -3,9 +3,9 @@ import { test } from "node:test";
 import { Batch } from "../src/actions/bulk";
 import type { Live } from "../src/api/live";
 import { byKind, pathOf, PODS, type Resource, titleOf } from "../src/api/resources";
-import { progressOf } from "../src/rollout";
+import { progressOf } from "../src/workloads/rollout";
 import { fieldsOf, select, type Sort } from "../src/widgets/fields";
-import { podsOf } from "../src/workload";
+import { podsOf } from "../src/workloads/workload";
 
 test("a kind of the group extensions is found in its current group", () => {
   const deployments = { group: "apps", kind: "Deployment" } as Resource;

@@ -4,7 +4,7 @@ import type { HorizontalPodAutoscaler } from "kubernetes-types/autoscaling/v2";
 import { useLive } from "../api/live";
 import { useRequest } from "../api/poll";
 import { AUTOSCALERS, type KubeObject, pathOf, pathTo, type Resource } from "../api/resources";
-import { objectLink } from "../route";
+import { objectLink } from "../state/route";
 import { Problem } from "../widgets/Problem";
 
 const SHOWN = 5;

@@ -2,7 +2,7 @@
 
 import type { SelfSubjectAccessReview, SelfSubjectRulesReview } from "kubernetes-types/authorization/v1";
 import { useEffect, useState } from "preact/hooks";
-import { Store, useStore } from "../store";
+import { Store, useStore } from "../state/store";
 import { asApiError, request } from "./client";
 import { allows, type Attributes, type Rules } from "./rules";
 import { session } from "./session";

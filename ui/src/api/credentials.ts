@@ -1,6 +1,6 @@
 // The user's bearer token. It is kept for this tab only, and handed to the UI's other tabs on request.
 
-import { Store } from "../store";
+import { Store } from "../state/store";
 
 export interface Credentials {
   token: string;

@@ -1,6 +1,6 @@
 // Who is signed in, and whether a server answers. A heartbeat notices a dead server and an expired token.
 
-import { Store } from "../store";
+import { Store } from "../state/store";
 import { asApiError, renewal, request, send } from "./client";
 import { askOtherTabs, credentials, setCredentials } from "./credentials";
 import { finishSignIn, refreshToken } from "./oidc";

@@ -2,7 +2,7 @@
 
 import { useState } from "preact/hooks";
 import type { KubeObject } from "../api/resources";
-import { Store, useStore } from "../store";
+import { Store, useStore } from "../state/store";
 
 const configMaps = new Store(false);
 

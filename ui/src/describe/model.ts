@@ -2,7 +2,7 @@
 
 import type { LabelSelector } from "kubernetes-types/meta/v1";
 import type { Tone } from "../format";
-import { selectorText } from "../workload";
+import { selectorText } from "../workloads/workload";
 
 export interface Reference {
   group?: string;

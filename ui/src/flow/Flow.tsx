@@ -9,7 +9,7 @@ import { type Catalog, type KubeObject, pathOf, PODS, type Resource } from "../a
 import { clipped, count } from "../format";
 import { PROBLEMS, type Report } from "../overview/finding";
 import { useScope } from "../overview/scope";
-import { listLink, readRoute, type Route as Address } from "../route";
+import { listLink, readRoute, type Route as Address } from "../state/route";
 import { Namespaces } from "../widgets/Namespaces";
 import { Kinds } from "../widgets/ObjectLink";
 import { Problem } from "../widgets/Problem";

@@ -2,7 +2,7 @@
 
 import { useAccess } from "../api/access";
 import { clipped, count, type Tone } from "../format";
-import { objectLink } from "../route";
+import { objectLink } from "../state/route";
 import { Badge } from "../widgets/Badge";
 import { POLICIES } from "./client";
 import type { Hop } from "./lanes";

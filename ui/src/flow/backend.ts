@@ -2,7 +2,7 @@
 
 import type { Service, ServicePort } from "kubernetes-types/core/v1";
 import type { EndpointSlice } from "kubernetes-types/discovery/v1";
-import { memoized } from "../memo";
+import { memoized } from "../state/memo";
 import type { Backend } from "./routes";
 
 export const SERVICE_LABEL = "kubernetes.io/service-name";

@@ -2,7 +2,7 @@
 
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import { clock, count } from "../format";
-import { Store, useStore } from "../store";
+import { Store, useStore } from "../state/store";
 import { isNarrow } from "../widgets/narrow";
 import { useWindow } from "../widgets/window";
 import { asText, type LogLine, splitAt } from "./lines";

@@ -3,7 +3,7 @@
 import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 import { asApiError, type Query, request } from "../api/client";
 import { amount, count } from "../format";
-import { listLink, type Route } from "../route";
+import { listLink, type Route } from "../state/route";
 import { Problem } from "../widgets/Problem";
 import { LogTools, LogView } from "./LogView";
 import { linesOf, requestOf, type Results, type Search, warningsOf } from "./search";

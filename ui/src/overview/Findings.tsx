@@ -7,7 +7,7 @@ import { type Polled, usePolled } from "../api/poll";
 import { type Catalog, pathOf, PODS } from "../api/resources";
 import { clipped, count, printable } from "../format";
 import { DoctorRow } from "../panels/Doctor";
-import { objectLink } from "../route";
+import { objectLink } from "../state/route";
 import { Badge } from "../widgets/Badge";
 import { Problem } from "../widgets/Problem";
 import { Section } from "../widgets/Section";

@@ -4,7 +4,7 @@ import type { ComponentChildren } from "preact";
 import type { Tone } from "../format";
 import { isReady } from "../panels/Nodes";
 import type { Quorum } from "../panels/Servers";
-import { listLink } from "../route";
+import { listLink } from "../state/route";
 import { Age } from "../widgets/Age";
 import type { Observed } from "./observe";
 

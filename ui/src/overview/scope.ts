@@ -3,7 +3,7 @@
 import { useEffect } from "preact/hooks";
 import { review, useReviews } from "../api/access";
 import { session } from "../api/session";
-import { listLink, type Route } from "../route";
+import { listLink, type Route } from "../state/route";
 
 const LIST_PODS = { verb: "list", group: "", resource: "pods" };
 

@@ -6,7 +6,7 @@ import { useAccess } from "../api/access";
 import { useLive } from "../api/live";
 import { pathOf, type Resource, titleOf } from "../api/resources";
 import { useUsageColumns } from "../api/usage";
-import { listLink, readRoute, type Route } from "../route";
+import { listLink, readRoute, type Route } from "../state/route";
 import { Namespaces } from "../widgets/Namespaces";
 import { Table } from "../widgets/Table";
 

@@ -10,11 +10,11 @@ import { OwnNamespace } from "../describe/Blocks";
 import { printable } from "../format";
 import { Logs } from "../logs/Logs";
 import { targetOf } from "../logs/search";
-import { listLink, objectLink, type Route } from "../route";
+import { listLink, objectLink, type Route } from "../state/route";
 import { Terminal } from "../terminal/Terminal";
 import { Badge } from "../widgets/Badge";
 import { Problem } from "../widgets/Problem";
-import { podsOf } from "../workload";
+import { podsOf } from "../workloads/workload";
 import { Editor } from "../yaml/Editor";
 import { Summary } from "./Summary";
 

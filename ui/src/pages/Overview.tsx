@@ -12,7 +12,7 @@ import { PENDING, Tiles } from "../overview/Tiles";
 import { Doctor } from "../panels/Doctor";
 import { Nodes } from "../panels/Nodes";
 import { type Quorum, Servers } from "../panels/Servers";
-import { listLink, type Route } from "../route";
+import { listLink, type Route } from "../state/route";
 import { Namespaces } from "../widgets/Namespaces";
 import { Section } from "../widgets/Section";
 import { Table } from "../widgets/Table";

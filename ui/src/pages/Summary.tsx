@@ -21,11 +21,11 @@ import { Pending } from "../panels/Pending";
 import { Endpoints, Related } from "../panels/Related";
 import { Rollout } from "../panels/Rollout";
 import { Usage } from "../panels/Usage";
-import { useStore } from "../store";
+import { useStore } from "../state/store";
 import { isNarrow } from "../widgets/narrow";
 import { Section } from "../widgets/Section";
 import { Table } from "../widgets/Table";
-import { childrenOf, isOwnedBy, podsOf, ROLLS_OUT } from "../workload";
+import { childrenOf, isOwnedBy, podsOf, ROLLS_OUT } from "../workloads/workload";
 
 interface Props {
   resource: Resource;

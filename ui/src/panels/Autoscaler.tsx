@@ -5,7 +5,7 @@ import { useLive } from "../api/live";
 import { useRequest } from "../api/poll";
 import { AUTOSCALERS, type KubeObject, pathOf, pathTo, type Resource } from "../api/resources";
 import { clock, printable, type Unit } from "../format";
-import { objectLink } from "../route";
+import { objectLink } from "../state/route";
 import { Badge } from "../widgets/Badge";
 import { Chart, type Line } from "../widgets/Chart";
 import { Plain } from "../widgets/Plain";

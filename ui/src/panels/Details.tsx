@@ -6,7 +6,7 @@ import { conceal } from "../data/values";
 import { Facts, Shown } from "../describe/Blocks";
 import { link, linkTo, type Value } from "../describe/model";
 import { cellText, printable } from "../format";
-import { listLink } from "../route";
+import { listLink } from "../state/route";
 import { Age } from "../widgets/Age";
 import { readinessOf } from "../widgets/fields";
 

@@ -5,7 +5,7 @@ import { useRequest } from "../api/poll";
 import { NODES, pathOf } from "../api/resources";
 import { printable } from "../format";
 import type { Reference } from "../overview/finding";
-import { objectLink } from "../route";
+import { objectLink } from "../state/route";
 import { Badge } from "../widgets/Badge";
 import { Problem } from "../widgets/Problem";
 import { Prose } from "../widgets/Prose";

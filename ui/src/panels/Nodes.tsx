@@ -5,7 +5,7 @@ import type { Live } from "../api/live";
 import { useRequest } from "../api/poll";
 import { type KubeObject, metricsOf, NODES, pathOf } from "../api/resources";
 import { quantity } from "../format";
-import { objectLink } from "../route";
+import { objectLink } from "../state/route";
 import { Age } from "../widgets/Age";
 import { Badge } from "../widgets/Badge";
 import { Meter } from "../widgets/Meter";

@@ -4,7 +4,7 @@ import type { Pod } from "kubernetes-types/core/v1";
 import { useRequest } from "../api/poll";
 import { pathTo, PODS } from "../api/resources";
 import { printable } from "../format";
-import { objectLink } from "../route";
+import { objectLink } from "../state/route";
 import { Badge } from "../widgets/Badge";
 import { Plain } from "../widgets/Plain";
 import { Problem } from "../widgets/Problem";

@@ -12,11 +12,11 @@ import { link } from "../describe/model";
 import { endpointsOf } from "../describe/network";
 import { REFERRERS, refersTo } from "../describe/referrers";
 import { count } from "../format";
-import { listLink } from "../route";
+import { listLink } from "../state/route";
 import { Kinds } from "../widgets/ObjectLink";
 import { Section } from "../widgets/Section";
 import { Table } from "../widgets/Table";
-import { selectorText } from "../workload";
+import { selectorText } from "../workloads/workload";
 
 const SHOWN = 20;
 const CONTENTS = [

@@ -5,7 +5,7 @@ import { useAccess } from "../api/access";
 import { request } from "../api/client";
 import { type KubeObject, pathTo, type Resource } from "../api/resources";
 import { printable } from "../format";
-import { progressOf, type Revision, revisionOf } from "../rollout";
+import { progressOf, type Revision, revisionOf } from "../workloads/rollout";
 import { Age } from "../widgets/Age";
 import { Badge } from "../widgets/Badge";
 import { Plain } from "../widgets/Plain";

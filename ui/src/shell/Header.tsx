@@ -3,8 +3,8 @@
 import { credentials } from "../api/credentials";
 import { signOut } from "../api/oidc";
 import { clusterName } from "../api/session";
-import { useStore } from "../store";
-import { theme, THEMES } from "../theme";
+import { useStore } from "../state/store";
+import { theme, THEMES } from "../state/theme";
 
 interface Props {
   user: string;

@@ -4,7 +4,7 @@ import { useState } from "preact/hooks";
 import { useNames } from "../api/names";
 import { type Catalog, titleOf } from "../api/resources";
 import { printable } from "../format";
-import { listLink, objectLink } from "../route";
+import { listLink, objectLink } from "../state/route";
 import { Dialog } from "../widgets/Dialog";
 import { COMMON, isBuiltIn, useScope } from "./kinds";
 import { matchingKinds, matchingNames, namedKinds, wordsOf } from "./matches";

@@ -3,7 +3,7 @@
 import { useAccess } from "../api/access";
 import { type Catalog, type Resource, titleOf } from "../api/resources";
 import { FLOW } from "../flow/Flow";
-import { listLink } from "../route";
+import { listLink } from "../state/route";
 import { COMMON, isBuiltIn, SECTIONS, useScope } from "./kinds";
 
 interface Props {

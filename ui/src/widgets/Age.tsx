@@ -1,7 +1,7 @@
 // An age that keeps counting. All of them share one timer.
 
 import { age } from "../format";
-import { Store, useStore } from "../store";
+import { Store, useStore } from "../state/store";
 
 const now = new Store(Date.now());
 setInterval(() => now.set(Date.now()), 1000);

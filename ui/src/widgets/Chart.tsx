@@ -3,8 +3,8 @@
 import { useEffect, useRef } from "preact/hooks";
 import uPlot from "uplot";
 import { amount, clock, type Unit } from "../format";
-import { useStore } from "../store";
-import { isDark } from "../theme";
+import { useStore } from "../state/store";
+import { isDark } from "../state/theme";
 
 const HEIGHT = 170;
 const COLORS = 6;

@@ -6,7 +6,7 @@ import { useAccess } from "../api/access";
 import { byKind, type Catalog } from "../api/resources";
 import type { Reference } from "../describe/model";
 import { cellText } from "../format";
-import { objectLink } from "../route";
+import { objectLink } from "../state/route";
 
 export const Kinds = createContext<Catalog>(new Map());
 

@@ -1,6 +1,6 @@
 // Whether the window is as narrow as a phone's. The width is that of phone.css.
 
-import { Store } from "../store";
+import { Store } from "../state/store";
 
 const query = matchMedia("(width < 800px)");
 

@@ -2,8 +2,8 @@
 
 import type { DaemonSet, Deployment, ReplicaSet, StatefulSet } from "kubernetes-types/apps/v1";
 import type { PodTemplateSpec } from "kubernetes-types/core/v1";
-import type { KubeObject } from "./api/resources";
-import type { Tone } from "./format";
+import type { KubeObject } from "../api/resources";
+import type { Tone } from "../format";
 
 export interface Revision {
   number: number;

@@ -1,6 +1,6 @@
 // The page's address is its fragment: `#/RESOURCE?ns=&q=` for a list, `#/RESOURCE/NAMESPACE/NAME/TAB` for an object.
 
-import type { KubeObject } from "./api/resources";
+import type { KubeObject } from "../api/resources";
 import { Store } from "./store";
 
 export interface Route {

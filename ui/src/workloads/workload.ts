@@ -1,8 +1,8 @@
 // How kinds relate: which pods belong to an object, and which revisions it has. Pure.
 
 import type { LabelSelector } from "kubernetes-types/meta/v1";
-import type { Source } from "./api/live";
-import { type KubeObject, pathOf, PODS, type Resource } from "./api/resources";
+import type { Source } from "../api/live";
+import { type KubeObject, pathOf, PODS, type Resource } from "../api/resources";
 
 export const ROLLS_OUT = new Set(["deployments.apps", "statefulsets.apps", "daemonsets.apps"]);
 const SELECTS = new Set([...ROLLS_OUT, "replicasets.apps", "jobs.batch", "poddisruptionbudgets.policy"]);
