@@ -1,5 +1,5 @@
-//! The cluster's ACME account. It is registered with the first order, and stored in a Secret in `kube-system`, one for
-//! each directory URL.
+//! The cluster's ACME account. It is registered when the first certificate is ordered, and is
+//! stored in a Secret in `kube-system`. Each ACME directory URL has its own account and Secret.
 
 use std::sync::Arc;
 
@@ -81,6 +81,7 @@ async fn register(
     session: &Session,
     contact: &[&str],
 ) -> Result<Arc<Secret>, Failure> {
+    // The lock's value is the end of the delay that the CA requested, with the failure behind it.
     let (config, mut delayed) = (&ca.config, ca.registration.lock().await);
     if let Some(secret) = stored(context, config) {
         return Ok(secret);
@@ -91,6 +92,7 @@ async fn register(
             ..failure.clone()
         });
     }
+    // Some CAs require a key for external account binding (EAB).
     let external = caravel_host::blocking(|| config.external_key());
     let external = external.map_err(|error| Failure::transient(error.to_string()))?;
     let new = NewAccount {
@@ -103,8 +105,9 @@ async fn register(
     let (account, credentials) = created.await.map_err(|error| {
         let mut failure = Failure::from(error);
         failure.message = format!("cannot register an account: {}", failure.message);
-        // A refusal would make the namespace back off for up to a day. Only the operator can fix a
-        // failed registration, and certificates should follow soon after the fix.
+        // After a failure that is marked as a refusal, the namespace's orders back off for up to a
+        // day. That is too long here: once the operator has fixed the registration, certificates
+        // should follow soon.
         failure.is_refusal = false;
         let until = |pause| Instant::now() + MAX_RETRY_AFTER.min(pause);
         *delayed = failure

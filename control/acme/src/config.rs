@@ -10,6 +10,7 @@ use url::Url;
 
 #[derive(Clone, Debug)]
 pub struct Config {
+    /// The URL of the CA's ACME directory.
     pub directory: Url,
     pub email: Option<String>,
     /// A PEM file of CAs that are trusted, besides the system's, for connections to the directory.
@@ -57,9 +58,9 @@ impl Config {
         self.client().map(drop)
     }
 
-    /// The most hosts in one certificate, by Let's Encrypt's limits. The lower limit of two
-    /// profiles applies only to Let's Encrypt, because another CA's profile of the same name may
-    /// allow more.
+    /// The most hosts in one certificate, following Let's Encrypt's limits. Its profiles
+    /// `shortlived` and `tlsserver` allow fewer hosts. That lower limit is not applied to other
+    /// CAs, whose profiles of the same name may allow more.
     pub(crate) fn max_hosts(&self) -> usize {
         let host = self.directory.host_str().unwrap_or_default();
         match self.profile.as_deref() {

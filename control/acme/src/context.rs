@@ -24,7 +24,8 @@ pub const IDENTITY: &str = "acme-controller";
 pub struct Context {
     pub store: Store,
     pub executor: Arc<dyn Executor>,
-    /// This leader's term. Writes carry it, so they are refused once there is another leader.
+    /// This leader's term. Each write carries it, so that the write is refused once there is
+    /// another leader.
     pub epoch: Epoch,
     pub events: mpsc::Sender<EventRecord>,
     pub clock: Box<dyn Fn() -> Timestamp + Send + Sync>,
@@ -37,11 +38,11 @@ pub struct Ca {
     pub config: Config,
     pub transport: Arc<dyn Transport>,
     /// The delay between publishing challenges and asking the CA to validate them. If this is the
-    /// cluster's first Ingress, the proxy needs the time to start. The forwarding rules for a new
-    /// port need it to take effect.
+    /// cluster's first Ingress, the Ingress proxy starts during this delay. The delay also lets the
+    /// forwarding rules for a new port take effect.
     pub settle: Duration,
     /// This lock is held during the account's registration. If a registration failed and the CA
-    /// requested a delay, it contains the end of that delay and the failure.
+    /// requested a delay, the value is the end of that delay and the failure.
     pub registration: tokio::sync::Mutex<Option<(Instant, Failure)>>,
     /// The hosts of running orders.
     pub ordering: Mutex<HashSet<String>>,

@@ -1,4 +1,5 @@
-//! Why an order failed, and what that means for the next attempt: resume the order, place a new one, or back off.
+//! Describes why an ACME order for a certificate failed, and what that means for the next attempt:
+//! resume the order, place a new one, or back off.
 
 use std::time::Duration;
 
@@ -53,10 +54,12 @@ impl Failure {
         }
     }
 
+    /// A failure to store `what` in the cluster's API.
     pub fn of_write(what: &str, error: &ApiError) -> Self {
         Self::resumable(format!("cannot store {what}: {}", error.message))
     }
 
+    /// Classifies an ACME error document.
     pub fn of_problem(problem: &Problem) -> Self {
         let kind = kind(problem);
         Self {
@@ -80,14 +83,15 @@ impl Failure {
             }
             _ => Self::transient(format!("the CA responded with {status}")),
         };
-        // Let's Encrypt also reports a brief overload as `rateLimited`, with status 503. That is
-        // not a rate limit, and does not get the long default pause.
-        let is_limit = status == StatusCode::TOO_MANY_REQUESTS
+        // Let's Encrypt also reports a brief overload as `rateLimited`, with status 503. Such an
+        // overload is not a rate limit, and does not get the long default pause. At this point,
+        // `retry_after` is set only for `rateLimited`.
+        let is_rate_limit = status == StatusCode::TOO_MANY_REQUESTS
             || failure.retry_after.is_some() && !status.is_server_error();
-        let default = is_limit.then_some(RATE_LIMIT_PAUSE);
+        let default = is_rate_limit.then_some(RATE_LIMIT_PAUSE);
         failure.retry_after = caravel_http::retry_after(response.headers()).or(default);
         failure.is_resumable =
-            is_limit || failure.is_bad_nonce || caravel_http::is_transient(status);
+            is_rate_limit || failure.is_bad_nonce || caravel_http::is_transient(status);
         failure.is_refusal &= !failure.is_resumable;
         failure
     }
@@ -117,8 +121,8 @@ impl From<Error> for Failure {
                 Err(other) => Self::transient(other.to_string()),
             },
             Error::Json(error) => Self {
-                // A response that is not JSON, such as a maintenance page, is temporary. JSON of the wrong shape is
-                // not.
+                // A response that is not JSON, such as a maintenance page, is a temporary problem.
+                // Valid JSON of the wrong shape is a lasting one.
                 is_resumable: !error.is_data(),
                 ..Self::transient(format!(
                     "the CA's response is not ACME; is acme-directory right? {error}"

@@ -1,9 +1,11 @@
 //! One attempt to get a certificate: places or resumes the order, publishes its challenges, and stores the result.
 //!
-//! Each attempt is written to the namespace's [`Records`] in `kube-system`. They contain the
-//! *ledger*, a history of orders from which rate limits and back-offs are computed, and the *open
-//! orders*, which are unfinished and can be resumed by a later attempt. The *tenant's Secret* is
-//! the TLS Secret that an Ingress or Gateway names.
+//! [`Wanted`] describes the certificate: its hosts, and the *tenant's Secret*, which is the TLS
+//! Secret that an Ingress or Gateway names.
+//!
+//! Each attempt is written to the namespace's [`Records`], which are stored in `kube-system` and
+//! have two parts. The *ledger* is a history of orders, from which rate limits and back-offs are
+//! computed. The *open orders* are the unfinished orders, which a later attempt can resume.
 
 use std::time::Duration;
 
@@ -30,7 +32,7 @@ use crate::wanted::Wanted;
 const DEADLINE: Duration = Duration::from_secs(240);
 /// The time limit for deactivating an order's authorizations.
 const CLEANUP: Duration = Duration::from_secs(30);
-/// How often the write of the tenant's Secret is tried if it conflicts with other writers.
+/// How many times the write of the tenant's Secret is tried if it conflicts with other writers.
 const STORE_ATTEMPTS: u32 = 5;
 /// The most challenges that one namespace publishes for all its open orders. They are limited
 /// because the Ingress proxy on every node loads them.
@@ -58,8 +60,8 @@ impl Drop for Issuance<'_> {
 }
 
 impl<'a> Issuance<'a> {
-    /// Reserves the hosts. Returns `None` while another order includes one of them, or still has a
-    /// challenge published for one.
+    /// Reserves the hosts by adding them to `ca.ordering`. Returns `None` if another order includes
+    /// any of the hosts, or still has a challenge published for any of them.
     pub fn reserve(
         context: &'a Context,
         ca: &'a Ca,
@@ -98,6 +100,7 @@ impl<'a> Issuance<'a> {
             None => records.ledger.begin(wanted, renewal.expires, self.started),
         }
         records.write(context).await?;
+        // Tell the supervisor after how long this work counts as stalled.
         let busy = caravel_supervisor::busy_for(DEADLINE * 2);
         let fetched = timeout(DEADLINE, Box::pin(self.fetch(records, renewal))).await;
         drop(busy);
@@ -134,7 +137,8 @@ impl<'a> Issuance<'a> {
         Ok(())
     }
 
-    /// Returns the chain and its key.
+    /// Gets the certificate from the CA, unless the open order already holds it. Returns the
+    /// certificate chain and its private key.
     async fn fetch(
         &mut self,
         records: &mut Records,
@@ -216,6 +220,8 @@ impl<'a> Issuance<'a> {
             return Ok(());
         }
         let mut challenges = Vec::from_iter(tokens.iter().map(|token| self.challenge(token)));
+        // Fail if a host has no frontend, which is an Ingress or Gateway that serves its challenge.
+        // `unreachable` is the message that explains why.
         if challenges
             .iter()
             .any(|challenge| challenge.frontends.is_empty())
@@ -231,6 +237,7 @@ impl<'a> Issuance<'a> {
         challenges.truncate(MAX_CHALLENGES);
         let published = record.write(self.context, &challenges).await;
         published.map_err(|error| Failure::of_write("the challenges", &error))?;
+        // Give the proxies time to start serving the challenges before the CA fetches them.
         sleep(self.ca.settle).await;
         Ok(())
     }
@@ -256,6 +263,7 @@ impl<'a> Issuance<'a> {
         let directory = self.ca.config.directory.as_str();
         for attempt in 1.. {
             let stored = context.cluster().get::<Secret>(&self.secret).ok().flatten();
+            // Never overwrite a Secret that somebody else created or changed.
             if let Content::Foreign(why) = secret::content(stored.as_deref(), directory) {
                 return Err(Failure::transient(why));
             }

@@ -3,12 +3,13 @@
 //!
 //! The *tenant* is whoever can write to the namespace. A namespace has *proved* a host once the CA
 //! has validated that host for one of the namespace's own orders. A *duplicate* is a certificate
-//! for exactly the same hosts as an earlier one.
+//! for exactly the same hosts as an earlier one. A [`Wanted`] is a certificate that the namespace
+//! needs: its hosts, and the name of the Secret to store it in.
 //!
-//! All namespaces share one ACME account, so the ledger keeps each within a share of the CA's
-//! limits. A *back-off* follows a failure, and the tenant can reset it by changing the hosts or the
-//! annotation `caravel.io/acme-retry`. A *limit* counts orders in a time window, and cannot be
-//! reset. For example, with at most 2 orders in three hours:
+//! All namespaces share one ACME account, so the ledger keeps each namespace within a share of the
+//! CA's limits. A *back-off* follows a failure, and the tenant can reset it by changing the hosts
+//! or the annotation `caravel.io/acme-retry`. A *limit* counts orders in a time window, and cannot
+//! be reset. For example, with at most 2 orders in three hours:
 //!
 //! ```text
 //! 10:00  the first order fails     back-off until 10:01
@@ -46,10 +47,11 @@ const MAX_FAILED_VALIDATIONS: usize = 4;
 const MAX_DUPLICATES: usize = 5;
 /// How many of these certificates can be ordered without a pause.
 const QUICK_DUPLICATES: usize = 3;
-/// The pause before each further one. In this time, the CA's limit refills by one certificate.
+/// The pause before each further duplicate. In this time, the CA's limit refills by one
+/// certificate.
 const DUPLICATE_PAUSE: i64 = 34 * HOUR;
-/// How long a namespace keeps its proof of a host that it no longer requests. A longer time would let it take back a
-/// host that has moved to another namespace.
+/// How long a namespace keeps its proof of a host that it no longer requests. With a longer time,
+/// the namespace could take back a host that has moved to another namespace.
 const MAX_GAP: i64 = HOUR;
 /// The message that is recorded before an attempt. It remains if the attempt never finishes.
 const INTERRUPTED: &str = "the order was interrupted";
@@ -58,6 +60,7 @@ pub const MAX_RETRY_AFTER: Duration = Duration::from_secs(WEEK.unsigned_abs());
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Ledger {
+    /// The directory URL of the CA that the orders and certificates belong to.
     pub directory: String,
     /// The hosts that the namespace has proved and still requests. No other namespace gets a certificate for them.
     pub hosts: BTreeSet<String>,
@@ -88,7 +91,8 @@ pub struct Issued {
     /// Consecutive transient failures of the request for renewal information.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub check_failures: Option<u32>,
-    /// The middle of the certificate's lifetime. It is not read from the Secret, because the tenant can write that.
+    /// The middle of the certificate's lifetime. It is stored here because the tenant could forge
+    /// the certificate in the Secret.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub half_life: Option<Timestamp>,
 }
@@ -96,7 +100,7 @@ pub struct Issued {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Backoff {
-    /// A digest of the hosts and the retry annotation. The back-off ends when it changes.
+    /// A digest of the hosts and the retry annotation. The back-off ends when this digest changes.
     pub request: String,
     pub failures: u32,
     pub until: Timestamp,
@@ -123,7 +127,7 @@ struct Order {
     failed: BTreeSet<String>,
     /// The end of the delay that the CA requested with `Retry-After`.
     retry_at: Option<Timestamp>,
-    /// The order got one of the last [`MAX_DUPLICATES`] certificates for its hosts.
+    /// Whether the order got one of the last [`MAX_DUPLICATES`] certificates for its hosts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     issued: bool,
 }
@@ -174,8 +178,9 @@ impl Ledger {
         });
     }
 
-    /// Drops the entries that no limit needs any more, and those written by a clock that was far ahead. `leaf` reads a
-    /// Secret's certificate.
+    /// Drops the entries that no limit needs any more, and those written by a clock that was far
+    /// ahead. `leaf` reads a Secret's certificate. If another CA has been configured, only the
+    /// proved and released hosts are kept.
     pub fn prune(
         &mut self,
         wanted: &[Wanted],
@@ -198,6 +203,8 @@ impl Ledger {
             if secrets.contains_key(secret) {
                 return issued.at <= tomorrow;
             }
+            // The entry of a Secret that is no longer wanted is kept while that Secret still holds
+            // the unexpired certificate.
             let is_stored =
                 leaf(secret).is_some_and(|stored| stored.id == issued.id && stored.not_after > now);
             unwanted += usize::from(is_stored);
@@ -271,8 +278,9 @@ impl Ledger {
         limits.into_iter().max().filter(|(at, _)| *at > now)
     }
 
-    /// The limit on duplicates. It expires at the latest when the Secret's certificate is due for
-    /// renewal, so it never delays a renewal.
+    /// The limit on duplicates: after [`QUICK_DUPLICATES`] in a week, each further one needs a
+    /// pause, and [`MAX_DUPLICATES`] is the maximum. The limit expires at the latest when the
+    /// Secret's certificate is due for renewal, so it never delays a renewal.
     fn duplicate_limit(&self, wanted: &Wanted) -> Option<(Timestamp, String)> {
         let hosts = wanted.hosts_digest();
         let is_same = |order: &Order| order.issued && order.hosts == hosts;
@@ -294,8 +302,9 @@ impl Ledger {
         Some((due.flatten().fold(until, Timestamp::min), why))
     }
 
-    /// The time from which fewer than `max` of the orders that `counts` selects are within `window`. `None` if there
-    /// are fewer than `max` altogether.
+    /// Applies a limit of `max` orders in `window` seconds to the orders for which `counts` is
+    /// true. Returns the time at which the limit allows the next order, or `None` if fewer than
+    /// `max` such orders are recorded.
     fn below_limit_at(
         &self,
         max: usize,
@@ -348,7 +357,8 @@ impl Ledger {
         backoff.until = after(now, delay(backoff.failures, false, expires, now));
     }
 
-    /// Records an attempt to resume an order. The order itself counts only once.
+    /// Records an attempt to resume an order. `placed` is when the order was placed. The order is
+    /// added only if the ledger lacks it, so it counts once.
     pub fn resume(&mut self, wanted: &Wanted, placed: Timestamp, now: Timestamp) {
         if self
             .last_order(wanted)
@@ -359,7 +369,8 @@ impl Ledger {
         self.count_attempt(wanted);
     }
 
-    /// Lifts the back-off once the order is stored, so that a new leader can resume it at once.
+    /// Lifts the back-off once the order is stored, so that a new leader can resume the order at
+    /// once.
     pub fn record_placed(&mut self, wanted: &Wanted) {
         self.backoff(wanted).until = Timestamp::UNIX_EPOCH;
     }
@@ -421,6 +432,7 @@ impl Ledger {
         let retry_at = pause.map(|pause| after(now, pause.as_secs().cast_signed()));
         self.record_failed_validations(wanted, &failure.hosts);
         if let Some(order) = self.last_order(wanted) {
+            // An order that got no certificate does not count against the limit of its domains.
             order.domains.retain(|_| order.issued);
             order.retry_at = retry_at;
         }
@@ -435,8 +447,10 @@ impl Ledger {
     }
 }
 
-/// The back-off in seconds: 1, 4, 16 minutes and so on, up to an hour, or a day after a refusal. It is also capped at a
-/// quarter of the time to or since the certificate's expiry, but is at least a minute.
+/// The back-off in seconds: 1, 4, 16 minutes and so on, up to an hour. The cap is a day after a
+/// *refusal*, a failure that will repeat until somebody changes something. Near the certificate's
+/// expiry, before or after it, the cap shrinks to a quarter of the time between now and the expiry,
+/// but not below a minute.
 fn delay(failures: u32, is_refusal: bool, expires: Option<Timestamp>, now: Timestamp) -> i64 {
     let longest = if is_refusal { DAY } else { HOUR };
     let distance = expires.map(|at| (at.as_second() - now.as_second()).abs());

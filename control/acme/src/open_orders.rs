@@ -1,9 +1,10 @@
 //! Stores a namespace's unfinished (*open*) ACME orders and their private keys in a Secret in
-//! `kube-system`, so that any leader can resume them (ADR 79).
+//! `kube-system`, so that any leader can resume the orders (ADR 79). A [`Wanted`] is a certificate
+//! that the namespace needs: its hosts, and the name of its TLS Secret.
 //!
 //! An open order *reserves* its hosts: no other order for them is placed. All namespaces use one
-//! ACME account, so the CA would give both orders the same authorizations, and a challenge that one
-//! namespace passes would count for the other.
+//! ACME account, so the CA would give two orders for one host the same authorization. A challenge
+//! that one namespace passes would count for the other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +26,8 @@ use crate::wanted::Wanted;
 
 /// The label of the Secrets that hold open orders. Its value is the namespace of the orders.
 const LABEL: &str = "acme.caravel.io/orders";
-/// The most open orders of one namespace. Even with the largest chains, they fit in a Secret.
+/// The most open orders of one namespace. This many orders fit in a Secret, even with the largest
+/// certificate chains.
 const MAX_ORDERS: usize = 16;
 /// The seconds after which an open order is dropped.
 const MAX_AGE: i64 = DAY;
@@ -44,7 +46,7 @@ pub struct OpenOrder {
     /// The certificate's private key in PEM.
     pub key: String,
     pub placed: Timestamp,
-    /// A digest of the directory, the profile and the hosts.
+    /// A digest of the CA's directory URL, the certificate profile and the hosts.
     request: String,
     /// Digests of the reserved hosts. This is cleared once the certificate has been fetched.
     reserved: BTreeSet<String>,
@@ -129,7 +131,7 @@ impl OpenOrders {
         self.0.get(secret)
     }
 
-    /// Adds an order. At [`MAX_ORDERS`], it replaces the oldest.
+    /// Adds an order. If there are already [`MAX_ORDERS`], the oldest order is dropped.
     pub fn insert(&mut self, secret: &str, order: OpenOrder) {
         if self.0.len() >= MAX_ORDERS
             && let Some((oldest, _)) = self.0.iter().min_by_key(|(_, order)| order.placed)
@@ -156,7 +158,8 @@ impl OpenOrders {
             .any(|order| order.reserved.contains(&digest([host])))
     }
 
-    /// Drops the orders that are too old, or whose hosts the namespace no longer requests or may no longer have.
+    /// Drops the orders that are too old, that are dated more than a day ahead, or that no longer
+    /// match a certificate in `wanted`.
     pub fn prune(&mut self, wanted: &[Wanted], config: &Config, now: Timestamp) {
         self.0.retain(|secret, order| {
             let wanted = wanted.iter().find(|wanted| wanted.secret == *secret);

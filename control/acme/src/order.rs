@@ -1,10 +1,13 @@
-//! One ACME order (RFC 8555, section 7.4). Each step starts from the status at the CA, so it can be
-//! repeated.
+//! One ACME order (RFC 8555, section 7.4). Each step starts from the order's status at the CA, so a
+//! step can safely be repeated.
 //!
 //! All namespaces use one ACME account. A CA caches the account's authorization for a host, and
 //! would issue a certificate to the next namespace without a challenge. So an order accepts only
-//! authorizations whose challenges nobody has answered yet, and deactivates its own afterwards. To
-//! *answer* a challenge is to tell the CA that it is ready for validation.
+//! authorizations whose challenges nobody has answered yet, and deactivates them when it is done.
+//! To *answer* a challenge is to tell the CA that the challenge is ready for validation.
+//!
+//! After a *resumable* `Failure`, the next attempt continues with the same order. After any other,
+//! it places a new order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -45,6 +48,7 @@ pub struct Order {
     session: Session,
 }
 
+/// Parses the ID of a certificate, in RFC 9773's form `AUTHORITY_KEY_ID.SERIAL`.
 pub fn identifier(text: &str) -> Option<CertificateIdentifier<'_>> {
     let (authority, serial) = text.split_once('.')?;
     Some(CertificateIdentifier {
@@ -75,6 +79,8 @@ impl Order {
         request: &Request<'_>,
         failed: &mut Vec<String>,
     ) -> Result<Self, Failure> {
+        // If the first order reuses answered authorizations, they are deactivated, so that a second
+        // order gets new ones.
         for _ in 0..2 {
             let mut order = Self {
                 order: new_order(account, request).await?,
@@ -95,7 +101,7 @@ impl Order {
     }
 
     /// Loads an order. It must come from [`Order::place`], and no other order for its hosts may
-    /// have been placed since, because that would share its authorizations.
+    /// have been placed since, because the two orders would share authorizations.
     pub async fn resume(account: &Account, session: &Session, url: &str) -> Result<Self, Failure> {
         Ok(Self {
             order: account.order(url.to_owned()).await?,
@@ -160,7 +166,8 @@ impl Order {
         Ok(tokens)
     }
 
-    /// Has the CA fetch the tokens, which the proxies must serve by now.
+    /// Asks the CA to fetch the tokens, and waits for the result. The Ingress proxies must already
+    /// serve the tokens.
     pub async fn validate(&mut self) -> Result<(), Failure> {
         let polled = async {
             if self.status() == OrderStatus::Pending {
@@ -193,8 +200,8 @@ impl Order {
                 refused.insert(url, failure);
             }
         }
-        // If a response was lost, the request was repeated, and some CAs refuse that. So a refusal
-        // is an error only if the challenge is still unanswered.
+        // A request is repeated if its response was lost, and some CAs refuse a second answer to a
+        // challenge. So a refusal is an error only if the challenge is still unanswered.
         let mut authorizations = self.order.authorizations();
         while let Some(authorization) = authorizations.next().await {
             let mut authorization = authorization?;
@@ -228,8 +235,9 @@ impl Order {
         }
     }
 
-    /// Adds the reason for a failed validation, which is in the challenge and not in the order. Unless the order can be
-    /// resumed, every host that is not valid yet counts as failed.
+    /// Adds the reason for a failed validation to `failure`. The CA reports that reason in the
+    /// challenge, not in the order. Unless the order can be resumed, every host that is not valid
+    /// yet counts as failed.
     async fn explain(&mut self, failure: Failure) -> Result<Failure, Error> {
         let mut authorizations = self.order.authorizations();
         let mut reason = None;
@@ -320,9 +328,9 @@ async fn new_order(
     if let Some(replaces) = request.replaces.and_then(identifier) {
         let result = account.new_order(&new().replaces(replaces)).await;
         match result.map_err(Failure::from) {
-            // Try again without `replaces`. The CA may not support it, or the certificate may be
-            // another account's or replaced already. This also follows a server error, because one
-            // that `replaces` causes would otherwise prevent every renewal.
+            // Try again without `replaces`. The CA may not support that field, or the certificate
+            // may belong to another account or have been replaced already. Retry even after a
+            // server error: if `replaces` causes it, no renewal would ever succeed.
             Err(failure) if failure.retry_after.is_none() => {}
             result => return result,
         }

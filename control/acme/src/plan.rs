@@ -2,6 +2,10 @@
 //!
 //! The *ledger* is the controller's record of a namespace's certificates, back-offs and rate
 //! limits. An *open order* is one that was placed and is not finished.
+//!
+//! [`Wanted`] describes the certificate that is needed, and [`Content`] says what its Secret holds
+//! now. `wanted.events` builds the Events to record, which are warnings if its first argument is
+//! true.
 
 use caravel_api::time::after;
 use caravel_controllers::EventRecord;
@@ -14,7 +18,7 @@ use crate::secret::{Content, Leaf};
 use crate::wanted::Wanted;
 
 /// The lifetime in seconds below which a certificate is short-lived. Let's Encrypt advises renewing
-/// those after half of their lifetime, and others after two thirds.
+/// short-lived certificates after half of their lifetime, and others after two thirds.
 const SHORT_LIFETIME: i64 = 10 * DAY;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -34,6 +38,7 @@ pub enum Step {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Renewal {
     pub expires: Option<Timestamp>,
+    /// The old certificate's identifier, for the order's field `replaces` (RFC 9773).
     pub replaces: Option<String>,
 }
 
@@ -48,6 +53,7 @@ pub fn next(
     let mut renewal = Renewal::default();
     match content {
         Content::Nothing => {}
+        // Somebody else has created or changed the Secret.
         Content::Foreign(why) => {
             let message = format!(
                 "{why}, so it is left alone. To get a certificate, delete it or name another Secret"
@@ -69,6 +75,7 @@ pub fn next(
                 && due > now
                 && wanted.hosts.keys().all(|host| leaf.hosts.contains(host))
             {
+                // `check_at` is when to ask the CA again for its suggested time of renewal.
                 return match issued.map(|issued| issued.check_at).zip(id) {
                     Some((check_at, id)) if check_at <= now => Step::CheckRenewal(id),
                     Some((check_at, _)) => Step::Idle(Some(due.min(check_at)), Vec::new()),
@@ -78,6 +85,7 @@ pub fn next(
             (renewal.expires, renewal.replaces) = (Some(leaf.not_after), id);
         }
     }
+    // Only the CA's `Retry-After` delays an open order. A new order must obey all rate limits.
     let limit = if has_open_order {
         ledger.retry_after(wanted, now)
     } else {
@@ -98,12 +106,15 @@ pub fn next(
         let message = format!("{why}. Next attempt at {until}");
         Step::Wait(Some(until), wanted.events(true, DELAYED, &message))
     } else if !has_open_order && wanted.hosts.values().any(|frontends| frontends.is_empty()) {
+        // One of the hosts has no proxy (frontend) yet that could serve its challenge.
         Step::Wait(None, wanted.events(false, PENDING, wanted.unreachable))
     } else {
         Step::Order(renewal)
     }
 }
 
+/// Returns when to renew: at the time that the CA has suggested, or else at the usual fraction of
+/// the lifetime. `issued` is the ledger's record of the certificate.
 fn renew_at(leaf: &Leaf, issued: Option<&Issued>) -> Timestamp {
     let lifetime = leaf.lifetime();
     let usual = if lifetime < SHORT_LIFETIME {
@@ -126,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn renewal_follows_the_lifetime_or_the_cas_suggestion_within_bounds() {
+    fn the_renewal_time_is_bounded_and_follows_the_lifetime_unless_the_ca_suggests_one() {
         let at = |second| Timestamp::from_second(second).unwrap();
         for (lifetime, issued_at, suggested, expected) in [
             (90 * DAY, 0, None, 60 * DAY),

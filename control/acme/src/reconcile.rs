@@ -1,9 +1,12 @@
 //! Reconciles the ACME certificates of one namespace: reports problems as events, and works on at
 //! most one order.
 //!
-//! The namespace's [`Records`] are stored in `kube-system`. They contain its unfinished (*open*)
-//! orders, and its *ledger*: the history of its orders and back-offs, and the hosts that the CA has
-//! validated for it.
+//! The namespace's [`Records`] are stored in `kube-system`. They contain the namespace's unfinished
+//! (*open*) orders and its *ledger*. The ledger has the history of orders and back-offs, and the
+//! hosts that the namespace has *proved*, which means that the CA has validated them.
+//!
+//! A *requester* is an Ingress or Gateway that asks for a certificate. A [`Wanted`] is one
+//! certificate that the namespace needs, and a [`Step`] is what to do about it next.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -30,23 +33,24 @@ use crate::wanted::{self, Owner, Ownership, Wanted};
 
 /// The seconds after which an event is sent again, because events expire after an hour. It is also
 /// the longest time between reconciles, in case the clock is corrected.
-const REPEAT: i64 = 30 * MINUTE;
+const REPEAT_SECONDS: i64 = 30 * MINUTE;
 /// The seconds between reconciles of a namespace that waits for a host or a port. It has to poll,
-/// because no reconcile is triggered when another namespace releases one.
-const RECHECK: i64 = 15;
+/// because no reconcile is triggered when another namespace releases the host or port.
+const RECHECK_SECONDS: i64 = 15;
 /// The most events that one reconcile sends.
 const MAX_EVENTS: usize = 128;
-/// If reading a namespace's objects takes longer than this, its reconcile then sleeps for
-/// [`PAUSE_FACTOR`] times as long as the reading took, which limits its CPU use.
-const SLOW: Duration = Duration::from_millis(50);
+/// If reading a namespace's objects takes longer than this, the reconcile sleeps for
+/// [`PAUSE_FACTOR`] times as long as the reading took. That limits the CPU time that one namespace
+/// can use.
+const SLOW_READ: Duration = Duration::from_millis(50);
 const PAUSE_FACTOR: u32 = 10;
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 
-const RESERVED: &str = "waiting for an unfinished order that has one of its hosts";
+const HOST_RESERVED_MESSAGE: &str = "waiting for an unfinished order that has one of its hosts";
 const NO_ACCOUNT: &str = "the cluster has no ACME account, so no certificate is ordered. \
     Set acme-directory (such as letsencrypt) and acme-email in each server's config.yaml, and restart it";
 
-/// The time at which each event was last sent, by the event's digest. It keeps a lasting problem
+/// The time at which each event was last sent, by the event's digest. This keeps a lasting problem
 /// from being reported on every reconcile.
 #[derive(Default)]
 pub struct Reported(HashMap<String, Timestamp>);
@@ -57,7 +61,10 @@ impl Reported {
         for event in events {
             let uid = event.about.uid.as_deref().unwrap_or_default();
             let key = digest([uid, &event.reason, &event.message]);
-            if let Some(at) = earlier.get(&key).filter(|at| after(**at, REPEAT) > now) {
+            if let Some(at) = earlier
+                .get(&key)
+                .filter(|at| after(**at, REPEAT_SECONDS) > now)
+            {
                 self.0.insert(key, *at);
             } else if budget > 0 && context.events.try_send(event).is_ok() {
                 budget -= 1;
@@ -77,10 +84,10 @@ fn observe(cluster: &Cluster, namespace: &str, config: &Config, now: Timestamp) 
     let requesters = requesters(cluster, namespace);
     let mut records = Records::read(cluster, namespace);
     let Records { ledger, orders, .. } = &mut records;
-    let is_ordered = |host: &str| records::is_ordered_by_other(cluster, host, namespace);
+    let is_ordered_elsewhere = |host: &str| records::is_ordered_by_other(cluster, host, namespace);
     let is_proved_by_other =
         |host: &str| records::proved_by(cluster, host).any(|owner| owner != namespace);
-    let is_taken = |host: &str| is_proved_by_other(host) || is_ordered(host);
+    let is_taken = |host: &str| is_proved_by_other(host) || is_ordered_elsewhere(host);
     ledger.update_proved_hosts(&wanted::requested(&requesters), is_taken, now);
     let ownership = |host: &str| Ownership {
         ingress: owner(ingress_owner(cluster, host).iter(), namespace),
@@ -96,6 +103,7 @@ fn observe(cluster: &Cluster, namespace: &str, config: &Config, now: Timestamp) 
     let (wanted, events) = wanted::collect(&requesters, config.max_hosts(), ownership);
     let content = |name: &str| {
         let stored = cluster.get::<Secret>(&ObjectName::new(namespace, name));
+        // Treat a Secret that cannot be decoded as an empty one, rather than as missing.
         let stored = stored.unwrap_or_else(|_| Some(Secret::default().into()));
         secret::content(stored.as_deref(), config.directory.as_str())
     };
@@ -115,19 +123,20 @@ fn observe(cluster: &Cluster, namespace: &str, config: &Config, now: Timestamp) 
             config,
             now,
         );
-        let is_reserved = |host: &String| orders.reserves(host) || is_ordered(host);
+        let is_reserved = |host: &String| orders.reserves(host) || is_ordered_elsewhere(host);
         match step {
             Step::Idle(..) | Step::CheckRenewal(_) => {
                 ledger.backoffs.remove(&wanted.secret);
                 orders.remove(&wanted.secret);
             }
             Step::Wait(..) => {
+                // If a rate limit is the reason for the wait, record that for metrics and `doctor`.
                 if let Some((_, why)) = ledger.limit(&wanted, config, now) {
                     ledger.record_delay(&wanted, &why);
                 }
             }
             Step::Order(_) if !is_open && wanted.hosts.keys().any(is_reserved) => {
-                step = Step::Wait(None, wanted.events(false, PENDING, RESERVED));
+                step = Step::Wait(None, wanted.events(false, PENDING, HOST_RESERVED_MESSAGE));
             }
             Step::Order(_) => {}
         }
@@ -141,6 +150,8 @@ fn observe(cluster: &Cluster, namespace: &str, config: &Config, now: Timestamp) 
     }
 }
 
+/// Says who owns a host, given the `namespaces` that have it. `own` is the namespace that is being
+/// reconciled, and wins if it is among them.
 fn owner<'a>(namespaces: impl Iterator<Item = &'a String>, own: &str) -> Owner {
     match namespaces.map(|namespace| namespace == own).max() {
         None => Owner::Nobody,
@@ -156,6 +167,7 @@ pub async fn reconcile(
     reported: &mut Reported,
 ) -> Result<Option<Timestamp>, ApiError> {
     let (cluster, now, started) = (context.cluster(), context.now(), Instant::now());
+    // If no CA is configured, drop the open orders and back-offs, and warn each requester.
     let Some(ca) = &context.ca else {
         let mut records = caravel_host::blocking(|| Records::read(&cluster, namespace));
         records.orders = OpenOrders::default();
@@ -168,7 +180,7 @@ pub async fn reconcile(
                 .into_iter()
                 .map(|requester| event(requester.object)),
         );
-        let again = (!events.is_empty()).then(|| after(now, REPEAT));
+        let again = (!events.is_empty()).then(|| after(now, REPEAT_SECONDS));
         reported.send(context, events, now);
         return Ok(again);
     };
@@ -178,10 +190,10 @@ pub async fn reconcile(
         mut events,
     } = caravel_host::blocking(|| observe(&cluster, namespace, &ca.config, now));
     drop(cluster);
-    if started.elapsed() > SLOW {
+    if started.elapsed() > SLOW_READ {
         sleep(MAX_PAUSE.min(started.elapsed() * PAUSE_FACTOR)).await;
     }
-    let mut again = after(now, REPEAT);
+    let mut again = after(now, REPEAT_SECONDS);
     for (_, step) in &mut steps {
         if let Step::Wait(until, step_events) | Step::Idle(until, step_events) = step {
             again = again.min(until.unwrap_or(again));
@@ -192,12 +204,12 @@ pub async fn reconcile(
         .iter()
         .any(|event| [PENDING, NOT_OWNED].contains(&event.reason.as_str()))
     {
-        again = again.min(after(now, RECHECK));
+        again = again.min(after(now, RECHECK_SECONDS));
     }
     let is_idle = steps.is_empty() && events.is_empty() && records.ledger.is_empty();
     reported.send(context, events, now);
-    // Renewals come first, ordered by expiry. They must not wait behind new certificates, or behind
-    // requests for the CA's suggested time of renewal.
+    // Renewals come first, ordered by expiry. They must not wait behind orders for new
+    // certificates, or behind `CheckRenewal` steps, which ask the CA when to renew.
     steps.sort_by_key(|(_, step)| match step {
         Step::Order(renewal) => (0, renewal.expires.unwrap_or(Timestamp::MAX)),
         _ => (1, now),
@@ -205,13 +217,15 @@ pub async fn reconcile(
     for (wanted, step) in &steps {
         match step {
             Step::Order(renewal) => {
+                // The reservation fails while another order is using one of the hosts.
                 let Some(issuance) = Issuance::reserve(context, ca, namespace, wanted) else {
-                    again = again.min(after(now, RECHECK));
+                    again = again.min(after(now, RECHECK_SECONDS));
                     continue;
                 };
                 let result = Box::pin(issuance.run(&mut records, renewal)).await;
                 if let Err(error) = &result {
                     let message = format!("cannot record the order: {}", error.message);
+                    // `true` makes the events warnings.
                     for event in wanted.events(true, FAILED, &message) {
                         _ = context.events.try_send(event);
                     }

@@ -1,8 +1,8 @@
 //! The state that the ACME controller stores in `kube-system` for each namespace. [`Records`] reads
 //! and writes its three objects together:
 //!
-//! - A ConfigMap with the *ledger*: the namespace's recent orders and back-offs, and the hosts that
-//!   it has *proved*, which means that the CA has validated them for one of its orders.
+//! - A ConfigMap with the *ledger*: the namespace's recent orders, its back-offs, and its *proved*
+//!   hosts. A host is proved once the CA has validated it for one of the namespace's orders.
 //! - A Secret with the *open orders*, which were placed and are not finished.
 //! - A ConfigMap with the HTTP-01 challenges of the open orders.
 
@@ -20,8 +20,8 @@ use crate::context::Context;
 use crate::ledger::Ledger;
 use crate::open_orders::{self, OpenOrders};
 
-/// The label of a ledger's ConfigMap. Its value is the namespace that the ledger is for, as with
-/// the label [`CHALLENGES`].
+/// The label of a ledger's ConfigMap. Its value is the namespace that the ledger is for. The label
+/// [`CHALLENGES`] marks a ConfigMap of challenges in the same way.
 const LEDGER: &str = "acme.caravel.io/ledger";
 
 static BY_PROVED_HOST: Index<ConfigMap> =
@@ -32,6 +32,8 @@ static BY_CHALLENGED_HOST: Index<ConfigMap> = Index::of_entry(|entry| {
     challenges.map(|challenge| challenge.host).collect()
 });
 
+/// Parses the JSON in a ConfigMap of `kube-system` that has `label`. Returns the default value for
+/// any other ConfigMap, and for damaged JSON.
 fn parse<T: DeserializeOwned + Default>(entry: &Arc<Entry>, label: &str) -> T {
     if entry.meta.namespace != NAMESPACE || !entry.meta.labels.contains_key(label) {
         return T::default();
@@ -116,8 +118,8 @@ impl Records {
     }
 
     /// Writes what has changed. The ledger is written first, so that an open order is only removed
-    /// once its result is recorded. The challenges are deleted when no open order needs any of
-    /// them.
+    /// once its result is recorded. The challenges are deleted when no open order is for any of
+    /// their hosts.
     pub async fn write(&mut self, context: &Context) -> Result<(), ApiError> {
         if self.ledger.is_empty() {
             self.record.delete(context).await?;
@@ -138,7 +140,8 @@ impl Records {
     }
 }
 
-/// One of the ConfigMaps, as it was last read or written. A write fails if it has changed since.
+/// One of the ConfigMaps, as it was last read or written. A write fails if the stored ConfigMap
+/// has changed since then.
 pub struct Record {
     label: &'static str,
     namespace: String,

@@ -17,8 +17,9 @@ const DEADLINE: Duration = Duration::from_secs(30);
 /// the back-off grows up to this value.
 const ERROR_PAUSE: i64 = 6 * HOUR;
 
-/// Requests the renewal window of the certificate `id`. Sets the time of renewal and the time of
-/// the next check in `issued`. After a failure, the time of renewal is left unchanged.
+/// Requests the renewal window of the certificate `id`. Updates the certificate's record, `issued`,
+/// with the time of renewal and the time of the next check. After a failure, the time of renewal is
+/// left unchanged.
 pub async fn check(context: &Context, ca: &Ca, id: &str, issued: &mut Issued) {
     let session = Session::new(ca.transport.clone());
     let request = async {
@@ -28,17 +29,21 @@ pub async fn check(context: &Context, ca: &Ca, id: &str, issued: &mut Issued) {
     };
     let result = timeout(DEADLINE, request).await;
     let failures = issued.check_failures.take().unwrap_or_default();
+    // The next check comes after the delay that the CA `requested` with `Retry-After`, but no
+    // sooner than in `shortest` seconds, and no later than in a day.
     let (shortest, requested) = match result.unwrap_or_else(|_| Err(session.timed_out())) {
         Ok((info, requested)) => {
             let start = info.suggested_window.start.unix_timestamp();
             let end = info.suggested_window.end.unix_timestamp();
             if start < end {
-                // Pick a pseudo-random time in the window, which is the same at each check.
+                // Pick a pseudo-random time in the window. The time is derived from `id`, so each
+                // check picks the same one.
                 let draw = i64::from_str_radix(&digest([id])[..15], 16).unwrap_or_default();
                 issued.renew_at = Timestamp::from_second(start + draw % (end - start)).ok();
             }
             (MINUTE, requested)
         }
+        // The error is transient, so back off. The delay quadruples with each failure.
         Err(failure) if failure.is_resumable => {
             issued.check_failures = Some(failures.saturating_add(1));
             let backoff = ERROR_PAUSE.min(MINUTE << (2 * failures.min(8)));

@@ -1,5 +1,6 @@
-//! Runs the ACME controller while this server is the leader: reconciles each namespace that
-//! requests certificates. Its tasks stop when the leadership is lost.
+//! Runs the ACME controller while this server is the leader. The controller reconciles each
+//! namespace in which an annotated Ingress or Gateway requests certificates. Its tasks stop when
+//! the leadership is lost.
 
 use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
@@ -25,14 +26,14 @@ use crate::reconcile::{Reported, reconcile};
 use crate::records;
 use crate::transport::Network;
 
-/// The number of concurrent reconciles. When all are busy, the queue starts up to as many more, for
-/// namespaces that have none running.
+/// The number of concurrent reconciles. When all workers are busy, the queue allows the same number
+/// again as spare workers, for namespaces that have no reconcile running.
 const WORKERS: usize = 16;
 /// Changes within this time are batched into one reconcile.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
 
-/// Runs during one leadership, and returns only if one of its loops has failed. Without a `config`, it only warns on
-/// annotated objects that ACME is not configured.
+/// Runs during one leadership, and returns only if one of its loops has failed. Without a `config`,
+/// it only records a warning on each annotated object, which says that ACME is not configured.
 pub async fn run(
     store: Store,
     executor: Arc<dyn Executor>,
@@ -65,8 +66,9 @@ type Outcome = Result<Option<Timestamp>, ()>;
 /// The controller's loop: watches for changes, and hands namespaces to workers. It never returns.
 pub(crate) async fn control(context: Arc<Context>) {
     let (mut queue, mut workers) = (Queue::default(), JoinSet::new());
-    // The namespaces that request certificates or have stored ACME state, each with the events that
-    // it was sent. A change to a Secret triggers a reconcile only in these namespaces.
+    // The namespaces that request certificates or have stored ACME state, each with the Events that
+    // were already recorded in it. A change to a Secret triggers a reconcile only in these
+    // namespaces.
     let mut active = HashMap::<String, Reported>::new();
     let key = |namespace: &str| ObjectName::new(namespace, "");
     loop {
@@ -78,6 +80,7 @@ pub(crate) async fn control(context: Arc<Context>) {
             continue;
         };
         caravel_host::blocking(|| {
+            // `ranges` returns the key ranges of Ingresses and of Gateways.
             let requesters = ranges()
                 .map(|range| snapshot.list(&range))
                 .into_iter()
@@ -91,6 +94,7 @@ pub(crate) async fn control(context: Arc<Context>) {
         });
         drop(snapshot);
         loop {
+            // Queue the delayed namespaces that are due.
             queue.wake(Instant::now());
             while let Some(key) = queue.take(WORKERS) {
                 let reported = std::mem::take(active.entry(key.namespace.clone()).or_default());
@@ -111,6 +115,7 @@ pub(crate) async fn control(context: Arc<Context>) {
                     let wait = |at: Timestamp| Duration::try_from(at.duration_since(context.now())).unwrap_or_default();
                     let again = outcome.ok().flatten().map(|at| now + wait(at));
                     queue.done(&key, outcome.is_ok(), again, now);
+                    // A namespace that needs no further reconcile is no longer active.
                     if outcome == Ok(None) {
                         active.remove(&key.namespace);
                     } else {
@@ -127,6 +132,7 @@ pub(crate) async fn control(context: Arc<Context>) {
                     }
                 }
                 Ok(_) => {}
+                // A watch has failed, so list everything again.
                 Err(_) => break,
             }
         }
@@ -135,6 +141,7 @@ pub(crate) async fn control(context: Arc<Context>) {
 
 /// Starts the watches of annotated Ingresses, annotated Gateways, and Secrets.
 async fn watch(store: &Store, snapshot: &Snapshot) -> Option<[Watch; 3]> {
+    // The supervisor reports this task as stalled if the guard is held for too long.
     let _busy = caravel_supervisor::busy();
     let is_annotated = |event: &Event| {
         may_request(&event.entry) || event.previous.as_deref().is_some_and(may_request)

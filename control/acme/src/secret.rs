@@ -24,7 +24,8 @@ const DIRECTORY: &str = "caravel.io/acme-directory";
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Content {
-    /// There is no Secret, or this controller got its certificate from a different CA.
+    /// A certificate is needed: there is no Secret, or this controller got the stored certificate
+    /// from a different CA.
     Nothing,
     /// Somebody else created or changed the Secret, so it is left alone. The text says why.
     Foreign(&'static str),
@@ -66,6 +67,7 @@ impl Leaf {
     }
 }
 
+/// Classifies the Secret. `directory` is the ACME directory URL of the configured CA.
 pub fn content(secret: Option<&Secret>, directory: &str) -> Content {
     let Some(secret) = secret else {
         return Content::Nothing;
@@ -86,10 +88,11 @@ pub fn content(secret: Option<&Secret>, directory: &str) -> Content {
     }
 }
 
-/// The write that stores a chain and its key. It keeps the other keys and the metadata of `stored`.
+/// Returns the write that stores a certificate chain and its private key. The other data and the
+/// metadata of `stored` are kept.
 ///
 /// # Errors
-/// The proxies could not use the chain. The text says why.
+/// The proxies would not be able to use the chain. The error's text says why.
 pub fn write(
     name: &ObjectName,
     stored: Option<&Secret>,

@@ -28,6 +28,7 @@ use crate::secret::{self, Content};
 use crate::transport::Session;
 use fake_ca::FakeCa;
 
+/// The time at which each test starts: 2027-01-15T08:00:00Z.
 const START: i64 = 1_800_000_000;
 
 pub fn config() -> Config {
@@ -78,6 +79,7 @@ impl World {
             events,
             clock: Box::new(move || Timestamp::from_second(now.load(Ordering::Relaxed)).unwrap()),
             ca: config.map(|config| Ca {
+                // Do not wait between publishing a challenge and its validation.
                 settle: Duration::ZERO,
                 ..Ca::new(config, self.ca.clone())
             }),
@@ -166,6 +168,7 @@ async fn a_certificate_is_renewed_when_the_ca_suggests_and_replaced_for_another_
         "",
         "the CA suggests day 70, which overrides the default of day 60"
     );
+    // The CA now suggests an immediate renewal, but its last `Retry-After` was six hours.
     world.ca.state.lock().renew_at = START;
     world.set_time(65 * DAY + 5 * HOUR);
     assert_eq!(
@@ -230,7 +233,8 @@ async fn an_authorization_that_the_ca_has_cached_is_not_accepted() {
     );
     assert!(world.secret("shop").is_none());
 
-    // The state that a leader leaves behind if it crashes before cleaning up.
+    // A leader that crashes before cleaning up leaves a valid authorization at the CA. The next
+    // order deactivates it, and a second order gets a new challenge.
     let world = World::new().await;
     let proved = [("a.test".to_owned(), "valid")];
     world.ca.state.lock().authorizations = proved.into();
@@ -243,6 +247,8 @@ async fn an_authorization_that_the_ca_has_cached_is_not_accepted() {
     );
 }
 
+/// While the CA does not respond to some namespaces' orders, another namespace still gets its
+/// certificate. The next leader counts an interrupted order as failed.
 #[tokio::test]
 async fn an_order_that_hangs_delays_no_other_namespace_and_counts_after_a_change_of_leader() {
     let world = World::new().await;
@@ -311,6 +317,7 @@ fn key() -> (instant_acme::Key, rustls_pki_types::PrivateKeyDer<'static>) {
 
 #[tokio::test]
 async fn stored_secrets_are_used_and_unmanaged_ones_are_left_alone() {
+    // The file has an ACME account and a TLS Secret as an earlier release stored them.
     let stored = include_str!("../../../tests/upgrade/acme/secrets.json");
     let [account, managed]: [Value; 2] = serde_json::from_str(stored).unwrap();
     let changed = |pointer, value: Value| {
@@ -346,6 +353,7 @@ async fn stored_secrets_are_used_and_unmanaged_ones_are_left_alone() {
         );
         world.ingress("other", "b.test", "").await;
         assert_contains(&world.settle("other").await, "CertificateIssued");
+        // The stored account is reused, so its Secret is never written.
         let log = world.executor.log.lock().join("\n");
         assert!(!log.contains("acme-account"), "{log}");
     }

@@ -1,8 +1,8 @@
 //! Sends requests to the ACME CA, and retries them.
 //!
 //! After a transient failure, the same signed bytes are sent again. If the CA has processed them
-//! already, it responds with `badNonce`, and the ACME client signs the request with a new nonce and
-//! sends it once more. So any request may take effect twice.
+//! already, it responds with `badNonce`. The ACME client (`instant_acme`) then signs the request
+//! with a new nonce and sends it once more. So any request may take effect twice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,7 +56,8 @@ fn explain(error: &SendError) -> String {
     }
 }
 
-/// Sends and retries the requests of one attempt to get a certificate, one at a time.
+/// One attempt to get a certificate. The session sends the attempt's requests one at a time, and
+/// retries them.
 #[derive(Clone)]
 pub struct Session {
     transport: Arc<dyn Transport>,
@@ -108,12 +109,14 @@ impl Session {
                 }
                 Err(failure) => failure,
             };
+            // `send_once` fails with `badNonce` only after `MAX_NONCES` of them.
             if failure.is_bad_nonce {
                 // Report the failure that caused the retries, not the `badNonce` that they led to.
                 let state = std::mem::take(&mut *self.state.lock());
                 return Err(state.failure.unwrap_or(failure));
             }
             self.state.lock().failure = Some(failure.clone());
+            // A resumable failure is transient. `wait` returns false when no retries are left.
             if !failure.is_resumable || !retry.wait(failure.retry_after).await {
                 *self.state.lock() = State::default();
                 return Err(failure);
@@ -164,7 +167,7 @@ mod tests {
     use caravel_auth::certificate::{Ca, Profile};
 
     #[tokio::test]
-    async fn an_untrusted_certificate_names_the_setting() {
+    async fn the_error_for_an_untrusted_certificate_suggests_acme_ca_file() {
         let now = caravel_api::clock::machine();
         let profile = Profile::Server {
             name: "acme".into(),

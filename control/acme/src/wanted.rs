@@ -1,5 +1,6 @@
 //! Computes the ACME certificates that a namespace's Ingresses and Gateways (the *requesters*)
-//! need: one for each Secret, with the hosts that the namespace may have. This module does no I/O.
+//! need: one for each Secret, with only those hosts to which the namespace is entitled. This module
+//! does no I/O.
 //!
 //! A *frontend* is the proxy that serves a host's HTTP-01 challenge: the Ingress proxy, or that of
 //! one Gateway. A namespace has *proved* a host once the CA has validated its order for that host.
@@ -18,7 +19,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use crate::context::{IDENTITY, digest};
 
 pub const MAX_HOSTS_OF_NAMESPACE: usize = 2048;
-/// The most frontends of one host, and the most objects that get the events of one certificate.
+/// Limits both the frontends of one host, and the requesters that get one certificate's Events.
 const MAX_SHARERS: usize = 4;
 /// The most events about one object.
 const MAX_EVENTS: usize = 8;
@@ -29,12 +30,12 @@ pub struct Wanted {
     pub secret: String,
     /// The certificate's hosts, each with the frontends that serve its challenge.
     pub hosts: BTreeMap<String, BTreeSet<Frontend>>,
-    /// Why a host has no frontend.
+    /// If one of the hosts has no frontend, the reason for that.
     pub unreachable: &'static str,
     /// The requesters, which get the events about this certificate.
     pub objects: Vec<ObjectReference>,
-    /// A digest of the requesters' retry annotations. A user changes one to retry a failed order at
-    /// once.
+    /// A digest of the requesters' retry annotations. A user changes such an annotation to retry a
+    /// failed order at once.
     pub retry: String,
 }
 
@@ -85,7 +86,7 @@ impl Wanted {
     }
 }
 
-/// The hosts that the objects name, whether or not they can have them now.
+/// Returns the hosts that the requesters name, including hosts that cannot get a certificate now.
 pub fn requested(requesters: &[Requester]) -> BTreeSet<&str> {
     let mut all = Vec::from_iter(requesters);
     // Valid requesters go first, so that the limit below drops no host that `collect` uses.
@@ -98,8 +99,9 @@ pub fn requested(requesters: &[Requester]) -> BTreeSet<&str> {
 /// An event's reason and message.
 type Problem = (&'static str, String);
 
-/// The wanted certificates, and events about invalid requests. A host that the namespace may not have is left out, so
-/// that the others are still renewed.
+/// Returns the wanted certificates, and Events about invalid requests. A host to which the
+/// namespace is not entitled is left out, so that the certificate is still renewed for its other
+/// hosts. `max_hosts` is the limit for one certificate.
 pub fn collect(
     requesters: &[Requester],
     max_hosts: usize,
@@ -181,9 +183,10 @@ fn name_problem(secret: &str, host: &str) -> Option<Problem> {
     }
 }
 
-/// Why the requester may not have this host, if there is a reason. A namespace that has proved the
-/// host takes precedence, and then the one that named it first. The challenge alone cannot decide,
-/// because on the nodes' shared addresses any namespace could answer it.
+/// Returns the reason, if any, why the requester is not entitled to this host. The namespace that
+/// has proved the host takes precedence, and then the namespace that named the host first. The ACME
+/// challenge alone cannot establish ownership, because all namespaces share the nodes' addresses,
+/// so any of them could answer the challenge.
 fn ownership_problem(requester: &Requester, host: &str, owners: Ownership) -> Option<Problem> {
     let is_ingress = requester.object.kind.as_deref() == Some("Ingress");
     let by_ingress = "an Ingress of another namespace has it";
@@ -221,21 +224,21 @@ mod tests {
 
     #[test]
     fn a_namespace_gets_only_its_own_hosts() {
-        let own_address = || Frontend::Gateway("uid".into());
-        // The columns: the requester's kind, frontend and host, the host's owner by Ingress rules
-        // and by proof, and the expected event, which is empty if the host is granted.
+        let gateway_proxy = || Frontend::Gateway("uid".into());
+        // The columns are the requester's kind, its frontend, its host, `Ownership::ingress`,
+        // `Ownership::certificate`, and a part of the expected Event (empty if there is no Event).
         #[rustfmt::skip] // a table
         let cases = [
             ("Ingress", Frontend::Ingress, "a.test", Own, Nobody, ""),
             ("Ingress", Frontend::Ingress, "a.test", Nobody, Own, "no rule serves it"),
             ("Ingress", Frontend::Ingress, "a.test", Other, Own, "an Ingress of another namespace"),
             ("Ingress", Frontend::Ingress, "a.test", Own, Other, "another namespace has a certificate"),
-            ("Gateway", own_address(), "a.test", Nobody, Nobody, ""),
-            ("Gateway", own_address(), "a.test", Other, Nobody, "an Ingress of another namespace"),
-            ("Gateway", own_address(), "a.test", Other, Own, ""),
+            ("Gateway", gateway_proxy(), "a.test", Nobody, Nobody, ""),
+            ("Gateway", gateway_proxy(), "a.test", Other, Nobody, "an Ingress of another namespace"),
+            ("Gateway", gateway_proxy(), "a.test", Other, Own, ""),
             ("Gateway", Frontend::Ingress, "a.test", Other, Own, ""),
-            ("Gateway", own_address(), "a.test", Nobody, Other, "another namespace has a certificate"),
-            ("Gateway", own_address(), "A.test.", Nobody, Nobody, "is not a DNS name"),
+            ("Gateway", gateway_proxy(), "a.test", Nobody, Other, "another namespace has a certificate"),
+            ("Gateway", gateway_proxy(), "A.test.", Nobody, Nobody, "is not a DNS name"),
             ("Ingress", Frontend::Ingress, "*.test", Own, Nobody, "cannot validate a wildcard"),
         ];
         for (kind, frontend, host, ingress, certificate, expected) in cases {

@@ -1,5 +1,9 @@
 //! Tests the rate limits on a namespace's ACME orders, with a namespace that orders as often as it
-//! may. The *ledger* is the stored history of its orders, from which the limits are computed.
+//! may. The *ledger* is the stored history of the namespace's orders.
+//!
+//! `Ledger::limit` returns the limit that forbids an order now, if any, as its expiry and a
+//! description. `Ledger::prune` drops outdated entries. Its closure reads a Secret's certificate
+//! (a `Leaf`), and these tests have none. A *refusal* is a failure that a retry will not fix.
 
 use super::*;
 use crate::tests::config;
@@ -8,6 +12,7 @@ fn at(second: i64) -> Timestamp {
     Timestamp::from_second(1_800_000_000 + second).unwrap()
 }
 
+/// A request for a certificate for `hosts`, to be stored in the Secret `secret`.
 fn wanted(secret: &str, hosts: &[&str]) -> Wanted {
     Wanted {
         secret: secret.to_owned(),
@@ -42,11 +47,13 @@ fn orders(minutes: i64, request: impl Fn(i64) -> Wanted, failure: Option<&Failur
             None => ledger.record_issued(&wanted, &leaf, now),
         }
         placed += 1;
+        // The limits must survive storing and loading the ledger.
         ledger = serde_json::from_str(&serde_json::to_string(&ledger).unwrap()).unwrap();
     }
     placed
 }
 
+/// A namespace cannot evade the rate limits by changing its hosts or the names of its Secrets.
 #[test]
 fn no_renaming_gets_a_namespace_more_than_its_share_of_orders() {
     let same = |_| wanted("tls", &["a.example.com"]);
@@ -67,12 +74,15 @@ fn no_renaming_gets_a_namespace_more_than_its_share_of_orders() {
     assert_eq!(orders(180, new_domain, None), 50);
     assert_eq!(orders(600, new_host, None), 20);
     assert_eq!(orders(180, new_host, Some(&Failure::refusal(""))), 50);
+    // A host may fail validation four times in an hour.
     assert_eq!(orders(60, new_secret, Some(&invalid)), 4);
+    // The CA requests a delay of two hours after each order.
     assert_eq!(orders(240, same, Some(&limited)), 2);
 }
 
 #[test]
-fn the_back_off_grows_and_shrinks_before_expiry() {
+fn the_back_off_grows_with_failures_but_is_shorter_near_the_expiry() {
+    // `expires` is the time until the current certificate expires, and is negative if it has.
     for (failures, is_refusal, expires, expected) in [
         (1, true, None, MINUTE),
         (3, true, None, 16 * MINUTE),
@@ -107,7 +117,8 @@ fn a_stored_ledger_is_read_without_loss_and_its_limits_apply() {
             .map(|limit| limit.0)
     });
     assert_eq!(limits, [None, Some(at(HOUR))]);
-    // The entries now seem to come from a clock that was over a year ahead, so they are dropped.
+    // Set the clock back by over a year. The entries now lie far in the future, so they are
+    // dropped.
     ledger.prune(&requests, |_| None, &config(), at(-400 * DAY));
     assert_eq!(ledger.limit(&requests[1], &config(), at(-400 * DAY)), None);
     assert!(ledger.backoffs.is_empty());
@@ -115,9 +126,15 @@ fn a_stored_ledger_is_read_without_loss_and_its_limits_apply() {
 
 #[test]
 fn repeated_certificates_for_the_same_hosts_are_limited_unless_renewal_is_due() {
-    // The columns: the certificate's lifetime, the time after which the CA suggests renewal, the
-    // Secrets (all for the same host), the hours between their attempts to get a new certificate,
-    // and the hours at which one is issued.
+    // The columns:
+    // - the certificate's lifetime;
+    // - the time after which the CA suggests renewal;
+    // - the Secrets, which all request the same host;
+    // - the hours between a Secret's attempts to get a new certificate;
+    // - the hours at which a certificate is issued.
+    //
+    // Three certificates for the same hosts may be issued at once, and two more after pauses of 34
+    // hours. That is the limit for a week (168 hours).
     for (lifetime, suggested, secrets, every, expected) in [
         (90 * DAY, None, &["a"][..], 1, &[0, 1, 2, 36, 70, 168][..]),
         (90 * DAY, None, &["a", "b"], 1, &[0, 0, 1, 35, 69, 168]),
@@ -178,6 +195,9 @@ fn stored_duplicates_and_released_hosts_are_read_without_loss() {
     assert_eq!(serde_json::to_value(&ledger).unwrap(), expected);
     let limit = ledger.limit(&wanted("web", &["a.test"]), &config(), at(60));
     assert_eq!(limit.unwrap().0, at(34 * HOUR));
+    // `hosts` has the hosts that the namespace has validated. A host is released when it is no
+    // longer requested, and is restored if it is requested again soon. The closure says whether
+    // another namespace has taken a host.
     ledger.update_proved_hosts(&["a.test", "b.test"].into(), |_| false, at(60));
     assert_eq!(Vec::from_iter(ledger.hosts), ["a.test"]);
 }

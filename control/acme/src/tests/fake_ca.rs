@@ -1,7 +1,11 @@
 //! A fake ACME CA, for what the test server Pebble cannot do: renewal information, rate limits, and
 //! injected faults. It checks no signature, and every challenge succeeds.
 //!
-//! The *kind* of a request is the first segment of its path, such as `finalize`.
+//! The *kind* of a request is the first segment of its path, such as `finalize`. The second segment
+//! is the host that the request is about.
+//!
+//! An order for a host that starts with `hangs.` gets no response. An order for a host that starts
+//! with `limited.` hits a rate limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +33,7 @@ pub struct FakeCa {
 
 #[derive(Default)]
 pub struct State {
-    /// The payloads of all requests for an order, each of which has one host.
+    /// The payloads of all new-order requests. Each order has one host.
     pub orders: Vec<Value>,
     /// The start of the renewal window, which lasts a second.
     pub renew_at: i64,
@@ -39,11 +43,11 @@ pub struct State {
     /// client has asked for its validation.
     pub authorizations: BTreeMap<String, &'static str>,
     certificates: BTreeMap<String, String>,
-    /// How many certificates it has signed.
+    /// How many certificates the CA has signed.
     pub signed: usize,
     /// Finalized orders stay `processing` until this time.
     pub signs_at: Option<tokio::time::Instant>,
-    /// Every order also has this host's authorization.
+    /// If set, every order also lists the authorization of this host.
     pub second_host: Option<&'static str>,
     /// The fault to inject: the kind of request that it affects, the fault, and the number of such
     /// requests that will still fail.
@@ -66,13 +70,12 @@ pub enum Fault {
     Page,
 }
 
-fn problem(status: u16, kind: &str, retry_after: Option<u32>) -> Response<Bytes> {
+fn problem(status: u16, problem_type: &str, retry_after: Option<u32>) -> Response<Bytes> {
     let mut response = Response::builder().status(status);
     if let Some(seconds) = retry_after {
         response = response.header("retry-after", seconds);
     }
-    let body =
-        json!({"type": format!("urn:ietf:params:acme:error:{kind}"), "detail": "the reason"});
+    let body = json!({"type": format!("urn:ietf:params:acme:error:{problem_type}"), "detail": "the reason"});
     response.body(body.to_string().into()).unwrap()
 }
 
@@ -87,6 +90,8 @@ fn url(path: &str) -> String {
 }
 
 impl State {
+    /// Records the request, and returns the fault to inject into it, if any. A reused nonce is
+    /// refused.
     fn fault_for(&mut self, request: &Request<Bytes>) -> Option<Fault> {
         let kind = request.uri().path().split('/').nth(1).unwrap();
         self.requests.push(kind.to_owned());
@@ -232,8 +237,8 @@ impl Transport for FakeCa {
     fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, Result<Response<Bytes>, SendError>> {
         let fault = self.state.lock().fault_for(&request);
         let response = match fault {
-            Some(Fault::Error(status, kind, retry_after)) => {
-                Some(problem(status, kind, retry_after))
+            Some(Fault::Error(status, problem_type, retry_after)) => {
+                Some(problem(status, problem_type, retry_after))
             }
             Some(Fault::Page) => Some(Response::new("<html>".into())),
             _ => self.respond(&request),

@@ -20,6 +20,8 @@ const REQUESTS: [&str; 9] = [
     "certificate",
 ];
 
+/// Creates an account and places an order. `failed` receives the hosts that count as failed
+/// validations.
 async fn place(
     ca: &Arc<FakeCa>,
     hosts: &[String],
@@ -36,6 +38,7 @@ async fn place(
     Order::place(&account, &session, &request, failed).await
 }
 
+/// Runs one whole order, and returns the certificate.
 async fn attempt(ca: &Arc<FakeCa>) -> Result<String, Failure> {
     let hosts = ["a.test".to_owned()];
     let mut order = place(ca, &hosts, &mut Vec::new()).await?;
@@ -52,6 +55,8 @@ fn faulty_ca(request: &'static str, fault: Fault, times: usize) -> Arc<FakeCa> {
 #[tokio::test(start_paused = true)]
 async fn a_transient_failure_repeats_only_its_request() {
     let signed = &REQUESTS[2..];
+    // `Fault::Error` has the HTTP status, the ACME problem type and `Retry-After` in seconds. Each
+    // fault occurs twice, and `least_seconds` is the minimum total wait.
     for (requests, fault, least_seconds) in [
         (&REQUESTS[..], Fault::Error(503, "rateLimited", Some(2)), 4),
         (&REQUESTS, Fault::Error(503, "rateLimited", None), 0),
@@ -68,6 +73,7 @@ async fn a_transient_failure_repeats_only_its_request() {
             let state = ca.state.lock();
             let case = format!("{request} {fault:?}: {result:?} {:?}", state.requests);
             assert!(result.is_ok(), "{case}");
+            // The CA has signed one certificate, and has no fault left to inject.
             assert_eq!((state.signed, state.fault.unwrap().2), (1, 0), "{case}");
             assert!(started.elapsed().as_secs() >= least_seconds, "{case}");
             for other in ["account", "new", "challenge", "finalize", "certificate"] {
@@ -149,8 +155,8 @@ async fn a_slow_ca_is_polled_and_its_order_stays_open() {
 #[tokio::test(start_paused = true)]
 async fn only_used_authorizations_are_deactivated_and_pending_ones_count_as_failed() {
     let hosts = ["a.test", "b.test"].map(str::to_owned);
-    // An earlier order has left the authorization of `a.test` in `status`, while that of `b.test`
-    // is unused. `expected` lists the hosts that count as failed validations.
+    // An earlier order has left the authorization of `a.test` in `status`, while the authorization
+    // of `b.test` is unused. `expected` lists the hosts that count as failed validations.
     for (status, expected) in [("valid", &[][..]), ("processing", &["a.test"])] {
         let ca = Arc::<FakeCa>::default();
         ca.state.lock().second_host = Some("b.test");
@@ -159,6 +165,7 @@ async fn only_used_authorizations_are_deactivated_and_pending_ones_count_as_fail
         place(&ca, &hosts, &mut failed).await.unwrap();
         assert_eq!(failed, expected);
         let state = ca.state.lock();
+        // A second order was needed to get a new authorization for `a.test`.
         assert_eq!(
             (state.orders.len(), state.authorizations["b.test"]),
             (2, "pending")

@@ -1,6 +1,10 @@
 //! Tests that an unfinished (*open*) ACME order is resumed by a later attempt, or by the next
 //! leader. An open order *reserves* its hosts against other namespaces. The *ledger* is a
 //! namespace's stored history of orders, from which its rate limits are computed.
+//!
+//! `World` is a test cluster with a fake CA. `World::settle` runs the controller for one namespace
+//! and returns the text of its Events. `set_time` takes the seconds since the test's start. The
+//! tests use the namespace `shop`, the host `a.test` and the Secret `tls`.
 
 use caravel_api::{ApiError, Kind as _};
 use futures::future::join_all;
@@ -13,10 +17,11 @@ use crate::records::{Record, Records, failing_orders, is_ordered_by_other};
 
 /// The kinds of requests to the CA that follow after the order has been stored.
 const REQUESTS: [&str; 4] = ["challenge", "order", "finalize", "certificate"];
+/// A 503 response with a `Retry-After` of 60 seconds.
 const DOWN: Fault = Fault::Error(503, "serverInternal", Some(60));
 
 impl World {
-    /// Creates a cluster with one Ingress, whose CA fails once on this kind of request.
+    /// Creates a cluster with one Ingress, and a CA that fails once on this kind of request.
     async fn with_fault(request: &'static str, fault: Fault) -> Self {
         let world = Self::new().await;
         world.ca.state.lock().fault = Some((request, fault, 1));
@@ -29,6 +34,7 @@ impl World {
         let (context, _events) = self.context(Some(config()));
         let mut reported = Reported::default();
         let hangs = async {
+            // The third field is the number of requests that will still fail.
             while self.ca.state.lock().fault.unwrap().2 > 0 {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
@@ -51,12 +57,13 @@ impl World {
             .collect()
     }
 
+    /// Whether an open order reserves `a.test` against another namespace.
     fn is_reserved(&self) -> bool {
         is_ordered_by_other(&self.store.snapshot().into(), "a.test", "other")
     }
 
-    /// Asserts that the open order is finished and cleaned up, and that it counted only once. The
-    /// rate limit is set to one order, so a second one cannot be placed.
+    /// Asserts that the open order is finished and cleaned up, and that the ledger counts it only
+    /// once. The rate limit is set to one order, so a second order cannot be placed.
     async fn assert_only_order_finishes(&self) {
         let config = Config {
             max_orders: 1,
@@ -86,6 +93,7 @@ async fn the_next_leader_resumes_an_order_at_once() {
         let world = World::with_fault(request, Fault::Hang).await;
         world.interrupt().await;
         assert_eq!(world.failure_messages(), "");
+        // The second leader crashes too. The challenges must stay published.
         world.ca.state.lock().fault = Some(("directory", Fault::Hang, 1));
         world.interrupt().await;
         let challenges = ConfigMap::resource_type().key("kube-system", "acme-challenges.shop");
@@ -110,6 +118,7 @@ async fn an_order_is_resumed_after_an_outage() {
         // The certificate counts against the limits as soon as the CA has accepted the CSR.
         let is_counted = json!(world.records().ledger)["orders"][0]["issued"] == true;
         assert_eq!(is_counted, request == "certificate");
+        // The user requests a retry, but the CA's `Retry-After` still applies.
         world.ingress("shop", "a.test", "again").await;
         assert_contains(&world.settle("shop").await, "CertificateDelayed");
         assert_eq!(world.failure_messages(), "the CA requested a delay");
@@ -120,7 +129,7 @@ async fn an_order_is_resumed_after_an_outage() {
 }
 
 #[tokio::test]
-async fn a_certificate_that_cannot_be_stored_is_kept() {
+async fn a_certificate_whose_secret_is_refused_is_stored_later_without_a_new_order() {
     let world = World::new().await;
     world.ingress("shop", "a.test", "").await;
     let refusal = ApiError::bad_request("exceeded quota");
@@ -177,6 +186,7 @@ async fn a_failure_is_forgotten_when_no_order_is_needed() {
     for config in [Some(config()), None] {
         let world = World::with_fault("challenge", DOWN).await;
         assert_contains(&world.settle("shop").await, "CertificateFailed");
+        // The user supplies the Secret, so no certificate has to be ordered.
         let unmanaged = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"namespace": "shop", "name": "tls"}});
         world.executor.put(&unmanaged).await.unwrap();
         world.settle_with("shop", config).await;
@@ -187,7 +197,8 @@ async fn a_failure_is_forgotten_when_no_order_is_needed() {
     }
 }
 
-/// Creates a cluster in which `shop` has the open orders of a fixture, but no Ingress.
+/// Creates a cluster in which `shop` has the open orders of a fixture, but no Ingress. The orders
+/// are for the Secrets `tls` and `unwritten`.
 async fn with_stored_order() -> World {
     let world = World::new().await;
     let stored = include_str!("../../../../tests/upgrade/acme/orders.json");
@@ -231,6 +242,8 @@ async fn renewal_information_backs_off_after_transient_failures() {
     let world = World::with_fault("renewal", DOWN).await;
     let absent = Fault::Error(404, "malformed", None);
     let mut now = 0;
+    // Each request for ACME Renewal Information (ARI) gets a fault, which is paired with the
+    // minutes until the next request. A 404 is not transient, so it resets the back-off.
     let outage = [1, 4, 16, 64, 256, 360].map(|minutes| (DOWN, minutes));
     for (fault, minutes) in outage.into_iter().chain([(absent, 360), (DOWN, 1)]) {
         world.ca.state.lock().fault = Some(("renewal", fault, 1));
@@ -255,6 +268,8 @@ async fn an_order_is_resumed_after_a_maintenance_page() {
     .await;
 }
 
+/// Checks two things. An order for another host leaves the open order's challenge published. The
+/// open order also stays pending while its Ingress has no address.
 #[tokio::test]
 async fn an_open_order_keeps_its_challenges_during_another_order_and_waits_for_an_address() {
     let world = World::with_fault("challenge", DOWN).await;

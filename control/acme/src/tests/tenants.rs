@@ -1,9 +1,10 @@
 //! Tests which of two namespaces, `a` and `b`, gets the certificate for a host that both request.
 //! Each test is a list of histories, and a history is a list of [`Step`]s.
 //!
-//! A namespace has *proved* a host once the CA has validated its order for it. An unproved host
-//! belongs to the object with the lowest *rank*, which is the one that named the host first. An
-//! Ingress in a third namespace keeps port 80 open on the nodes, for the challenges.
+//! A namespace has *proved* a host once the CA has validated the host for one of the namespace's
+//! orders. An unproved host belongs to the object that named it first, which is the object with the
+//! lowest *rank*. An Ingress in a third namespace keeps port 80 open on the nodes, for the
+//! challenges. `World` is the test fixture, with a store and a fake CA.
 
 use caravel_api::Kind as _;
 use caravel_store::{Change, Expect, Txn};
@@ -26,7 +27,7 @@ enum Step {
     /// Creates a Gateway that requests no certificate: its namespace, its listener's hostname, and
     /// whether it listens on the nodes' addresses instead of an address of its own.
     Listener(&'static str, &'static str, bool),
-    /// Creates an HTTPRoute for [`HOST`]: its namespace, and that of its Gateway.
+    /// Creates an HTTPRoute for [`HOST`]: its namespace, and the namespace of its Gateway.
     Route(&'static str, &'static str),
     DeleteIngress(&'static str),
     DeleteSecret(&'static str),
@@ -109,6 +110,7 @@ async fn play(steps: &[Step]) -> Result<World, String> {
         match *step {
             Ingress(namespace, acme) => {
                 let rank = ranks.entry((namespace, "Ingress")).or_insert(index);
+                // `r<rank>x1` means that one host has this rank.
                 let annotations = json!({"caravel.io/acme": acme, "caravel.io/ingress-claims": format!("r{rank}x1")});
                 world.annotated_ingress(namespace, HOST, annotations).await;
             }
@@ -160,7 +162,7 @@ async fn check(histories: &[&[Step]]) {
 
 #[tokio::test]
 #[rustfmt::skip] // a table
-async fn a_proved_host_stays_with_the_namespace_that_requests_it() {
+async fn a_proved_host_stays_with_its_namespace_while_it_is_requested() {
     check(&[
         &[Gateway("a", "true"), Gets("a", ISSUED), Ingress("b", "true"), Gets("a", ""), Gets("b", PROVED_BY_OTHER), At(71 * DAY), Gets("a", ISSUED)],
         &[Ingress("a", "true"), Gets("a", ISSUED), Ingress("b", "true"), Ingress("a", "True"), Gets("a", "must be true or false"), Gets("b", PROVED_BY_OTHER)],
@@ -177,7 +179,7 @@ async fn an_unproved_host_goes_to_the_namespace_that_named_it_first() {
         &[Gateway("a", "false"), Ingress("b", "true"), Gets("b", NAMED_BY_OTHER), Gateway("a", "true"), Gets("a", ISSUED)],
         &[Ingress("a", "false"), Gateway("b", "true"), Gets("b", "an Ingress of another namespace"), Ingress("a", "true"), Gets("a", ISSUED)],
         &[Listener("a", "", true), Route("a", "a"), Gateway("b", "true"), Gets("b", NAMED_BY_OTHER)],
-        // A route names a host for its Gateway's namespace too.
+        // A route's host also counts as named by the namespace of the route's Gateway.
         &[Listener("a", "", true), Route("b", "a"), Gateway("a", "true"), Gets("a", ISSUED)],
         &[Listener("a", "*.shop.test", true), Ingress("b", "true"), Gets("b", NAMED_BY_OTHER)],
         &[Ingress("b", "true"), Listener("a", "*.shop.test", true), Gets("b", ISSUED)],
@@ -191,10 +193,10 @@ async fn an_unproved_host_goes_to_the_namespace_that_named_it_first() {
 
 #[tokio::test]
 #[rustfmt::skip] // a table
-async fn briefly_not_requesting_a_host_keeps_its_proof_and_the_time_of_renewal() {
+async fn proof_and_renewal_time_survive_a_short_gap_in_requesting_the_host() {
     let issued = [Ingress("a", "true"), Gets("a", ISSUED), Gateway("b", "false")];
     // The certificate is renewed after day 70, as the CA suggested. If the suggestion had been lost
-    // in the gap, it would be renewed on day 60.
+    // in the gap, the certificate would be renewed on day 60.
     let kept = [Ingress("a", "true"), Gets("a", ""), Gateway("b", "true"), Gets("b", PROVED_BY_OTHER), At(65 * DAY), Gets("a", ""), At(71 * DAY), Gets("a", ISSUED)];
     let history = |gap: &[Step]| [&issued, gap, &kept].concat();
     check(&[
@@ -221,7 +223,7 @@ async fn repeatedly_deleting_a_secret_delays_its_next_certificate() {
 }
 
 #[tokio::test]
-async fn a_stored_gateway_keeps_its_rank() {
+async fn a_gateways_rank_is_read_from_the_recorded_storage_format() {
     let stored = include_str!("../../../../tests/upgrade/acme/claims.json");
     // The stored Gateway has rank 812. The Ingress's annotation gives it rank 811 or 813.
     for (rank, expected) in [("r811x1", ISSUED), ("r813x1", NAMED_BY_OTHER)] {
